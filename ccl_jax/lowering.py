@@ -9,18 +9,20 @@ becomes is carried out by `convolution` and `norm`:
   folded    agents side by side in the channels. A TPU works on 128 channels at once and pads what has
             fewer; a block-diagonal kernel of several agents fills them.
 
-Two smaller choices by platform stand beside what they choose: how kernel gradients are written for GPUs
-(`convolution`), and how many images and models evaluation shows together
-(`ccl_jax.training.evaluation`).
+Smaller choices by platform stand beside what they choose: how kernel gradients are written for GPUs
+(`convolution`), patches and sums over pixels for CPUs (`layers`, `norm`), and how many images and models
+evaluation shows together (`ccl_jax.training.evaluation`).
 """
 
 import contextlib
 import contextvars
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.experimental.xla_metadata import set_xla_metadata
 from jax.extend import core
 from jax.interpreters import batching, mlir
 
@@ -58,6 +60,29 @@ def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
     if platform() != "cpu":
         return jax.vmap(fn)
     return lambda *stacks: jax.lax.map(lambda own: fn(*own), stacks)
+
+
+def unfused(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
+    """`fn(*arrays)`, on a CPU compiled apart from what is around it: from memory, to memory.
+
+    There XLA fuses through `jax.lax.optimization_barrier`. It then computes a value anew wherever it is
+    read, and often without vector instructions. Derivatives are those of `fn`, and are fused as usual.
+
+    Args:
+      fn: Of arrays, to one; it must not close over traced values.
+      *arrays: Its arguments.
+    """
+    # Outside of `jax.jit` nothing is fused, and `fn` would be compiled in every call.
+    in_jit = lambda: isinstance(jax.lax.iota(jnp.int32, 1), jax.core.Tracer)
+    return _apart(fn, *arrays) if platform() == "cpu" and in_jit() else fn(*arrays)
+
+
+@functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _apart(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
+    return set_xla_metadata(jax.jit(fn)(*arrays), inlineable="false")
+
+
+_apart.defjvp(lambda fn, values, tangents: (_apart(fn, *values), jax.jvp(fn, values, tangents)[1]))
 
 
 def way_of_convolution(inputs: int, outputs: int, side_by_side: bool = True) -> str:

@@ -141,3 +141,34 @@ def test_to_a_rule_the_agents_of_several_runs_are_as_many_more():
     # What all runs share is not copied for each: JAX's own way.
     (found,) = jax.vmap(op, (0, None))(x, x[1])
     assert (found == x * x[1:2]).all() and asked == [(3, (0, 0))]
+
+
+def test_what_is_unfused_stays_a_call_on_cpus_alone(optimized):
+    """Should XLA stop heeding that, results stay right, and convolutions take several times as long."""
+    twice = lambda: jax.jit(lambda x: 2 * lowering.unfused(jnp.sin, x)).lower(jnp.ones((300, 300)))
+    assert " call(" in twice().compile().as_text()
+    with lowering.compiled_for("gpu"):
+        assert "inlineable" not in twice().as_text()
+
+
+@pytest.mark.parametrize("transform", [jax.jit, lambda fn: fn], ids=["jit", "eager"])
+def test_what_is_unfused_has_its_derivatives(transform):
+    cube = lambda x: lowering.unfused(lambda x, y: x * x * y, x, x)
+    all_three = lambda x: (cube(x), jax.grad(cube)(x), jax.hessian(cube)(x))
+    found = transform(jax.vmap(all_three))(jnp.array([1.0, 2.0]))
+    np.testing.assert_array_equal(found, [[1, 8], [3, 12], [6, 12]])
+
+
+def test_nothing_is_compiled_apart_outside_of_jit():
+    assert lowering.unfused(lambda x: x if x > 0 else -x, jnp.float32(-2)) == 2
+
+
+@pytest.mark.parametrize("name", ["lenet5", "digits-cnn"])
+def test_forms_for_cpus_do_not_reach_other_platforms(name):
+    """Every run first traces its model as for a CPU, and JAX remembers what it has traced."""
+    model, images = models.make(name, 10), jnp.zeros((4, 28, 28, 1))
+    given = (*models.shapes(model, images.shape[1:]), images)
+    text = lambda: jax.jit(lambda *x: models.apply_eval(model, *x)).lower(*given).as_text()
+    assert "inlineable" in text()
+    with lowering.compiled_for("gpu"):
+        assert "inlineable" not in text()

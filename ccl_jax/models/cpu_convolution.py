@@ -3,21 +3,19 @@
 XLA comes near the rate of a matrix product at a plain convolution to 32 features or more. At others, and
 at what JAX makes of derivatives, it is 2 to 70 times slower, most of all inside of a loop. So here
 
-*   few features are computed for several neighbouring outputs of a row at once, or from 17 channels,
+*   few features are computed for several neighbouring outputs of a row at once,
 *   the gradient by the images is a plain convolution with the reversed kernel; if there are strides, a
     sum of matrix products, one for each place of the kernel,
 *   in the gradient by the kernel channels take the place of images, for a few images at a time; it is
     matrix products, too, if there are strides and many channels,
 *   a 1 x 1 kernel has one place, so all three are one matrix product,
-*   3 x 3 kernels of many channels take fewer products (`ccl_jax.models.winograd`),
+*   3 x 3 kernels of 16 channels or more take fewer products (`ccl_jax.models.winograd`),
 *   a depthwise convolution is a sum of products of shifted images.
 """
 
-import contextlib
 import functools
 import operator
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import NamedTuple
 
 import jax
@@ -73,10 +71,8 @@ def forward(window: Window, images: jax.Array, kernel: jax.Array) -> jax.Array:
         return _by_group(forward, window, images, kernel)
     if kernel.shape[:2] == (1, 1):
         return _shifted(window, (1, 1), images)[0] @ kernel[0, 0]
-    if _is_in_squares(window, images, kernel.shape):
+    if _is_in_tiles(window, images, kernel.shape):
         return winograd.forward(window.padding, images, kernel)
-    if _has_a_channel_too_few(window, kernel.shape):
-        return _convolve(window, _one_more_channel(images), _one_more_channel(kernel, 2))
     width = images.shape[2] + sum(window.padding[1]) - kernel.shape[1] + 1
     # From few channels, more features are still faster.
     outputs = outputs_at_once(window, width, kernel.shape, 32 if kernel.shape[2] % 8 == 0 else 64)
@@ -107,7 +103,7 @@ def by_image(
         by_group = lambda window, *given: by_image(window, image, *given)
         return _by_group(by_group, window, gradient, kernel)
     images = jax.ShapeDtypeStruct((len(gradient), *image, kernel.shape[2]), gradient.dtype)
-    if _is_in_squares(window, images, kernel.shape):
+    if _is_in_tiles(window, images, kernel.shape):
         return winograd.by_image(window.padding, gradient, kernel)
     if depthwise or window.strides != (1, 1) or kernel.shape[:2] == (1, 1):
         return _by_place(window, image, gradient, kernel, depthwise)
@@ -166,11 +162,8 @@ def by_kernel(
         flat = lambda x: x.reshape(-1, x.shape[-1])
         products = [flat(x).T @ flat(gradient) for x in _shifted(window, size, images)]
         return jnp.stack(products).reshape(*size, *products[0].shape)
-    if _is_in_squares(window, images, (*size, images.shape[-1], gradient.shape[-1])):
+    if _is_in_tiles(window, images, (*size, images.shape[-1], gradient.shape[-1])):
         return winograd.by_kernel(window.padding, images, gradient)
-    if _has_a_channel_too_few(window, (*size, images.shape[-1], gradient.shape[-1])):
-        # Read from the array that `by_image` reads, it is computed once.
-        gradient = _one_more_channel(gradient)[..., :-1]
     most = min(images.size // AT_A_TIME, len(images) // FEWEST_IMAGES)
     parts = max(n for n in range(1, max(most, 1) + 1) if len(images) % n == 0)
     return _sum(
@@ -265,34 +258,12 @@ def outputs_at_once(window: Window, width: int, kernel: tuple[int, ...], feature
     return max(n for n in range(1, most + 1) if width % n == 0)
 
 
-def _is_in_squares(
+def _is_in_tiles(
     window: Window, images: jax.Array | jax.ShapeDtypeStruct, kernel: tuple[int, ...]
 ) -> bool:
     """Whether a convolution and its gradients are computed by `winograd`."""
     plain_window = window.strides == (1, 1) and window.groups == 1
     return plain_window and winograd.fits(window.padding, images.shape, kernel, images.dtype)
-
-
-def _has_a_channel_too_few(window: Window, kernel: tuple[int, ...]) -> bool:
-    """Whether a convolution is fastest as one of 17 channels.
-
-    Without AVX-512 16 features fill the vectors. But XLA has no fast code from 16 channels to 16.
-    """
-    few = (3, 3, _FEW_CHANNELS, _FEW_CHANNELS)
-    return window.strides == (1, 1) and kernel == few and not _has_avx512()
-
-
-@functools.cache
-def _has_avx512() -> bool:
-    with contextlib.suppress(OSError):
-        return "avx512f" in Path("/proc/cpuinfo").read_text()
-    return False
-
-
-def _one_more_channel(x: jax.Array, axis: int = 3) -> jax.Array:
-    """A channel of zeros behind the others."""
-    around = [(0, int(i == axis)) for i in range(4)]
-    return jax.lax.optimization_barrier(jnp.pad(x, around))
 
 
 def _is_depthwise(window: Window, kernel: jax.Array) -> bool:

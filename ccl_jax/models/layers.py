@@ -5,13 +5,16 @@ otherwise: weights and biases of convolutions and linear layers are uniform in +
 ("kaiming_uniform with a = sqrt(5)"), fan_in the number of inputs of one output.
 """
 
+import functools
 import math
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import linen as nn
 
+from ccl_jax import lowering
 from ccl_jax.models.convolution import convolve
 
 uniform_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform", dtype=jnp.float32)
@@ -140,9 +143,13 @@ class ConvPool(nn.Module):
         squares = [-(-2 * count // side) for count in results]
         windows = self._windows(x.astype(self.dtype), side, squares)
         outputs = windows.reshape(-1, windows.shape[-1]) @ self._at_each_place(kernel, side)
-        top_left, top_right, left, right = jnp.split(outputs, 4, axis=-1)
-        x = _larger(_larger(top_left, top_right), _larger(left, right))
-        x = self.activation(x + jnp.tile(bias.astype(self.dtype), (side // 2) ** 2)[None])
+
+        def pool(outputs: jax.Array, bias: jax.Array) -> jax.Array:
+            top_left, top_right, left, right = jnp.split(outputs, 4, axis=-1)
+            largest = _larger(_larger(top_left, top_right), _larger(left, right))
+            return self.activation(largest + bias[None])
+
+        x = lowering.unfused(pool, outputs, jnp.tile(bias.astype(self.dtype), (side // 2) ** 2))
         x = _channels_to_squares(x.reshape(-1, *squares, x.shape[-1]), side // 2)
         return x[:, : results[0], : results[1]]
 
@@ -154,10 +161,11 @@ class ConvPool(nn.Module):
             (self.padding, (count + across - 1) * side - pixels - self.padding, 0)
             for count, pixels in zip(squares, x.shape[1:3], strict=True)
         ]
-        x = jax.lax.pad(x, jnp.zeros((), x.dtype), [(0, 0, 0), *around, (0, 0, 0)])
-        x, (down, right) = _squares_to_channels(x, side), squares
-        seen = [x[:, i : i + down, j : j + right] for i in range(across) for j in range(across)]
-        return jnp.concatenate(seen, axis=-1)
+        if np.any(around):
+            pad = lambda x: jax.lax.pad(x, jnp.zeros((), x.dtype), [(0, 0, 0), *around, (0, 0, 0)])
+            x = lowering.unfused(pad, x)
+        patches = _gathered_patches if lowering.platform() == "cpu" else _patches
+        return patches(across, _squares_to_channels(x, side))
 
     def _at_each_place(self, kernel: jax.Array, side: int) -> jax.Array:
         """The kernel for each output of a square, `[pixels, side^2 features]`.
@@ -182,6 +190,36 @@ class ConvPool(nn.Module):
     def _across(self, side: int) -> int:
         """The side of a window, in squares."""
         return -(-(self.size + side - 1) // side)
+
+
+def _patches(side: int, x: jax.Array) -> jax.Array:
+    """All overlapping squares: [batch, H, W, C] -> [batch, H - side + 1, W - side + 1, side^2 C]."""
+    down, right = (pixels - side + 1 for pixels in x.shape[1:3])
+    seen = [x[:, i : i + down, j : j + right] for i in range(side) for j in range(side)]
+    return jnp.concatenate(seen, axis=-1)
+
+
+@functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _gathered_patches(side: int, x: jax.Array) -> jax.Array:
+    """`_patches` in one pass. On a CPU, XLA computes the layer before anew for each slice."""
+    batch, height, width, channels = x.shape
+    pixels = np.arange(height * width, dtype=np.int32).reshape(height, width)
+    seen = np.lib.stride_tricks.sliding_window_view(pixels, (side, side))
+
+    def gather(rows: jax.Array) -> jax.Array:
+        first = pixels.size * jnp.arange(batch, dtype=jnp.int32)
+        return rows.at[first[:, None] + seen.reshape(1, -1)].get(
+            mode="promise_in_bounds", wrap_negative_indices=False
+        )
+
+    return lowering.unfused(gather, x.reshape(-1, channels)).reshape(batch, *seen.shape[:2], -1)
+
+
+@_gathered_patches.defjvp
+def _gathered_patches_jvp(
+    side: int, values: tuple[jax.Array], tangents: tuple[jax.Array]
+) -> tuple[jax.Array, jax.Array]:
+    return _gathered_patches(side, *values), _patches(side, *tangents)
 
 
 def _channels_to_squares(x: jax.Array, side: int) -> jax.Array:

@@ -13,6 +13,7 @@ it, which is the identity for EvoNorm and ReLU otherwise.
 
 import functools
 import math
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,24 @@ from ccl_jax import lowering
 
 NORMS = ("evonorm", "group", "batch", "none")
 EPSILON = 1e-5  # PyTorch's default, and EvoNorm's in the published code
+
+# More rows take long to compile as one sum.
+_MOST_ROWS = 32
+
+
+def _sum_over_pixels(term: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
+    """The sum of `term(*arrays)`, [batch, H, W, C] -> [batch, 1, 1, C].
+
+    On a CPU rows are added as they are computed; XLA's own sum takes a pass for each operation.
+    """
+    if lowering.platform() != "cpu" or not 1 < arrays[0].shape[1] <= _MOST_ROWS:
+        return term(*arrays).sum(axis=(1, 2), keepdims=True)
+    add_rows = lambda *arrays: functools.reduce(operator.add, jnp.unstack(term(*arrays), axis=1))
+    return lowering.unfused(add_rows, *arrays).sum(axis=1)[:, None, None]
+
+
+def _gated(x: jax.Array) -> jax.Array:
+    return x * jnp.clip(x / 6 + 0.5, 0, 1)
 
 
 def group_moments(x: jax.Array, groups: int) -> tuple[jax.Array, jax.Array]:
@@ -40,9 +59,10 @@ def group_moments(x: jax.Array, groups: int) -> tuple[jax.Array, jax.Array]:
         Two arrays [batch, 1, 1, C]: every channel carries the values of its group.
     """
     batch, _, _, channels = x.shape
-    width = channels // groups
-    means = jnp.mean(x, axis=(1, 2)).reshape(batch, groups, width)
-    variances = jnp.var(x, axis=(1, 2)).reshape(batch, groups, width)
+    width, pixels = channels // groups, math.prod(x.shape[1:3])
+    means = _sum_over_pixels(lambda x: x, x) / pixels
+    variances = _sum_over_pixels(lambda x, mean: jnp.square(x - mean), x, means) / pixels
+    means, variances = (each.reshape(batch, groups, width) for each in (means, variances))
     variance = jnp.mean(variances, axis=-1) + jnp.var(means, axis=-1)
     carry = lambda by_group: jnp.repeat(by_group, width, axis=-1)[:, None, None, :]
     return carry(jnp.mean(means, axis=-1)), carry(variance)
@@ -68,13 +88,15 @@ def evonorm_s0(x: jax.Array, scale: jax.Array, shift: jax.Array, groups: int) ->
 
 
 def _evonorm_forward(x, scale, shift, groups):
-    y, mean, std = _over_agents(_forward, groups)(x, scale, shift)
+    y, mean, std = _over_agents(_forward, groups, lowering.platform())(x, scale, shift)
     return y, (x, scale, mean, std)
 
 
 def _evonorm_backward(groups, kept, gradient):
     x, scale, mean, std = kept
-    by_x, by_scale = _over_agents(_backward, groups)(x, gradient, mean, std, scale)
+    by_x, by_scale = _over_agents(_backward, groups, lowering.platform())(
+        x, gradient, mean, std, scale
+    )
     return by_x, by_scale, jnp.sum(gradient.astype(jnp.float32), axis=(0, 1, 2))
 
 
@@ -82,16 +104,16 @@ def _forward(groups, x, scale, shift):
     wide = x.astype(jnp.float32)
     mean, variance = group_moments(wide, groups)
     std = jnp.sqrt(variance + EPSILON)
-    y = wide * jnp.clip(wide / 6 + 0.5, 0, 1) * (scale[None, None, None] / std)
-    return (y + shift[None, None, None]).astype(x.dtype), mean, std
+    factor, shift = scale[None, None, None] / std, shift[None, None, None]
+    y = lowering.unfused(lambda x, factor, shift: _gated(x) * factor + shift, wide, factor, shift)
+    return y.astype(x.dtype), mean, std
 
 
 def _backward(groups, x, gradient, mean, std, scale):
     wide, gradient = x.astype(jnp.float32), gradient.astype(jnp.float32)
     batch, height, width, channels = x.shape
     # By scale and by 1 / std: sums of gradient * x clamp(x / 6 + 1/2, 0, 1).
-    gated = gradient * (wide * jnp.clip(wide / 6 + 0.5, 0, 1))
-    by_channel = jnp.sum(gated, axis=(1, 2), keepdims=True)
+    by_channel = _sum_over_pixels(lambda g, x: g * _gated(x), gradient, wide)
     by_group = (by_channel * scale[None, None, None]).reshape(batch, groups, -1).sum(axis=-1)
     by_group = jnp.repeat(by_group, channels // groups, axis=-1)[:, None, None]
     size = height * width * channels // groups
@@ -104,10 +126,13 @@ def _backward(groups, x, gradient, mean, std, scale):
 
 
 @functools.cache
-def _over_agents(op: Callable[..., tuple[jax.Array, ...]], groups: int) -> Callable[..., Any]:
+def _over_agents(
+    op: Callable[..., tuple[jax.Array, ...]], groups: int, platform: str
+) -> Callable[..., Any]:
     """`op(groups, ...)` of one agent; on TPUs of all that lie side by side in the channels.
 
-    All arrays end in channels, and so do all results.
+    All arrays end in channels, and so do all results. JAX remembers what it has traced of a function, so
+    there is one for each platform.
     """
     # Traced once for each shape instead of in every layer; what is compiled is the same.
     one = jax.jit(functools.partial(op, groups), inline=True)
@@ -122,8 +147,7 @@ def _over_agents(op: Callable[..., tuple[jax.Array, ...]], groups: int) -> Calla
         results = jax.vmap(wide, tuple(x.ndim - 2 for x in folded), out_axes=-2)(*folded)
         return zip(*(lowering.unfold(agents, x) for x in results), strict=True)
 
-    ruled = lowering.with_rule(one, rule)
-    return lambda *arrays: (ruled if lowering.platform() == "tpu" else one)(*arrays)
+    return lowering.with_rule(one, rule) if platform == "tpu" else one
 
 
 evonorm_s0.defvjp(_evonorm_forward, _evonorm_backward)

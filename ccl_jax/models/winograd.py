@@ -1,26 +1,53 @@
-"""Convolutions with 3 x 3 kernels in fewer products: Winograd's minimal filtering, F(2 x 2, 3 x 3).
+"""Convolutions with 3 x 3 kernels in fewer products: Winograd's minimal filtering, F(4 x 4, 3 x 3).
 
-A square of four neighbouring results takes 16 products instead of 36. The factors are sums: of the 4 x 4
-pixels that the square sees, and of weights; and the results are sums of products. With many channels the
-products are those of large matrices, whose arithmetic is most of a convolution's time.
+A tile of 4 x 4 results takes 36 products instead of 144. With the kernel g, and the 6 x 6 pixels d that
+the tile sees, it is
 
-In float32 this is no less exact than a plain convolution, as fewer terms are added up one after another.
+    A^T [(G g G^T) * (B^T d B)] A.
+
+Over all tiles and channels these are 36 matrix products. In float32 the rounding error is two to three
+times that of a plain convolution.
 
 Lavin and Gray, "Fast Algorithms for Convolutional Neural Networks", arXiv 1509.09308.
 """
 
-from collections.abc import Callable, Sequence
+import functools
+import math
+import operator
+from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+
+from ccl_jax.lowering import unfused
 
 Padding = tuple[tuple[int, int], tuple[int, int]]
-# Arrays by their place in H and W.
-Grid = Sequence[Sequence[jax.Array]]
 
-# With fewer channels the sums take longer than they spare, and so do those of weights with few squares.
-_FEWEST_CHANNELS = 32
-_FEWEST_SQUARES = 64
+# The sides of a tile of results, and of the pixels that it sees.
+_TILE, _SEEN = 4, 6
+
+# With fewer channels the transforms of images take longer than they spare, and so does that of the
+# kernel with fewer tiles.
+_FEWEST_CHANNELS = 16
+_FEWEST_TILES = 16
+
+
+def _matrices(points: Sequence[float]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """A and G, which evaluate polynomials at these points and at infinity; B^T, which interpolates."""
+    powers = lambda n: np.vstack([np.vander(points, n, increasing=True), np.eye(n)[-1]])
+    others = [np.delete(points, i) for i in range(len(points))]
+    lagrange = [np.append(np.poly(roots)[::-1], 0) for roots in others]
+    # With the denominators in G, all numbers of A and B are exact in binary.
+    denominators = [np.prod(point - roots) for point, roots in zip(points, others, strict=True)]
+    g = powers(3) / np.array([*denominators, 1])[:, None]
+    return powers(_TILE), g, np.vstack([*lagrange, np.poly(points)[::-1]])
+
+
+# These have half the rounding error of the usual 0, 1, -1, 2, -2.
+_A, _G, _BT = _matrices([0, 0.75, -0.75, 1.5, -1.5])
+_OF_KERNEL = np.kron(_G, _G)
+_OF_REVERSED_KERNEL = _OF_KERNEL[:, ::-1]
 
 
 def fits(
@@ -36,101 +63,87 @@ def fits(
     """
     if kernel[:2] != (3, 3) or dtype.itemsize < 4 or not all(0 <= n <= 2 for n in sum(padding, ())):
         return False
-    height, width = (n + sum(side) - 2 for n, side in zip(images[1:3], padding, strict=True))
-    even = all(n % 2 == 0 for n in (*images[1:3], height, width))
-    squares = images[0] * height * width // 4
-    return even and squares >= _FEWEST_SQUARES and min(kernel[2:]) >= _FEWEST_CHANNELS
+    results = _results(padding, images)
+    tiles = math.prod(-(-n // _TILE) for n in results)
+    mostly_full = 3 * math.prod(results) >= 2 * tiles * _TILE**2
+    enough = images[0] * tiles >= _FEWEST_TILES and min(kernel[2:]) >= _FEWEST_CHANNELS
+    return mostly_full and enough
 
 
 def forward(padding: Padding, images: jax.Array, kernel: jax.Array) -> jax.Array:
     """The convolution: [batch, H, W, C] -> [batch, H', W', features]."""
-    weights = [[kernel[i, j] for j in range(3)] for i in range(3)]
-    return _squares(_seen(padding, images), _along_both(_of_kernel, weights))
+    return _convolve(padding, images, _by_place(_OF_KERNEL, kernel))
 
 
 def by_image(padding: Padding, gradient: jax.Array, kernel: jax.Array) -> jax.Array:
     """The gradient by the images, [batch, H, W, C], of that by the result."""
-    weights = [[kernel[i, j] for j in (2, 1, 0)] for i in (2, 1, 0)]
-    back = [[x.T for x in row] for row in _along_both(_of_kernel, weights)]
-    return _squares(_seen(_way_back(padding), gradient), back)
+    return _convolve(_way_back(padding), gradient, _by_place(_OF_REVERSED_KERNEL, kernel.mT))
 
 
 def by_kernel(padding: Padding, images: jax.Array, gradient: jax.Array) -> jax.Array:
-    """The gradient by the kernel, [3, 3, C, features], of that by the result."""
-    _, height, width, _ = gradient.shape
-    # The padding of `by_image`, so that both read the same array.
-    (top, _), (left, _) = back = _way_back(padding)
-    gradient = _pad(back, gradient)
-    parts = [
-        [gradient[:, i : i + height : 2, j : j + width : 2] for j in (left, left + 1)]
-        for i in (top, top + 1)
+    """The gradient by the kernel, [3, 3, C, features], of that by the result.
+
+    It is the transpose of `by_image`, so that both share the transform of the gradient.
+    """
+    # With a rim that A ignores, images are mostly the array that `forward` has padded.
+    tiles = _to_tiles(np.pad(_A, [(0, 0), (1, 1)]), ((1, 1), (1, 1)), images)
+    # XLA would merge the transposition with the product, for which it then has slower code.
+    products = unfused(jnp.matrix_transpose, tiles) @ _to_tiles(_BT, _way_back(padding), gradient)
+    return _by_place(_OF_REVERSED_KERNEL.T, products).reshape(3, 3, *products.shape[1:])
+
+
+def _convolve(padding: Padding, images: jax.Array, weights: jax.Array) -> jax.Array:
+    """The convolution with a transformed kernel, [36, C, features]."""
+    height, width = _results(padding, images.shape)
+    batch, down, features = len(images), -(-height // _TILE), weights.shape[-1]
+    x = _to_tiles(_BT, padding, images) @ weights
+    x = x.reshape(_SEEN, _SEEN, -1, features)
+    x = unfused(lambda x: _combine(_A.T, jnp.unstack(x, axis=1), 2), x)  # [6, tiles, 4, features]
+    x = x.reshape(_SEEN, batch * down, -1)
+    x = unfused(lambda x: _combine(_A.T, jnp.unstack(x), 1), x)
+    return x.reshape(batch, down * _TILE, -1, features)[:, :height, :width]
+
+
+def _to_tiles(matrix: np.ndarray, padding: Padding, images: jax.Array) -> jax.Array:
+    """M d M^T of the 6 x 6 pixels d of each tile: [batch, H, W, C] -> [36, tiles, C]."""
+    to_whole_tiles = [
+        (before, after + -n % _TILE)
+        for (before, after), n in zip(padding, _results(padding, images.shape), strict=True)
     ]
-    flat = lambda x: x.reshape(-1, x.shape[-1])
-    products = [
-        [flat(x).T @ flat(own) for x, own in zip(*row, strict=True)]
-        for row in zip(_seen(padding, images), _along_both(_of_gradient, parts), strict=True)
-    ]
-    return jnp.stack([jnp.stack(row) for row in _along_both(_to_kernel, products)])
+    x = jnp.pad(images, [(0, 0), *to_whole_tiles, (0, 0)])
+    x = unfused(lambda x: _combine(matrix, _places(x, 1), 2), x)  # [batch, down, 6, W, C]
+    x = unfused(lambda x: _combine(matrix, _places(jnp.moveaxis(x, 2, 0), 3), 1), x)
+    return x.reshape(_SEEN**2, -1, x.shape[-1])
+
+
+def _places(x: jax.Array, axis: int) -> list[jax.Array]:
+    """The first pixel of every tile along an axis, the second, ... the sixth."""
+    length = x.shape[axis] - _SEEN + 1
+    return [jax.lax.slice_in_dim(x, i, i + length, _TILE, axis) for i in range(_SEEN)]
+
+
+def _combine(matrix: np.ndarray, parts: Sequence[jax.Array], axis: int) -> jax.Array:
+    """A matrix times a vector of arrays; its rows become a new axis."""
+    columns = matrix.T.reshape(len(parts), *[1] * axis, -1, *[1] * (parts[0].ndim - axis))
+    terms = (
+        jnp.expand_dims(x, axis) * column.astype(x.dtype)
+        for x, column in zip(parts, columns, strict=True)
+    )
+    return functools.reduce(operator.add, terms)
+
+
+def _by_place(matrix: np.ndarray, kernel: jax.Array) -> jax.Array:
+    """A matrix times the places of a kernel: [..., C, features] -> [rows, C, features]."""
+    found = matrix.astype(kernel.dtype) @ kernel.reshape(matrix.shape[1], -1)
+    return found.reshape(-1, *kernel.shape[-2:])
+
+
+def _results(padding: Padding, images: tuple[int, ...]) -> list[int]:
+    """H' and W'."""
+    return [n + sum(side) - 2 for n, side in zip(images[1:3], padding, strict=True)]
 
 
 def _way_back(padding: Padding) -> Padding:
     """Of results, for the gradient by the images."""
     (top, bottom), (left, right) = padding
     return (2 - top, 2 - bottom), (2 - left, 2 - right)
-
-
-def _pad(padding: Padding, images: jax.Array) -> jax.Array:
-    """Zeros around the pixels. XLA writes the result to memory.
-
-    Otherwise it would compute anew, for each of the 16 sums, the layer that the images come from.
-    """
-    return jax.lax.optimization_barrier(jnp.pad(images, ((0, 0), *padding, (0, 0))))
-
-
-def _seen(padding: Padding, images: jax.Array) -> Grid:
-    """Sums of the 4 x 4 pixels that each square of results sees: 4 x 4 of [batch, H'/2, W'/2, C]."""
-    images = _pad(padding, images)
-    height, width = (side - 2 for side in images.shape[1:3])
-    pixels = [
-        [images[:, i : i + height : 2, j : j + width : 2] for j in range(4)] for i in range(4)
-    ]
-    return _along_both(_of_pixels, pixels)
-
-
-def _squares(pixels: Grid, weights: Grid) -> jax.Array:
-    """Results in their places, [batch, H', W', features]."""
-    products = [
-        [x @ own for x, own in zip(*row, strict=True)] for row in zip(pixels, weights, strict=True)
-    ]
-    rows = [jnp.stack(row, 3) for row in _along_both(_to_results, products)]
-    batch, height, width, _, features = rows[0].shape
-    return jnp.stack(rows, 2).reshape(batch, 2 * height, 2 * width, features)
-
-
-def _along_both(transform: Callable[..., Sequence[jax.Array]], grid: Grid) -> Grid:
-    """A transform of arrays in a row, along W and then along H."""
-    columns = zip(*(transform(*row) for row in grid), strict=True)
-    return list(zip(*(transform(*column) for column in columns), strict=True))
-
-
-def _of_pixels(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> list[jax.Array]:
-    return [a - c, b + c, c - b, b - d]
-
-
-def _of_kernel(a: jax.Array, b: jax.Array, c: jax.Array) -> list[jax.Array]:
-    return [a, (a + b + c) / 2, (a - b + c) / 2, c]
-
-
-def _to_results(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> list[jax.Array]:
-    return [a + b + c, b - c - d]
-
-
-# The transposes of the last two.
-
-
-def _to_kernel(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> list[jax.Array]:
-    return [a + (b + c) / 2, (b - c) / 2, (b + c) / 2 + d]
-
-
-def _of_gradient(a: jax.Array, b: jax.Array) -> list[jax.Array]:
-    return [a, a + b, a - b, -b]

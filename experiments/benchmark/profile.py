@@ -23,8 +23,11 @@ LIMIT = "arithmetic"
 # Gossip, updates, losses and reports.
 REST = "outside of layers"
 
-# An instruction's name, and where in the Python program it comes from.
-_INSTRUCTION = re.compile(r'^\s+(?:ROOT )?%?([\w.\-]+) = .*op_name="([^"]*)"', re.MULTILINE)
+# An instruction's name, and where in the Python program it comes from. The time of a call is that of
+# what is in it.
+_INSTRUCTION = re.compile(
+    r'^\s+(?:ROOT )?%?([\w.\-]+) = (?!.* call\().*op_name="([^"]*)"', re.MULTILINE
+)
 
 
 def seconds(program: Program, steps: int) -> Counter[tuple[str, str]]:

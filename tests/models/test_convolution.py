@@ -70,7 +70,9 @@ def test_equals_jax(lowering, strides, padding, groups, channels, features, size
         found = jax.jit(everything, static_argnums=0)(ours, images, kernels)
     expected = jax.jit(everything, static_argnums=0)(theirs, images, kernels)
     assert asked
-    close = lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-4)
+    # Winograd's form rounds up to three times as much; test_winograd.py has it in float64.
+    atol = 3e-4 if platform == "cpu" and channels >= 16 else 1e-4
+    close = lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=atol)
     jax.tree.map(close, found, expected)
 
 
@@ -129,15 +131,10 @@ def convolutions(images, kernel):
     return re.findall(r"stablehlo.convolution.*?: \(tensor<(\d+)x.*?, tensor<(.*?)xf32>\)", text)
 
 
-def test_16_features_are_computed_in_a_form_that_fills_the_vectors(monkeypatch):
-    """32 features, of kernels one column wider; or, in smaller vectors, from 17 channels."""
-    monkeypatch.setattr(cpu_convolution, "_has_avx512", lambda: True)
+def test_16_features_are_computed_in_a_form_that_fills_the_vectors():
+    """32 features, of kernels one column wider."""
     back, by_kernel = convolutions((2, 4, 4, 16), (3, 3, 16, 16))
     assert back == ("2", "3x4x16x32") and by_kernel == ("16", "4x2x2x32")
-    monkeypatch.setattr(cpu_convolution, "_has_avx512", lambda: False)
-    jax.clear_caches()
-    back, by_kernel = convolutions((2, 4, 4, 16), (3, 3, 16, 16))
-    assert back == ("2", "3x3x17x16") and by_kernel == ("16", "4x2x2x32")
     with convolution.as_defined():
         sizes = [kernel for _, kernel in convolutions((2, 4, 4, 16), (3, 3, 16, 16))]
     assert sizes == ["3x3x16x16", "2x4x4x16"]
@@ -153,9 +150,9 @@ def test_a_kernel_of_one_pixel_is_multiplied():
 
 
 def test_kernel_gradients_are_made_of_few_images_at_a_time():
-    """12 images of 32 x 32 x 16 numbers are two caches full, and three times the fewest images."""
-    _, *parts = convolutions((12, 32, 32, 16), (3, 3, 16, 32))
-    assert parts == [("16", "32x32x4x32")] * 3
+    """12 images of 32 x 64 x 8 numbers are three caches full, and three times the fewest images."""
+    _, *parts = convolutions((12, 32, 64, 8), (3, 3, 8, 32))
+    assert parts == [("8", "32x64x4x32")] * 3
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from ccl_jax.models import convolution, winograd
-from ccl_jax.models.cpu_convolution import Window, plain
 
 SAME, VALID = ((1, 1), (1, 1)), ((0, 0), (0, 0))
 
@@ -27,23 +26,29 @@ def exact(padding, images, kernel, gradient):
     return result, by_image[:, top : top + height, left : left + width], by_kernel
 
 
-@pytest.mark.parametrize("padding", [SAME, VALID, ((2, 0), (0, 2))])
-def test_is_no_less_exact_than_a_plain_convolution(padding):
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize(
+    "padding, image", [(SAME, (8, 12)), (VALID, (10, 7)), (((2, 0), (0, 1)), (5, 4))]
+)
+def test_differs_from_the_definition_by_rounding(padding, image, dtype):
+    """With tiles that are whole and that are cut. A plain convolution of this size errs by 3 eps."""
     rng = np.random.default_rng(0)
-    draw = lambda *shape: jnp.asarray(rng.standard_normal(shape, np.float32))
-    images, kernel = draw(4, 10, 8, 32), draw(3, 3, 32, 48)
-    convolve = lambda x, k: plain(Window((1, 1), padding), x, k)
-    result, back = jax.vjp(convolve, images, kernel)
-    gradient = draw(*result.shape)
-    found = (
-        winograd.forward(padding, images, kernel),
-        winograd.by_image(padding, gradient, kernel),
-        winograd.by_kernel(padding, images, gradient),
-    )
-    truth = exact(padding, images, kernel, gradient)
-    for ours, theirs, want in zip(found, (result, *back(gradient)), truth, strict=True):
-        error = lambda x, want=want: np.linalg.norm(x - want) / np.linalg.norm(want)
-        assert error(ours) < max(1.5 * error(theirs), 3e-7)
+    draw = lambda *shape: rng.standard_normal(shape).astype(dtype)
+    results = np.add(image, np.sum(padding, axis=1)) - 2
+    given = draw(4, *image, 32), draw(3, 3, 32, 48), draw(4, *results, 48)
+
+    def all_three(images, kernel, gradient):
+        return (
+            winograd.forward(padding, images, kernel),
+            winograd.by_image(padding, gradient, kernel),
+            winograd.by_kernel(padding, images, gradient),
+        )
+
+    with jax.enable_x64(dtype == "float64"):
+        found = jax.device_get(jax.jit(all_three)(*given))
+    for ours, want in zip(found, exact(padding, *given), strict=True):
+        assert ours.dtype == dtype and ours.shape == want.shape
+        assert np.linalg.norm(ours - want) < 9 * np.finfo(dtype).eps * np.linalg.norm(want)
 
 
 @pytest.mark.parametrize(
@@ -51,9 +56,10 @@ def test_is_no_less_exact_than_a_plain_convolution(padding):
     [
         (SAME, (8, 8, 8, 64), (3, 3, 64, 64), "float32", True),
         (SAME, (8, 8, 8, 64), (3, 3, 64, 64), "bfloat16", False),
-        (SAME, (8, 8, 8, 16), (3, 3, 16, 64), "float32", False),
-        (SAME, (8, 7, 8, 64), (3, 3, 64, 64), "float32", False),  # an odd column
-        (SAME, (8, 2, 2, 64), (3, 3, 64, 64), "float32", False),
+        (SAME, (8, 8, 8, 8), (3, 3, 8, 64), "float32", False),
+        (SAME, (8, 7, 8, 64), (3, 3, 64, 64), "float32", True),
+        (SAME, (8, 5, 5, 64), (3, 3, 64, 64), "float32", False),  # mostly padding
+        (SAME, (8, 4, 4, 64), (3, 3, 64, 64), "float32", False),
         (((3, 3), (3, 3)), (8, 8, 8, 64), (3, 3, 64, 64), "float32", False),
         (SAME, (8, 8, 8, 64), (1, 1, 64, 64), "float32", False),
     ],
@@ -63,9 +69,9 @@ def test_where_it_is_used(padding, images, kernel, dtype, expected):
 
 
 def test_a_cpu_computes_a_layer_and_its_gradients_so():
-    """Without a convolution, and with 16 products in each of the three."""
+    """Without a convolution, and with one batch of products in each of the three."""
     convolve = lambda x, k: jnp.square(convolution.convolve(x, k, padding=SAME)).sum()
     shapes = [jax.ShapeDtypeStruct(s, jnp.float32) for s in ((4, 8, 8, 32), (3, 3, 32, 32))]
     text = jax.jit(jax.grad(convolve, (0, 1))).lower(*shapes).as_text()
     assert "stablehlo.convolution" not in text
-    assert text.count("stablehlo.dot_general") == 3 * 16
+    assert text.count("batching_dims") == 3
