@@ -16,7 +16,7 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -53,6 +53,8 @@ __all__ = [
     "shapes",
     "to_torch",
 ]
+
+Made = TypeVar("Made")
 
 MODELS: dict[str, Callable[..., nn.Module]] = {
     "digits-cnn": SmallCNN,
@@ -123,6 +125,30 @@ def make(
     return build(num_classes=num_classes, dtype=dtype, **published)
 
 
+def is_built_in(model: Model) -> bool:
+    """Whether a model's class is one of this package, and not a user's own."""
+    return type(model).__module__.startswith(f"{__name__}.")
+
+
+def shared_by_runs(fn: Callable[..., Made]) -> Callable[..., Made]:
+    """Decorator that remembers `fn(model, ...)` of built-in models, so that runs trace it once.
+
+    A user's model may have changed since the last run, and a pretrained one is too large to keep.
+    """
+    cached = functools.lru_cache(maxsize=8)(fn)
+
+    @functools.wraps(fn)
+    def call(model: Model, *args: Any, **named: Any) -> Made:
+        try:
+            hash((model, args, *named.values()))
+        except TypeError:
+            return fn(model, *args, **named)
+        shared = isinstance(model, nn.Module) and is_built_in(model)
+        return (cached if shared else fn)(model, *args, **named)
+
+    return call
+
+
 def init(model: Model, key: jax.Array, image_shape: tuple[int, int, int]) -> tuple[dict, dict]:
     """Draws one agent's parameters.
 
@@ -190,6 +216,7 @@ def _fitting(image_shape: tuple[int, int, int]) -> Iterator[str]:
             yield name
 
 
+@shared_by_runs
 def forward_bytes(model: Model, image_shape: tuple[int, int, int], batch_size: int) -> int:
     """How many bytes all operations of one forward pass give, as a measure of the memory of a step.
 
@@ -279,7 +306,7 @@ def apply_eval(
 def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, Any]) -> Any:
     forward = lambda variables, images: model.apply(variables, images, **options)
     # Models of users may have layers of flax or JAX, whose convolutions are slow there.
-    if platform() == "cpu" and not type(model).__module__.startswith(f"{__name__}."):
+    if platform() == "cpu" and not is_built_in(model):
         forward = with_own_convolutions(forward)
     try:
         return forward(variables, images)

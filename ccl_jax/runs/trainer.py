@@ -347,7 +347,9 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
         evaluator = evaluation.Evaluator(*run.seen, plan=plan, **about)
         if capabilities is None or capabilities.how == "gossip":
             gossip = make_gossip(topology, plan, min(feed.steps, MOST_ROUNDS))
-            evaluate_gossiped = lambda state: evaluator(*gossip(models_of(state), state.step))
+            evaluate_gossiped = lambda state: evaluator(
+                *gossip(models_of(state), state.step), with_mean=False
+            )
     return loop.Options(
         epochs=config.epochs,
         evaluate=lambda state: evaluator(*models_of(state)),

@@ -174,12 +174,16 @@ class Evaluator:
         self._chunks: dict[int, Any] = {}
         self._workers, self._skipped = workers, feeds.Skipped(max_unreadable)
 
-    def __call__(self, params: PyTree, model_state: PyTree) -> Evaluation:
+    def __call__(
+        self, params: PyTree, model_state: PyTree, *, with_mean: bool = True
+    ) -> Evaluation:
         """Evaluates all agents' models and their mean; all processes must call it.
 
         Args:
           params: Leaves `[agents, ...]`, where the plan has put them.
           model_state: Likewise.
+          with_mean: If False, the mean model sees no image: its accuracy and loss are NaN, and
+            registered metrics are left out.
         """
         plan = self._plan
         stacked = plan.on_mesh((params, model_state))
@@ -201,10 +205,10 @@ class Evaluator:
         # them.
         several = np.int32(plan.blocks * together)
         all_shares = np.broadcast_to(several * np.arange(shape[1])[None, :, None], shape)
-        each_one = np.arange(shares)
+        each_one, of_mean = np.arange(shares), np.int32(with_mean)
         classes = self._dataset.num_classes
         hits, losses = np.zeros((plan.blocks, block, classes)), np.zeros((plan.blocks, block))
-        whole, sizes = np.zeros(2), np.zeros(classes, np.int64)
+        whole, sizes = np.full(2, 0.0 if with_mean else np.nan), np.zeros(classes, np.int64)
         for labels, chunk in self._images(shares):
             # All are under way before the first result is waited for.
             first = plan.each(all_shares.ravel())
@@ -212,7 +216,7 @@ class Evaluator:
                 start: share(stacked, self._frozen, chunk, start, first, several)
                 for start in range(0, block, together)
             }
-            found_mean = share(mean, self._frozen, chunk, 0, plan.each(each_one), np.int32(1))
+            found_mean = share(mean, self._frozen, chunk, 0, plan.each(each_one), of_mean)
             found, found_mean = plan.fetch((found, found_mean))
             for start, sums in found.items():
                 models = slice(start, start + together)
@@ -222,7 +226,7 @@ class Evaluator:
             whole += [np.asarray(x, np.float64).sum() for x in found_mean[:2]]
             real = labels != feeds.PADDING
             sizes += np.bincount(labels[real], minlength=classes)
-            if metrics.REGISTRY:
+            if metrics.REGISTRY and with_mean:
                 logits.append((_in_order([*found.values()], found_mean, shape)[real], labels[real]))
         size, hits = sizes.sum(), hits.reshape(agents, classes)
         distance = math.sqrt(np.asarray(plan.fetch(squares), np.float64).mean())
@@ -344,7 +348,7 @@ def programs(
             return jax.lax.fori_loop(0, several, show, none)
 
         cut = lambda x: jax.lax.dynamic_slice_in_dim(x, start, together)
-        return jax.vmap(one_model)(jax.tree.map(cut, stacked), first)
+        return lowering.over_agents(one_model)(jax.tree.map(cut, stacked), first)
 
     def mean_over_agents(x):
         # Each device sums a part of the numbers, in the order of the agents: sums are the same on any
@@ -401,7 +405,7 @@ def forget_own(model: Model) -> None:
     In a notebook, a cell may have changed a function that the model calls. The model is then equal to
     that of before, and its programs would go on with the old function.
     """
-    if not type(model).__module__.startswith(f"{models.__name__}."):
+    if not models.is_built_in(model):
         programs.cache_clear()
         _in_batches_compiled.cache_clear()
 

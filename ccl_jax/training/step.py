@@ -105,10 +105,8 @@ def init_state(
     agents, whole = network.topology.agents, network.whole()
     objective = objective.on(network)
 
-    def build(key, given):
-        init_key, run_key = jax.random.split(key)
-        drawn, model_state = models.init(model, init_key, image_shape)
-        params, model_state = trees.stack((drawn if given is None else given, model_state), agents)
+    def build(variables, run_key):
+        params, model_state = trees.stack(variables, agents)
         algorithm_state = algorithm.init(params, Round(whole, 0))
         contracts.check_start(algorithm_state, agents)
         one = jax.tree.map(lambda x: x[0], (params, model_state))
@@ -122,11 +120,8 @@ def init_state(
         zero = jnp.int32(0)
         return TrainState(zero, params, model_state, algorithm_state, kept, Memory(), run_key)
 
-    # One compilation instead of one for every small operation; on a CPU, random numbers that are
-    # drawn once are not worth optimising.
-    cpu = jax.default_backend() == "cpu"
-    options = {"xla_backend_optimization_level": 0} if cpu else None
-    state = jax.jit(build, compiler_options=options)(key, params)
+    draw = _make_draw(model, image_shape)
+    state = _for_one_call(build)(*draw(key, params))
     if not network.remembers:
         return state._replace(memory=Memory.before(Memory()))
     # What the network will remember, from a step that is traced and not run.
@@ -142,6 +137,24 @@ def init_state(
     batch = Batch(shape(jnp.float32, *image_shape), shape(jnp.int32), shape(bool))
     memory = jax.eval_shape(step, state, batch)[0].memory
     return state._replace(memory=Memory.before(memory))
+
+
+@models.shared_by_runs
+def _make_draw(model: Model, image_shape: tuple[int, ...]) -> Callable[..., Any]:
+    """`draw(key, params or None) -> ((params, model_state), the run's key)`, for runs of any method."""
+
+    def draw(key: jax.Array, given: PyTree) -> tuple[PyTree, jax.Array]:
+        init_key, run_key = jax.random.split(key)
+        drawn, model_state = models.init(model, init_key, image_shape)
+        return (drawn if given is None else given, model_state), run_key
+
+    return _for_one_call(draw)
+
+
+def _for_one_call(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """One compilation instead of one for every small operation; on a CPU not worth optimising."""
+    cpu = jax.default_backend() == "cpu"
+    return jax.jit(fn, compiler_options={"xla_backend_optimization_level": 0} if cpu else None)
 
 
 def make_step(

@@ -293,3 +293,16 @@ def test_a_registered_model_has_a_name_that_no_other_has(monkeypatch):
     assert models.MODELS["one-layer"] is OneLayer
     with pytest.raises(ValueError, match="vgg11"):
         models.register("vgg11")(OneLayer)
+
+
+def test_runs_share_what_is_made_of_built_in_models_only():
+    built_in = models.make("resnet8", 10)
+
+    class Own(type(built_in)):
+        pass
+
+    make = models.shared_by_runs(lambda model: object())
+    assert make(built_in) is make(models.make("resnet8", 10))
+    assert make(built_in) is not make(models.make("resnet8", 11))
+    for model in (Own(10, (1,), 16), built_in.clone(blocks=[1])):
+        assert make(model) is not make(model)

@@ -307,3 +307,11 @@ def test_summary_of_known_numbers():
             "consensus_distance": 0.1,
         }
     )
+
+
+def test_agents_are_evaluated_alike_without_the_mean_model():
+    evaluator, params = Evaluator(MODEL, dataset(), batch_size=5), agents_params()
+    whole, agents = evaluator(params, {}), evaluator(params, {}, with_mean=False)
+    np.testing.assert_array_equal(agents.local_accuracy, whole.local_accuracy)
+    np.testing.assert_array_equal(agents.local_loss, whole.local_loss)
+    assert np.isnan([agents.consensus_accuracy, agents.consensus_loss]).all()
