@@ -57,7 +57,7 @@ def check_fork() -> None:
         )
 
 
-def _jax_has_started() -> bool:
+def jax_has_started() -> bool:
     """Whether JAX has its devices, after which it refuses another number of them."""
     before = jax.config.values["jax_num_cpu_devices"]
     try:
@@ -71,14 +71,14 @@ def _jax_has_started() -> bool:
 def _before_fork() -> None:
     """Remembers, for the new process, in which one JAX has started."""
     global _jax_started_in
-    if _jax_has_started():
+    if jax_has_started():
         _jax_started_in = os.getpid()
 
 
 def _forked_before_import() -> bool:
     """Whether JAX has started and its threads are missing; False where the system does not tell."""
     threads = Path("/proc/self/task")
-    return threads.exists() and len(list(threads.iterdir())) == 1 and _jax_has_started()
+    return threads.exists() and len(list(threads.iterdir())) == 1 and jax_has_started()
 
 
 # The process in which JAX had started when the last one was forked; None if it had not.

@@ -17,7 +17,7 @@ from ccl_jax.data import partition
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.runs import run_data, statistics
+from ccl_jax.runs import drawing, run_data, statistics
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.provenance import made_with
@@ -53,7 +53,11 @@ def write_data(run: Run) -> None:
     if run.data.sites is not None:
         title = f"{config.data_name}, images of each site"
     of_split = tuple(map(tuple, counts.tolist())), title, run.dataset.class_names
-    _draw(run, "partition.png", lambda file: file.write_bytes(_picture_of_split(*of_split)))
+    _draw(run, "partition.png", lambda: functools.partial(_draw_split, *of_split))
+
+
+def _draw_split(*of_split: Any, path: Path) -> None:
+    path.write_bytes(_picture_of_split(*of_split))
 
 
 @functools.lru_cache(maxsize=1)
@@ -87,10 +91,10 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
             "and no longer learn; try a lower --lr or another --seed"
         )
     curve = {config.label: rows}
-    draw = lambda file: plots.accuracy_curves(curve, file, local_steps=config.local_steps)
-    _draw(run, "accuracy.png", draw)
+    plot = functools.partial(plots.accuracy_curves, curve, local_steps=config.local_steps)
+    _draw(run, "accuracy.png", lambda: plot)
     if variables and (config.lambda_m or config.lambda_d or config.measure_heterogeneity):
-        _draw(run, "features.png", lambda file: draw_features(run, variables, file))
+        _draw(run, "features.png", lambda: _plot_of_features(run, variables))
     return summary
 
 
@@ -113,10 +117,16 @@ def draw_features(run: Run, variables: dict[str, Any], file: Path) -> None:
 
     `variables` are the agents' models, leaves `[agents, ...]`.
     """
+    if plot := _plot_of_features(run, variables):
+        plot(path=file)
+
+
+def _plot_of_features(run: Run, variables: dict[str, Any]) -> drawing.Plot | None:
+    """Computes what `draw_features` shows; None where nobody has a neighbour."""
     topology = run.network.topology
     pairs = np.argwhere(topology.mask)
     if not len(pairs):
-        return
+        return None
     hop, one, slot = pairs[0]
     pair = (int(one), int(topology.neighbors[hop, one, slot]))
     labels = run.dataset.test_labels
@@ -126,21 +136,22 @@ def draw_features(run: Run, variables: dict[str, Any], file: Path) -> None:
     images = jax.numpy.asarray(run_data.test_images(run.dataset, chosen))
     info, pick = DatasetInfo.of(run.dataset), lambda k: jax.tree.map(lambda x: x[k], variables)
     of = lambda k: evaluation.features_and_logits(run.model, info, pick(k), images)[0]
-    plots.features(
+    return functools.partial(
+        plots.features,
         tuple(f"agent {k}" for k in pair),
         np.stack([of(k) for k in pair]),
         labels[chosen],
         run.dataset.class_names,
-        file,
-        f"{run.config.label}: features of two neighbours on the same test images",
+        title=f"{run.config.label}: features of two neighbours on the same test images",
     )
 
 
-def _draw(run: Run, name: str, draw: Callable[[Path], None]) -> None:
+def _draw(run: Run, name: str, make_plot: Callable[[], drawing.Plot | None]) -> None:
     """Draws a figure of a run, if figures are wanted; one that fails is a warning."""
     if hosts.is_first() and run.config.figures:
         with plots.attempt(run.directory.path / "figures" / name):
-            draw(run.directory.figures / name)  # Which makes the folder.
+            if plot := make_plot():
+                drawing.draw(run.directory.figures / name, plot)  # Which makes the folder.
 
 
 def summarize(

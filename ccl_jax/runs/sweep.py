@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from ccl_jax import plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import console, curves, pool, run_data, trainer
+from ccl_jax.runs import console, curves, drawing, pool, run_data, trainer
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -212,9 +212,18 @@ def compare(
     runs: dict[str, Config] = {}
     for name, each in reversed([*methods.items()]):
         runs |= by_seed(each, below=name)
-    workdir, ended = train_all(config, runs, dataset)
     labels = [each.label for each in methods.values()]
-    ended.sort(key=lambda run: labels.index(run.config.label))
+    # Trackers are given the figures of a run when it ends.
+    can_wait = all(each.figures and not each.track for each in methods.values())
+    with drawing.in_background() if can_wait else contextlib.nullcontext():
+        workdir, ended = train_all(config, runs, dataset)
+        ended.sort(key=lambda run: labels.index(run.config.label))
+        _show(config, workdir, ended, labels)
+    return workdir, ended
+
+
+def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: list[str]) -> None:
+    """Prints the results of a comparison, and draws them."""
     if hosts.is_first() and (summaries := done(_results(ended))):
         if config.seeds == 1:
             workdir.write_json("comparison.json", {each["label"]: each for each in summaries})
@@ -229,7 +238,6 @@ def compare(
         split = ended[0].directory.path / "figures" / "partition.png"
         if split.exists():  # Not with --nofigures.
             print(f"data partition: {split}")
-    return workdir, ended
 
 
 def _results(ended: Sequence[Ended]) -> list[Result]:
@@ -270,8 +278,11 @@ def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None
             rows.setdefault(run.config.label, []).append(run.directory.read_metrics())
         rows = {name: _lasting(own) for name, own in rows.items()}
         file = workdir.figures / "accuracy.png"  # Which makes the folder.
-        curves.draw(rows, file, title, config.local_steps)
-        print(f"accuracy against {plots.step_unit(config.local_steps)}: {file}")
+        plot = functools.partial(curves.draw, rows, title=title, local_steps=config.local_steps)
+        drawing.draw(file, plot)
+        drawing.finish()
+        if file.is_file():
+            print(f"accuracy against {plots.step_unit(config.local_steps)}: {file}")
 
 
 def _lasting(seeds: list[list[Row]]) -> list[list[Row]]:

@@ -160,7 +160,7 @@ def test_a_table_of_means_and_standard_deviations():
 def test_the_figure_of_several_seeds_shows_all(tmp_path, monkeypatch, capsys):
     """Two that trained to the end, and one that diverged; evaluated at epochs 1 and 2, or 2 alone."""
     drawn = {}
-    keep = lambda curves, *rest: drawn.update(curves)
+    keep = lambda curves, path, *rest: (drawn.update(curves), path.touch())
     monkeypatch.setattr(sweep.plots, "accuracy_curves", keep)
     names = ("local_accuracy_mean", "local_accuracy_min", "local_accuracy_max")
     row = lambda epoch, value: {
