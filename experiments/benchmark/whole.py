@@ -69,7 +69,8 @@ def runs(folder: Path, data_dir: str | None, scaling: bool = False) -> list[Run]
     noise = f"--data_dir={folder / 'noise'}"
     return [
         Run("digits, digits-cnn, 60 epochs", "digits", CCL),
-        Run("Fashion-MNIST, LeNet-5, 2 epochs", "fmnist", (*CCL, "--epochs=2", *place)),
+        Run("digits, three methods", "digits", ()),
+        Run("Fashion-MNIST, LeNet-5, 10 epochs", "fmnist", (*CCL, "--epochs=10", *place)),
         Run("noise as CIFAR-10, ResNet-20, 1 epoch", "cifar10", (*CCL, "--epochs=1", noise)),
     ]
 
@@ -113,9 +114,11 @@ def measure(run: Run, workdir: Path, programs: Path) -> dict[str, Any]:
         error = said.decode(errors="replace").strip().splitlines()[-1:] or ["it said nothing"]
         kind = LeftOut if process.returncode == 2 else ChildProcessError
         raise kind(error[0])
-    summary = RunDirectory(workdir).summary()
+    places = RunDirectory(workdir).below() or ["."]  # A comparison has several runs, CCL first.
+    summaries = [RunDirectory(workdir / place).summary() for place in places]
+    summary, total = summaries[0], lambda name: sum(each[name] for each in summaries)
     spent = [compiling - began]
-    spent += [summary[f"seconds_{name}"] for name in ("compile", "training", "evaluation")]
+    spent += [total(f"seconds_{name}") for name in ("compile", "training", "evaluation")]
     spent += [ended - began - sum(spent)]
     # Results are shared: without the paths of this machine.
     hide = lambda flag: "--data_dir=DIR" if flag.startswith("--data_dir=") else flag
@@ -125,9 +128,10 @@ def measure(run: Run, workdir: Path, programs: Path) -> dict[str, Any]:
         "seconds_total": ended - began,
         "cpu_seconds": used.ru_utime + used.ru_stime,
         **{f"seconds_{part}": seconds for part, seconds in zip(PARTS, spent, strict=True)},
-        "seconds_first_step": sum(spent[:2]),
+        "seconds_first_step": spent[0] + summary["seconds_compile"],
         "rss_peak_bytes": workload.peak_bytes(used),
-        **{name: summary[name] for name in ("model", "dataset", "agents", "epochs", "steps")},
+        **{name: summary[name] for name in ("model", "dataset", "agents", "epochs")},
+        "steps": total("steps"),
         "device": summary["device"],
         **record.machine(),
         "made_with": summary["made_with"] | {"command": public},

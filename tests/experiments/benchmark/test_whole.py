@@ -34,6 +34,14 @@ def test_parts_add_up_and_the_second_run_finds_programs(tmp_path):
         assert fields["run"] == "digits" and fields["agents"] == 2
 
 
+@pytest.mark.slow
+def test_the_runs_of_a_comparison_are_added(tmp_path):
+    run = Run("digits", "digits", SMALL[len(whole.CCL) :])
+    fields = whole.measure(run, tmp_path / "run", tmp_path / "programs")
+    assert fields["steps"] == 3 * 23
+    assert fields["seconds_first_step"] < fields["seconds_start"] + fields["seconds_compile"]
+
+
 def test_noise_is_read_as_cifar10(tmp_path):
     whole.write_cifar10(tmp_path / "cifar10", images=20)
     dataset = datasets.load("cifar10", tmp_path / "cifar10")
