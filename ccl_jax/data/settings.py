@@ -112,3 +112,13 @@ class DataSettings:
     label_column: str | None = setting(
         None, "column with the labels in a file of labels; default: found", may_differ=True
     )
+    group_column: str | None = setting(
+        None,
+        "column of a label file whose groups (for example patients) stay on one side of the split into "
+        "training and test images, or none; default: a column such as patient_id or lesion_id",
+    )
+    site_column: str | None = setting(
+        None,
+        "column of a label file that names the site of each image, or none; default: a column such as "
+        "site or hospital",
+    )

@@ -13,6 +13,7 @@ import optax
 from ccl_jax import algorithms, graphs, models, settings, training
 from ccl_jax.algorithms import capabilities
 from ccl_jax.data import augment, datasets, feeds
+from ccl_jax.data._class_weights import class_weights
 from ccl_jax.devices import environment, hosts, memory, parallel
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
@@ -146,6 +147,8 @@ def build(
     network, objective, schedule = _make_parts(
         config, dataset.num_classes, steps, plan.blocks, sites
     )
+    weights_by_class = class_weights(config.class_weights, dataset.class_names, data.class_totals)
+    objective = dataclasses.replace(objective, class_weights=weights_by_class)
     if config.final_merge:
         make_merge(network.topology, plan)  # Raises where models cannot be merged.
     weights = fine_tuning.checksum(config, dataset.num_classes)

@@ -53,6 +53,11 @@ class Data:
     batch_size: int = _USUAL_BATCH
     sites: "Sites | None" = None
 
+    @property
+    def class_totals(self) -> np.ndarray:
+        """`[classes]` numbers of training images, summed over all agents."""
+        return self.report["samples_by_agent_and_class"].sum(axis=0)
+
 
 def load(config: Config, dataset: AnyDataset | None = None, format: int = formats.FORMAT) -> Data:
     """Loads and splits the data of a run.

@@ -66,10 +66,7 @@ def make_loss_fn(model: Model, objective: Objective) -> Callable[..., Any]:
             parts[name], memory = entry.value_and_memory(own, needed, distance, **options)
             if entry.memory is not None:
                 memories[name] = memory
-        total = cross_entropy
-        if smoothing := objective.label_smoothing:
-            of_any_class = jax.nn.logsumexp(logits, axis=-1) - logits.mean(axis=-1)
-            total += smoothing * (losses.masked_mean(of_any_class, batch.mask) - cross_entropy)
+        total = _classification_loss(objective, own, per_sample)
         # A loss of weight 0 stays out of the sum: 0 * inf would be NaN.
         for name, weight in objective.weights.items():
             total += rise * weight * parts[name]
@@ -81,6 +78,23 @@ def make_loss_fn(model: Model, objective: Objective) -> Callable[..., Any]:
         return total, Seen(cross_entropy, parts, correct, model_state, kept)
 
     return loss_fn
+
+
+def _classification_loss(
+    objective: Objective, outputs: losses.Own, cross_entropies: jax.Array
+) -> jax.Array:
+    """The mean of the per-sample cross-entropies, with class weights and label smoothing."""
+
+    def weighted_mean(values: jax.Array) -> jax.Array:
+        if objective.class_weights:
+            values *= jnp.asarray(objective.class_weights, values.dtype)[outputs.labels]
+        return losses.masked_mean(values, outputs.mask)
+
+    loss = weighted_mean(cross_entropies)
+    if smoothing := objective.label_smoothing:
+        uniform = jax.nn.logsumexp(outputs.logits, axis=-1) - outputs.logits.mean(axis=-1)
+        loss += smoothing * (weighted_mean(uniform) - loss)
+    return loss
 
 
 def make_gradient_fn(model: Model, objective: Objective) -> Callable[..., Any]:

@@ -61,6 +61,8 @@ class Objective(LossSettings, _Classes):
       loss_options: By name, options of losses, such as a temperature; default: each loss's own.
       local_steps: Steps from one exchange to the next, the network's: a loss may need other things
         where agents work alone. `on` gives an objective that of a network.
+      class_weights: The weight of each class in the cross-entropy; () weights all classes equally.
+        The reported cross-entropy is always unweighted.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -71,11 +73,17 @@ class Objective(LossSettings, _Classes):
     feature_losses: tuple[tuple[str, float], ...] = ()
     loss_options: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     local_steps: int = 1
+    class_weights: tuple[float, ...] = dataclasses.field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
         ranges.check_range("lambda_warmup_steps", self.lambda_warmup_steps, ranges.at_least(0))
         ranges.check_range("local_steps", self.local_steps, ranges.COUNT)
+        if self.class_weights and len(self.class_weights) != self.num_classes:
+            raise ValueError(
+                f"class_weights has {len(self.class_weights)} entries. Pass one weight for each of the "
+                f"{self.num_classes} classes."
+            )
         names = [name for name, _ in self.feature_losses]
         for name, weight in self.feature_losses:
             entry = losses.get(name)

@@ -49,6 +49,11 @@ class TrainingSettings:
         "linear warm-up of the weights of feature losses, in epochs",
         ranges.at_least(0),
     )
+    class_weights: str | None = of_method(
+        None,
+        "weights of the classes in the cross-entropy: balanced (inverse class frequencies), or a list "
+        "such as defective:3,cracked:2; default: equal weights",
+    )
 
     model: str = of_training(
         "digits-cnn",

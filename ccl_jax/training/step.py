@@ -195,7 +195,11 @@ def make_step(
     gradient_fn = make_gradient_fn(model, objective)
     gradient_of_agent = sam.sharpness_aware(gradient_fn, *ascent)
     # Methods that use gradients of neighbours' models take those of the cross-entropy alone.
-    plain = Objective(objective.num_classes, label_smoothing=objective.label_smoothing)
+    plain = Objective(
+        objective.num_classes,
+        label_smoothing=objective.label_smoothing,
+        class_weights=objective.class_weights,
+    )
     plain_fn = make_gradient_fn(model, plain)
     plain_fn = sam.sharpness_aware(plain_fn, *ascent)
     plain_gradient = lambda variables, own: plain_fn(*variables, own[0], {}, 1.0, own[1])[0]

@@ -91,3 +91,17 @@ def test_batches_with_large_activations_are_divided(name, size, parts):
     params, _ = models.shapes(model, image)
     images = jax.ShapeDtypeStruct((size, *image), jnp.float32)
     assert gradient._microbatches(model, params, images) == parts
+
+
+def test_class_weights_scale_the_loss_of_each_sample():
+    model, weights = TinyModel(), np.arange(1.0, CLASSES + 1)
+    params, state = models.init(model, jax.random.key(1), IMAGE)
+    own = jax.tree.map(lambda x: x[0], batch(1, 8, padded=2))
+    loss_fn = training.make_loss_fn(model, Objective(CLASSES, class_weights=tuple(weights)))
+    total, seen = jax.jit(loss_fn)(params, state, own, {})
+    labels = np.asarray(own.labels[:6])
+    logits = np.asarray(model.apply({"params": params}, own.images[:6])[1], float)
+    errors = np.log(np.exp(logits).sum(axis=1)) - logits[np.arange(6), labels]
+    assert len(set(labels)) > 1
+    np.testing.assert_allclose(total, (weights[labels] * errors).mean(), rtol=1e-5)
+    np.testing.assert_allclose(seen.cross_entropy, errors.mean(), rtol=1e-5)
