@@ -237,8 +237,8 @@ def make(name: str, **hyperparameters: Any) -> Algorithm:
     return algorithm._replace(communicate=two_or_three(algorithm.communicate))
 
 
-@functools.wraps(Network.round)
 def begin(network: Network, step: jax.Array | int, memory: Memory | tuple[()] = ()) -> Round:
+    """The communication of one step; see `Network.round`."""
     return Round(network, step, memory or Memory())
 
 

@@ -2,6 +2,7 @@
 
 Writes to a folder named after the commit the Python blocks of README and docs with their output
 (PAGE.md), the code of the notebooks (NOTEBOOK.py), and public names with their arguments (names.json).
+Names, modules and packages that start with an underscore are private and are not stored.
 """
 
 import ast
@@ -21,6 +22,11 @@ def git(*command: str) -> str:
     return subprocess.run(["git", *command], check=True, capture_output=True, text=True).stdout
 
 
+def is_private(dotted_name: str) -> bool:
+    """Whether a name, or a module or package that contains it, starts with an underscore."""
+    return any(part.startswith("_") and part != "__main__" for part in dotted_name.split("."))
+
+
 def public(body: list[ast.stmt]) -> dict[str, list[str]]:
     """Names that a module defines, with the arguments of functions and classes."""
     found: dict[str, list[str]] = {}
@@ -29,14 +35,26 @@ def public(body: list[ast.stmt]) -> dict[str, list[str]]:
             found[node.name] = arguments(node.args)
         elif isinstance(node, ast.ClassDef):
             inits = [n for n in node.body if getattr(n, "name", "") == "__init__"]
-            fields = [n.target.id for n in node.body if isinstance(n, ast.AnnAssign)]
-            own = [name for name in fields if not name.startswith("_")]
-            found[node.name] = arguments(inits[0].args)[1:] if inits else own
+            found[node.name] = arguments(inits[0].args)[1:] if inits else fields(node)
         elif isinstance(node, ast.Assign):
             found |= {target.id: [] for target in node.targets if isinstance(target, ast.Name)}
         elif isinstance(node, ast.AnnAssign):
             found[node.target.id] = []
-    return {name: own for name, own in found.items() if not name.startswith("_")}
+    return {name: own for name, own in found.items() if not is_private(name)}
+
+
+def fields(definition: ast.ClassDef) -> list[str]:
+    """The public fields of a dataclass or named tuple; fields after "*" are keyword-only."""
+    keyword_only = any("kw_only=True" in ast.unparse(node) for node in definition.decorator_list)
+    names = ["*"] if keyword_only else []
+    for node in definition.body:
+        if not isinstance(node, ast.AnnAssign):
+            continue
+        if ast.unparse(node.annotation).endswith("KW_ONLY"):
+            names.append("*")
+        elif not is_private(node.target.id):
+            names.append(node.target.id)
+    return names
 
 
 def arguments(given: ast.arguments) -> list[str]:
@@ -60,7 +78,8 @@ def store(commit: str, folder: Path) -> None:
             (folder / f"{file.stem}.py").write_text("\n\n# %%\n".join(code) + "\n")
         elif re.match(r"(ccl_jax|experiments)/.*\.py$", path):
             module = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
-            names[module] = public(ast.parse(git("show", f"{commit}:{path}")).body)
+            if not is_private(module):
+                names[module] = public(ast.parse(git("show", f"{commit}:{path}")).body)
     lines = [f"{json.dumps(module)}: {json.dumps(own)}" for module, own in names.items() if own]
     (folder / "names.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

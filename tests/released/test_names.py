@@ -14,6 +14,9 @@ RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/names.js
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
+# Only benchmarks import these packages, and the tests do not install them.
+OPTIONAL_PACKAGES = ("torch", "peft", "transformers")
+
 # What is not kept, and why: names, and whole modules.
 BY_PLACE = "called by place; the names of its arguments are others"
 BY_NAME = "has new arguments in between; the old ones are given by name"
@@ -183,7 +186,7 @@ def lost(module: str, name: str, arguments: list[str]) -> str | None:
     try:
         there = getattr(importlib.import_module(module), name)
     except ModuleNotFoundError as error:
-        return None if error.name == "torch" else str(error)
+        return None if error.name in OPTIONAL_PACKAGES else str(error)
     except (ImportError, AttributeError) as error:
         return str(error)
     if not arguments or not callable(there):
