@@ -14,6 +14,9 @@ serves gossip and cross-features alike, and both see what receivers know. What a
 step to step it remembers by the message's name. Bytes are those of the *protocol*: an agent's own copy
 is not traffic, and what the simulation moves can be different and is not counted (see `cross`).
 
+The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels, faults and
+byte counts to it.
+
 All arrays are stacked: they lead with the agents axis. Values made for or received from neighbours are
 `[agents, degree, ...]`, in the order of the topology's tables, and 0 where a table is padded.
 """
@@ -28,14 +31,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax import lowering, trees
-from ccl_jax.graphs.topology import Edges
+from ccl_jax import trees
+from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network.channels import Channel, Moment
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Delivery
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
-from ccl_jax.network.mixing import Tables
 from ccl_jax.network.setup import Setup
 from ccl_jax.network.traffic import Ledger, Traffic, all_reduce_bytes, message_bytes
 
@@ -73,8 +75,8 @@ class Round:
         chains = memory.faults or network.faults.start(len(self.ids), agents)
         self.conditions, self._chains = network.faults.draw(step, first, self.ids, agents, chains)
         self._first_hop = step // network.local_steps * network.gossip_steps
-        self._tables, self._delivery = self._graph(0)
-        self.incoming, self.outgoing = self._tables.incoming, self._tables.outgoing
+        self._links, self._delivery = self._graph(0)
+        self.incoming, self.outgoing = self._links.tables.incoming, self._links.tables.outgoing
         self._moment = Moment(first, self.active, self.conditions.late)
         self._noise_key = network.noise_key(step)
         # What channels remember, by the name of a message: before this step, and of what it has sent.
@@ -108,12 +110,12 @@ class Round:
     @property
     def neighbor_weights(self) -> jax.Array:
         """`[agents, degree]` float: w_ij for each table entry (shared by entries that repeat)."""
-        return self._tables.neighbor_weights
+        return self._links.tables.neighbor_weights
 
     @property
     def own_weights(self) -> jax.Array:
         """`[agents]` float: w_ii, with the weights of neighbours whose messages are lost."""
-        return self._tables.own_weights
+        return self._links.tables.own_weights
 
     @property
     def unheard_weights(self) -> jax.Array:
@@ -189,7 +191,7 @@ class Round:
             size = all_reduce_bytes(message_bytes(message.own, lead=1), self.agents)
             self._pay(size, jnp.where(when, 1, jnp.zeros_like(self.ids)))
             self._reduced.append(message)
-        return trees.where(when, self._mean(message.own), gossiped)
+        return trees.where(when, self._links.mean(message.own), gossiped)
 
     def approach(self, message: Message, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
         """A part of the way to what `mix` returns.
@@ -209,7 +211,7 @@ class Round:
           Leaves `[agents, degree, ...]`, 0 where there is no neighbour.
         """
         self._pay_if_owed(message)
-        return self._take(message.known, self.incoming)
+        return self._links.gather(message.known)
 
     def cross(
         self,
@@ -238,26 +240,8 @@ class Round:
         """
         self._pay_if_owed(message)
         if self._network.sites:
-            return self._cross_at_sites(fn, message, data)
-        visited = self._take(data, self.outgoing)
-        if per_sample:
-            values = _merged(fn)(message.known, visited)
-        else:
-            listeners = jax.vmap(fn, in_axes=(None, 0))
-            values = lowering.over_agents(listeners)(message.known, visited)
-        return self._take(values, self.incoming, at_slots=True)
-
-    def _cross_at_sites(
-        self, fn: Callable[[PyTree, PyTree], PyTree], message: Message, data: PyTree
-    ) -> PyTree:
-        """`cross` as the protocol has it: models travel, and data stay."""
-
-        def of_agent(received: PyTree, mask: jax.Array, own: PyTree) -> PyTree:
-            values = lowering.over_agents(lambda value: fn(value, own))(received)
-            return trees.where_agent(mask, values, jax.tree.map(jnp.zeros_like, values))
-
-        received = self._take(message.known, self.incoming)
-        return lowering.over_agents(of_agent)(received, self.mask, data)
+            return self._links.cross_at_receivers(fn, message.known, data)
+        return self._links.cross(fn, message.known, data, per_sample)
 
     def reply(
         self,
@@ -290,14 +274,13 @@ class Round:
         compress = compress and message_bytes is None
         channel = channels.replies if compress else channels.exact_replies
         tree = self._through(channel, name, tree)
-        arrive = self.outgoing._replace(mask=self._delivery.replies_arrive)
         size = channel.message_bytes(tree, 2) if message_bytes is None else message_bytes
         self._network.sizes[name] = size
         asking = self._delivery.sends_unasked if unasked else self.incoming.mask
         sent = asking.sum(axis=1, dtype=jnp.int32)
         reached = self._delivery.replies_reach.sum(axis=1, dtype=jnp.int32)
         self._pay(size, sent, sent - reached)
-        return self._take(tree, arrive, at_slots=True)
+        return self._links.reply(tree, self._delivery.replies_arrive)
 
     def average(
         self, tree: PyTree, *, when: jax.Array | bool = True, over_hub: bool = False
@@ -321,7 +304,7 @@ class Round:
         self._network.sizes["mean of all agents"] = size
         when = self.active & jnp.asarray(when)
         self._pay(size, jnp.where(when, messages, 0))
-        return trees.where(when, self._mean(tree), tree)
+        return trees.where(when, self._links.mean(tree), tree)
 
     def measuring(self) -> Self:
         """The same round for measurements: nothing that is said in it is sent, counted or remembered."""
@@ -343,7 +326,7 @@ class Round:
         """The average over neighbours, over all gossip steps of the network."""
         if message.channel is None:
             raise ValueError("what is mixed went through two channels; mix each by itself")
-        mixed = self._average(self._tables, message.own, message.known, message.channel)
+        mixed = _channel_average(self._links, message.own, message.known, message.channel)
         more = self._network.gossip_steps - 1
         if more == 0:
             return mixed
@@ -357,13 +340,13 @@ class Round:
 
         def hop(k, carry):
             tree, memory, messages, lost = carry
-            tables, delivery = self._graph(k)
+            links, delivery = self._graph(k)
             known = tree
             if not self._measuring:
                 when = self._moment_of(message.name, k)
                 known, memory = message.channel.send(tree, memory, when, alike=False)
             sent, gone = delivery.messages()
-            mixed = self._average(tables, tree, known, message.channel)
+            mixed = _channel_average(links, tree, known, message.channel)
             return mixed, memory, messages + sent, lost + gone
 
         nothing = jnp.zeros_like(self.ids)
@@ -378,36 +361,12 @@ class Round:
         self._pay(message.channel.message_bytes(mixed), messages, lost)
         return mixed
 
-    def _average(self, tables: Tables, own: PyTree, known: PyTree, channel: Channel) -> PyTree:
-        """One gossip step: `own` mixed with what is `known` of the neighbours' values."""
-        collected = self._block.collect(known)
-        weighted = self._network.weighted_sums(tables, known, collected)
-        return channel.average(weighted, own, known, tables.own_weights)
-
-    def _mean(self, tree: PyTree) -> PyTree:
-        """The mean over all agents, for each of the block."""
-        return jax.tree.map(lambda x: jnp.broadcast_to(self._block.mean(x)[None], x.shape), tree)
-
-    def _take(self, tree: PyTree, edges: Edges, at_slots: bool = False) -> PyTree:
-        """The peers' values, or what they hold for this edge; 0 where there is no edge."""
-
-        def take(x: jax.Array) -> jax.Array:
-            value = x[edges.peers, edges.slots] if at_slots else x[edges.peers]
-            real = edges.mask.reshape(edges.mask.shape + (1,) * (value.ndim - edges.mask.ndim))
-            return jnp.where(real, value, jnp.zeros_like(value))
-
-        return jax.tree.map(take, self._block.collect(tree))
-
-    def _graph(self, hop: jax.Array | int) -> tuple[Tables, Delivery]:
-        """The graph of the hop-th mix of this step: who is where in what the block collects."""
+    def _graph(self, hop: jax.Array | int) -> tuple[Links, Delivery]:
+        """The links of the hop-th mix of this step, without those that are idle or have failed."""
         network, block, conditions = self._network, self._block, self.conditions
         topology = network.topology
         r = (self._first_hop + hop) % topology.rounds
-        # In float64 where that is on, so that a test of the mathematics has exact weights.
-        weights, incoming, outgoing = jax.tree.map(
-            lambda table: jnp.asarray(table)[r, block.ids],
-            (topology.weights, topology.incoming, topology.outgoing),
-        )
+        weights, incoming, outgoing = graph_rows(topology, r, block)
         if network.local_steps > 1:
             own = block.ids[:, None] == jnp.arange(topology.agents, dtype=jnp.int32)[None]
             weights = jnp.where(self.active, weights, own.astype(weights.dtype))
@@ -417,13 +376,10 @@ class Round:
         columns = jnp.where(self.active, columns, 0.0)
         weights = conditions.reweigh(weights, columns, block.ids, topology.stochastic)
         delivery = conditions.delivery(incoming, outgoing)
-        tables = Tables(
-            jnp.where(block.valid[None], weights[:, block.members], 0.0),
-            jnp.take_along_axis(weights, block.ids[:, None], axis=1)[:, 0],
-            delivery.incoming._replace(peers=block.place[delivery.incoming.peers]),
-            delivery.outgoing._replace(peers=block.place[delivery.outgoing.peers]),
+        links = Links.from_rows(
+            block, weights, delivery.incoming, delivery.outgoing, network.weighted_sums
         )
-        return tables, delivery
+        return links, delivery
 
     def _through(self, channel: Channel, name: str, tree: PyTree, alike: bool = True) -> PyTree:
         """What receivers know of `tree`; the channel's memory of that name is renewed."""
@@ -466,14 +422,6 @@ class Round:
                 self._pay(size, jnp.where(self.exact, sent, 0))
 
 
-def _merged(fn: Callable[[PyTree, PyTree], PyTree]) -> Callable[[PyTree, PyTree], PyTree]:
-    """`fn` of each agent on the samples `[agents, listeners, batch, ...]` of all its listeners."""
-
-    def merged(known: PyTree, visited: PyTree) -> PyTree:
-        listeners, batch = jax.tree.leaves(visited)[0].shape[1:3]
-        merge = lambda x: x.reshape(x.shape[0], listeners * batch, *x.shape[3:])
-        divide = lambda x: x.reshape(x.shape[0], listeners, batch, *x.shape[2:])
-        values = lowering.over_agents(fn)(known, jax.tree.map(merge, visited))
-        return jax.tree.map(divide, values)
-
-    return merged
+def _channel_average(links: Links, own: PyTree, known: PyTree, channel: Channel) -> PyTree:
+    """One gossip step, which mixes each agent's exact value with its neighbours' values as received."""
+    return channel.average(links.mix(known), own, known, links.tables.own_weights)

@@ -1,0 +1,150 @@
+"""Mixing and gathering on one graph, as pure functions of stacked arrays.
+
+This is the lowest layer of communication. It has no state and knows nothing about compression, faults
+or byte counts; `ccl_jax.network.Round` adds them on top.
+
+All arrays have a leading agents axis. On several devices that axis holds the device's block of agents,
+and values from other devices are collected as needed.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, Self
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax import lowering, trees
+from ccl_jax.graphs.topology import Edges, Topology
+from ccl_jax.network.device_blocks import Block
+from ccl_jax.network.mixing import Tables
+
+PyTree = Any
+WeightedSums = Callable[[Tables, PyTree, PyTree], PyTree]
+CrossFn = Callable[[PyTree, PyTree], PyTree]
+
+
+def graph_rows(
+    topology: Topology, index: jax.Array | int, block: Block
+) -> tuple[jax.Array, Edges, Edges]:
+    """Returns a block's rows of the mixing matrix and of both edge tables in one round of a graph."""
+    # The weights stay float64 if that is enabled, so that tests of the mathematics are exact.
+    return jax.tree.map(
+        lambda table: jnp.asarray(table)[index, block.ids],
+        (topology.weights, topology.incoming, topology.outgoing),
+    )
+
+
+@dataclasses.dataclass(frozen=True)
+class Links:
+    """The edges and mixing weights of a block of agents in one gossip round.
+
+    Attributes:
+      block: The agents on this device.
+      tables: Their weights and edges. Peers are rows of the buffer that the block collects.
+      weighted_sums: `mixing.dense` or `mixing.sparse`.
+    """
+
+    block: Block
+    tables: Tables
+    weighted_sums: WeightedSums
+
+    @classmethod
+    def from_rows(
+        cls,
+        block: Block,
+        weights: jax.Array,
+        incoming: Edges,
+        outgoing: Edges,
+        weighted_sums: WeightedSums,
+    ) -> Self:
+        """Builds the links from rows like those of `graph_rows`, in which peers are agent numbers."""
+        place: Any = block.place  # Inside a step, `Edges` hold JAX arrays instead of NumPy arrays.
+        tables = Tables(
+            jnp.where(block.valid[None], weights[:, block.members], 0.0),
+            jnp.take_along_axis(weights, block.ids[:, None], axis=1)[:, 0],
+            incoming._replace(peers=place[incoming.peers]),
+            outgoing._replace(peers=place[outgoing.peers]),
+        )
+        return cls(block, tables, weighted_sums)
+
+    def mix(self, tree: PyTree) -> PyTree:
+        """Computes `sum_j W[i, j] x_j` for every agent i and every leaf x."""
+        return self.weighted_sums(self.tables, tree, self.block.collect(tree))
+
+    def mean(self, tree: PyTree) -> PyTree:
+        """Gives every agent the exact mean over all agents."""
+        return jax.tree.map(lambda x: jnp.broadcast_to(self.block.mean(x)[None], x.shape), tree)
+
+    def gather(self, tree: PyTree) -> PyTree:
+        """Returns the values of each agent's neighbours, `[agents, degree, ...]`."""
+        return self._take(tree, self.tables.incoming)
+
+    def reply(self, tree: PyTree, delivered: Any) -> PyTree:
+        """Returns per-neighbour values to the neighbours that they were computed for.
+
+        Args:
+          tree: Leaves `[agents, degree, ...]`.
+          delivered: `[agents, out_degree]` bool, the replies that arrive.
+
+        Returns:
+          Leaves `[agents, out_degree, ...]`, zero where no reply arrives.
+        """
+        return self._take(tree, self.tables.outgoing._replace(mask=delivered), at_slots=True)
+
+    def cross(self, fn: CrossFn, values: PyTree, data: PyTree, per_sample: bool) -> PyTree:
+        """Computes `fn(values[j], data[i])` for every agent i and each of its neighbours j.
+
+        Agent j's value, usually its model, is vmapped over the batches of the agents that receive it,
+        so no model is copied.
+
+        Args:
+          fn: A function of one agent's value and one agent's data.
+          values: Leaves `[agents, ...]`.
+          data: Leaves `[agents, ...]`.
+          per_sample: Whether `fn` treats each sample of `data` independently. The batches are then
+            concatenated instead of vmapped, which is much faster on accelerators.
+
+        Returns:
+          Leaves `[agents, degree, ...]`, zero where there is no neighbour.
+        """
+        batches = self._take(data, self.tables.outgoing)
+        if per_sample:
+            results = _on_concatenated_batches(fn, values, batches)
+        else:
+            over_batches = jax.vmap(fn, in_axes=(None, 0))
+            results = lowering.over_agents(over_batches)(values, batches)
+        return self._take(results, self.tables.incoming, at_slots=True)
+
+    def cross_at_receivers(self, fn: CrossFn, values: PyTree, data: PyTree) -> PyTree:
+        """Computes `cross` by moving the values, so that no data leave their device."""
+
+        def of_agent(received: PyTree, mask: jax.Array, local_data: PyTree) -> PyTree:
+            results = lowering.over_agents(lambda value: fn(value, local_data))(received)
+            return trees.where_agent(mask, results, jax.tree.map(jnp.zeros_like, results))
+
+        return lowering.over_agents(of_agent)(self.gather(values), self.tables.incoming.mask, data)
+
+    def _take(self, tree: PyTree, edges: Edges, at_slots: bool = False) -> PyTree:
+        """Returns the peers' values, or their entries for these edges; zero where there is no edge."""
+
+        def take(x: jax.Array) -> jax.Array:
+            value = x[edges.peers, edges.slots] if at_slots else x[edges.peers]
+            real = edges.mask.reshape(edges.mask.shape + (1,) * (value.ndim - edges.mask.ndim))
+            return jnp.where(real, value, jnp.zeros_like(value))
+
+        return jax.tree.map(take, self.block.collect(tree))
+
+
+def _on_concatenated_batches(fn: CrossFn, values: PyTree, batches: PyTree) -> PyTree:
+    """Calls `fn` once per agent on all of its batches, with leaves `[agents, count, batch, ...]`."""
+    count, batch_size = jax.tree.leaves(batches)[0].shape[1:3]
+
+    def concatenate(x: jax.Array) -> jax.Array:
+        return x.reshape(x.shape[0], count * batch_size, *x.shape[3:])
+
+    def split(x: jax.Array) -> jax.Array:
+        return x.reshape(x.shape[0], count, batch_size, *x.shape[2:])
+
+    results = lowering.over_agents(fn)(values, jax.tree.map(concatenate, batches))
+    return jax.tree.map(split, results)
