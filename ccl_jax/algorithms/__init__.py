@@ -9,8 +9,8 @@ from ccl_jax.algorithms.base import (
     Method,
     advance,
     check_hyperparameters,
+    create,
     get,
-    make,
     register,
 )
 
@@ -59,6 +59,7 @@ __all__ = [
     "cga",
     "check_hyperparameters",
     "choco",
+    "create",
     "d2",
     "decentlam",
     "dpa",
@@ -70,7 +71,7 @@ __all__ = [
     "gut",
     "kgt",
     "led",
-    "make",
+    "make",  # An old name of `create`, which `compat` provides.
     "momentum_tracking",
     "muon",
     "ngc",

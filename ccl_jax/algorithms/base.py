@@ -214,7 +214,7 @@ class Method:
             raise ValueError(f"{self.name}: {error}") from error
 
     def make(self, **hyperparameters: Any) -> Algorithm:
-        """Builds the method; see `ccl_jax.algorithms.make`."""
+        """Builds the method; see `ccl_jax.algorithms.create`."""
         check_hyperparameters(self.name, hyperparameters)
         built = self.build(**self.fixed, **hyperparameters)
         if not isinstance(built, Algorithm):
@@ -283,7 +283,7 @@ def register(
     return enter
 
 
-def make(name: str, **hyperparameters: Any) -> Algorithm:
+def create(name: str, **hyperparameters: Any) -> Algorithm:
     """Builds a method by name.
 
     Args:

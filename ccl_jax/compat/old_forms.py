@@ -216,7 +216,7 @@ class _Method(Method):
 
 
 # The package's own, which stand behind those that follow.
-_register, _make = base.register, base.make
+_register = base.register
 
 
 @functools.wraps(_register)
@@ -231,9 +231,9 @@ def register(name: str, **about: Any) -> Callable[..., Any]:
     return entered
 
 
-@functools.wraps(_make)
 def make(name: str, **hyperparameters: Any) -> Algorithm:
-    algorithm = _make(name, **hyperparameters)
+    """`algorithms.create` for programs that unpack two or three values from `communicate`."""
+    algorithm = base.create(name, **hyperparameters)
     return algorithm._replace(communicate=two_or_three(algorithm.communicate))
 
 
