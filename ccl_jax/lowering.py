@@ -12,6 +12,8 @@ becomes is carried out by `convolution` and `norm`:
 Smaller choices by platform stand beside what they choose: how kernel gradients are written for GPUs
 (`convolution`), patches and sums over pixels for CPUs (`layers`, `norm`), and how many images and models
 evaluation shows together (`ccl_jax.training.evaluation`).
+
+`ccl_jax.models.plain_layers` replaces the optimized layers with plain `jax.lax` operations.
 """
 
 import contextlib
@@ -24,7 +26,9 @@ import jax
 import jax.numpy as jnp
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.extend import core
-from jax.interpreters import batching, mlir
+from jax.interpreters import ad, batching, mlir
+
+from ccl_jax import _plain_layers
 
 _PLATFORM: contextvars.ContextVar[str | None] = contextvars.ContextVar("platform", default=None)
 
@@ -51,6 +55,11 @@ def compiled_for(name: str) -> Iterator[None]:
         _PLATFORM.reset(token)
 
 
+def uses_cpu_kernels() -> bool:
+    """Whether layers are computed in the forms that are optimized for CPUs."""
+    return platform() == "cpu" and not _plain_layers.is_enabled()
+
+
 def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
     """`jax.vmap` of what an agent computes with its model.
 
@@ -74,7 +83,7 @@ def unfused(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
     """
     # Outside of `jax.jit` nothing is fused, and `fn` would be compiled in every call.
     in_jit = lambda: isinstance(jax.lax.iota(jnp.int32, 1), jax.core.Tracer)
-    return _apart(fn, *arrays) if platform() == "cpu" and in_jit() else fn(*arrays)
+    return _apart(fn, *arrays) if uses_cpu_kernels() and in_jit() else fn(*arrays)
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
@@ -219,6 +228,7 @@ _ruled.def_impl(_evaluate)
 _ruled.def_abstract_eval(lambda *_, jaxpr, rule: jaxpr.out_avals)
 mlir.register_lowering(_ruled, mlir.lower_fun(_evaluate, multiple_results=True))
 batching.primitive_batchers[_ruled] = _batch
+ad.primitive_jvps[_ruled] = _plain_layers.refuse_derivative
 
 _of_agents = core.Primitive("ruled_of_agents")
 _of_agents.multiple_results = True
@@ -226,3 +236,4 @@ _of_agents.def_impl(_evaluate)
 _of_agents.def_abstract_eval(lambda *_, jaxpr, **__: jaxpr.out_avals)
 mlir.register_lowering(_of_agents, mlir.lower_fun(_evaluate, multiple_results=True))
 batching.primitive_batchers[_of_agents] = _batch_again
+ad.primitive_jvps[_of_agents] = _plain_layers.refuse_derivative

@@ -23,8 +23,9 @@ import jax.numpy as jnp
 from flax import errors
 from flax import linen as nn
 
-from ccl_jax import trees
-from ccl_jax.lowering import compiled_for, platform
+from ccl_jax import _plain_layers, trees
+from ccl_jax._plain_layers import plain_layers
+from ccl_jax.lowering import compiled_for, uses_cpu_kernels
 from ccl_jax.models import hub
 from ccl_jax.models.convert import from_torch, to_torch
 from ccl_jax.models.finetuning import FineTuned, Model
@@ -49,6 +50,7 @@ __all__ = [
     "init",
     "load_pretrained",
     "make",
+    "plain_layers",
     "register",
     "shapes",
     "to_torch",
@@ -144,6 +146,7 @@ def shared_by_runs(fn: Callable[..., Made]) -> Callable[..., Made]:
         except TypeError:
             return fn(model, *args, **named)
         shared = isinstance(model, nn.Module) and is_built_in(model)
+        shared = shared and not _plain_layers.is_enabled()  # Plain layers trace differently.
         return (cached if shared else fn)(model, *args, **named)
 
     return call
@@ -189,6 +192,7 @@ def shapes(model: Model, image_shape: tuple[int, int, int]) -> tuple[dict, dict]
     Raises:
         ValueError: the images are too small for the model, or it cannot read them for another reason.
     """
+    _plain_layers.is_enabled()  # An invalid setting must not be reported as a fault of the model.
     try:
         return _shapes(model, image_shape)
     except (ValueError, TypeError, ArithmeticError) as error:
@@ -239,7 +243,8 @@ def activation_bytes(model: Model, variables: tuple[Any, Any], images: Any) -> i
         trace = jax.make_jaxpr(functools.partial(apply_eval, model), return_shape=True)
         program, outputs = trace(*variables, images)
     _check_outputs(model, outputs, len(images))
-    made = (variable.aval for equation in program.eqns for variable in equation.outvars)
+    equations = [each for each in program.eqns if each.primitive is not _plain_layers.marker]
+    made = (variable.aval for equation in equations for variable in equation.outvars)
     return sum(math.prod(x.shape) * x.dtype.itemsize for x in made)
 
 
@@ -306,7 +311,7 @@ def apply_eval(
 def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, Any]) -> Any:
     forward = lambda variables, images: model.apply(variables, images, **options)
     # Models of users may have layers of flax or JAX, whose convolutions are slow there.
-    if platform() == "cpu" and not is_built_in(model):
+    if uses_cpu_kernels() and not is_built_in(model):
         forward = with_own_convolutions(forward)
     try:
         return forward(variables, images)

@@ -13,7 +13,7 @@ its two derivatives. What it does is chosen by `ccl_jax.lowering`:
 *   On GPUs it stays what JAX makes of it, but for kernel gradients (`_batched_kernel_gradient`).
 
 Models of users that call JAX's convolution get this one on CPUs (`ccl_jax.models.replacement`), and
-JAX's own batching elsewhere.
+JAX's own batching elsewhere. `ccl_jax.models.plain_layers` turns all of this off.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import jax
 
-from ccl_jax import lowering
+from ccl_jax import _plain_layers, lowering
 from ccl_jax.models import cpu_convolution
 from ccl_jax.models.cpu_convolution import Window, plain
 
@@ -66,9 +66,11 @@ def convolve(
         [batch, H', W', features].
     """
     window = Window(tuple(strides), tuple(tuple(side) for side in padding), groups)
+    if _plain_layers.is_enabled():
+        return plain(window, images, kernel)
     platform = None if _AS_DEFINED.get() else lowering.platform()
     made = _with_derivatives(window, images.shape[1:3], kernel.shape[:2], side_by_side, platform)
-    return made(images, kernel)
+    return made(*_plain_layers.reverse_mode_only(images, kernel))
 
 
 @functools.cache

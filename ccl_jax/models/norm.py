@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen as nn
 
-from ccl_jax import lowering
+from ccl_jax import _plain_layers, lowering
 
 NORMS = ("evonorm", "group", "batch", "none")
 EPSILON = 1e-5  # PyTorch's default, and EvoNorm's in the published code
@@ -35,7 +35,7 @@ def _sum_over_pixels(term: Callable[..., jax.Array], *arrays: jax.Array) -> jax.
 
     On a CPU rows are added as they are computed; XLA's own sum takes a pass for each operation.
     """
-    if lowering.platform() != "cpu" or not 1 < arrays[0].shape[1] <= _MOST_ROWS:
+    if not lowering.uses_cpu_kernels() or not 1 < arrays[0].shape[1] <= _MOST_ROWS:
         return term(*arrays).sum(axis=(1, 2), keepdims=True)
     add_rows = lambda *arrays: functools.reduce(operator.add, jnp.unstack(term(*arrays), axis=1))
     return lowering.unfused(add_rows, *arrays).sum(axis=1)[:, None, None]
@@ -68,9 +68,8 @@ def group_moments(x: jax.Array, groups: int) -> tuple[jax.Array, jax.Array]:
     return carry(jnp.mean(means, axis=-1)), carry(variance)
 
 
-@functools.partial(jax.custom_vjp, nondiff_argnums=(3,))
 def evonorm_s0(x: jax.Array, scale: jax.Array, shift: jax.Array, groups: int) -> jax.Array:
-    """EvoNorm-S0 as a function, with a derivative of its own (reverse mode only).
+    """EvoNorm-S0 as a function, with a derivative of its own (reverse mode only, see `plain_layers`).
 
     The derivative reads x and the incoming gradient twice and keeps nothing of x's size but x, in x's
     own type; automatic differentiation writes and reads several arrays of that size.
@@ -84,6 +83,13 @@ def evonorm_s0(x: jax.Array, scale: jax.Array, shift: jax.Array, groups: int) ->
     Returns:
         [batch, H, W, C] in the type of x; computed in float32.
     """
+    if _plain_layers.is_enabled():
+        return _forward(groups, x, scale, shift)[0]
+    return _evonorm(*_plain_layers.reverse_mode_only(x, scale, shift), groups)
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(3,))
+def _evonorm(x: jax.Array, scale: jax.Array, shift: jax.Array, groups: int) -> jax.Array:
     return _evonorm_forward(x, scale, shift, groups)[0]
 
 
@@ -150,7 +156,7 @@ def _over_agents(
     return lowering.with_rule(one, rule) if platform == "tpu" else one
 
 
-evonorm_s0.defvjp(_evonorm_forward, _evonorm_backward)
+_evonorm.defvjp(_evonorm_forward, _evonorm_backward)
 
 
 class EvoNormS0(nn.Module):
