@@ -207,8 +207,7 @@ def _convolve(
     """A convolution without groups, in a form for which XLA has fast code.
 
     That is for images that are no smaller than the kernel and the result, and for more than 16 channels.
-    Others are computed by older code. It is slower, and where several devices are at work it can go on
-    reading images whose memory is in use for something else: gradients were wrong by some percent.
+    Other convolutions are computed by slower kernels.
     """
     padding, features = window.padding, kernel.shape[-1]
     for pixels, side, step, stride, around in zip(

@@ -167,7 +167,7 @@ def test_kernel_gradients_are_made_of_few_images_at_a_time():
 def test_every_convolution_has_a_form_for_the_fast_kernels(
     side, channels, features, size, stride, padding, optimized
 ):
-    """XLA's other ones can go on reading images whose memory is in use for something else."""
+    """XLA's other kernels are several times slower."""
     window = ((stride, stride), ((padding, padding),) * 2)
     loss = lambda x, kernel: jnp.square(convolution.convolve(x, kernel, *window)).sum()
     of_agents = lambda *own: jax.lax.map(lambda one: jax.grad(loss, (0, 1))(*one), own)

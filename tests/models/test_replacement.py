@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen as nn
+from jax.sharding import PartitionSpec as P
 
 from ccl_jax import lowering, models
 
@@ -56,3 +57,34 @@ def test_its_convolutions_are_those_of_the_package(own):
     forward = lambda images: models.apply_eval(model, *variables, images)
     program = str(jax.make_jaxpr(forward)(jnp.asarray(images, jnp.float32)))
     assert program.count("custom_vjp_call") == 2
+
+
+class Rematerialized(nn.Module):
+    @nn.compact
+    def __call__(self, x):
+        return nn.remat(Own)()(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plain", [False, True])
+def test_convolutions_left_to_xla_have_equal_gradients_on_several_devices(plain, optimized):
+    """With many agents a device, whose images differ, so that a buffer reused too early would show."""
+    model = Own() if plain else Rematerialized()
+    params, state = models.init(model, jax.random.key(0), (16, 16, 3))
+    images = np.random.default_rng(0).normal(size=(90, 4, 16, 16, 3)).astype(np.float32)
+
+    def loss(params, images):
+        return jnp.sin(models.apply_eval(model, params, state, images)[1]).sum()
+
+    def gradients(params, images):
+        return jax.lax.map(lambda own: jax.grad(loss)(params, own), images)
+
+    mesh = jax.sharding.Mesh(jax.devices()[:2], ("agents",))
+    sharded = jax.shard_map(
+        gradients, mesh=mesh, in_specs=(P(), P("agents")), out_specs=P("agents"), check_vma=False
+    )
+    with models.plain_layers(plain):
+        expected = jax.jit(gradients)(params, images)
+        for _ in range(10):
+            found = jax.jit(sharded)(params, images)
+            jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, expected)
