@@ -29,9 +29,10 @@ import safetensors.numpy
 from flax import traverse_util
 
 import ccl_jax
-from ccl_jax.models import hub, pretrained, to_torch
+from ccl_jax.models import hub, to_torch
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.names import look_up
+from ccl_jax.runs import fine_tuning
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import plain
@@ -140,6 +141,7 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "train": run.config.train,
         "classes": info.class_names,
         **({} if form == "pretrained" else layout),  # Its directory has files that say it.
+        "preprocessing": run.preprocessing._asdict(),
         "dataset": info.name,
         "whose": whose,
         "format": form,
@@ -159,24 +161,51 @@ def _write_npz(path: Path, arrays: Arrays, _: LoadedRun) -> None:
 
 def _write_pretrained(path: Path, arrays: Arrays, run: LoadedRun) -> None:
     """In the form of the package that the pretrained network is from."""
-    network, pixels = run.model, run.model.pixels
+    network, preprocessing = run.model, run.preprocessing
     params = _unflatten(arrays)["params"]
     hub.save(
         path,
         network.module,
         jax.device_get(network.whole(params)),
-        mean=pixels.mean,
-        std=pixels.std,
+        mean=preprocessing.mean,
+        std=preprocessing.std,
         class_names=run.dataset.class_names,
-        image_size=pixels.side,
-        library=pretrained.load(run.config.model).library,
+        image_size=preprocessing.input_size[0],
+        library=_library(run),
+        preprocessing=preprocessing,
     )
+    # The libraries' settings cannot express every step, for example the rounding of the crop offset.
+    (path / "prepare.py").write_text(preprocessing.pillow_code(for_model_input=True))
+
+
+def _library(run: LoadedRun) -> str:
+    return fine_tuning.library(run.config, run.dataset.num_classes)
 
 
 _write_safetensors = lambda path, arrays, _: path.write_bytes(safetensors.numpy.save(arrays))
 _write_orbax = lambda path, arrays, _: save_tree(path, _unflatten(arrays))
 
 _UNFLATTEN = "variables = flax.traverse_util.unflatten_dict({}, sep='/')"
+
+_LOAD_PREPARE = "prepare = runpy.run_path(folder + '/prepare.py')['prepare']"
+
+# By library: Python that loads a `pretrained` export, and Python that classifies PIL `images` with it.
+_PRETRAINED_USAGE = {
+    "transformers": (
+        "import runpy, transformers; folder = {!r}; "
+        "model = transformers.AutoModelForImageClassification.from_pretrained(folder); "
+        "process = transformers.AutoImageProcessor.from_pretrained(folder); " + _LOAD_PREPARE,
+        "inputs = process([*map(prepare, images)], do_resize=False, do_convert_rgb=False, "
+        "input_data_format='channels_first', return_tensors='pt'); logits = model(**inputs).logits",
+    ),
+    "timm": (
+        "import runpy, timm, torch; folder = {!r}; "
+        "model = timm.create_model('local-dir:' + folder, pretrained=True).eval(); "
+        "settings = timm.data.resolve_model_data_config(model, dict(crop_pct=1.0)); "
+        "process = timm.data.create_transform(**settings); " + _LOAD_PREPARE,
+        "logits = model(torch.stack([process(torch.tensor(prepare(image)) / 255) for image in images]))",
+    ),
+}
 
 FORMATS: Mapping[str, Format] = {
     "safetensors": Format(
@@ -201,13 +230,7 @@ FORMATS: Mapping[str, Format] = {
         "import safetensors.torch; agents = safetensors.torch.load_file({!r}); "
         "model.load_state_dict({{name: x[0] for name, x in agents.items()}})",
     ),
-    "pretrained": Format(
-        ".pretrained",
-        _write_pretrained,
-        "import transformers; folder = {!r}; "
-        "model = transformers.AutoModelForImageClassification.from_pretrained(folder); "
-        "process = transformers.AutoImageProcessor.from_pretrained(folder)",
-    ),
+    "pretrained": Format(".pretrained", _write_pretrained, _PRETRAINED_USAGE["transformers"][0]),
 }
 
 
@@ -246,11 +269,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"written: {path}")
         print(f"described in: {path}.json")
         load = (everybody and format_.load_first) or format_.load
+        if form == "pretrained":
+            load, predict = _PRETRAINED_USAGE[_library(run)]
         # Whole lines, to be copied.
         print(f"load it:\n{load.format(str(path.absolute()))}")
         if form == "pretrained":
-            print("predict, for a list of RGB images of PIL:")
-            print("logits = model(**process(images, return_tensors='pt')).logits")
+            print("predict, for a list of PIL images:")
+            print(predict)
         elif form != "pytorch" and not everybody:
             shape = ", ".join(map(str, run.dataset.image_shape))
             print(f"predict, for pixels [n, {shape}] from 0 to {run.dataset.scale:g}:")

@@ -17,6 +17,7 @@ from ccl_jax.data import fetch
 from ccl_jax.models import configurations, pretrained
 from ccl_jax.models.configurations import Description, parameter_names
 from ccl_jax.models.convert import from_torch, to_torch
+from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.models.pretrained import Checkpoint
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT, merge_lora
@@ -59,6 +60,7 @@ def save(
     class_names: Sequence[str] = (),
     image_size: int | None = None,
     library: str = "transformers",
+    preprocessing: Preprocessing | None = None,
 ) -> None:
     """Writes a network as `load` and other packages read it; low-rank updates are added to the weights.
 
@@ -75,6 +77,8 @@ def save(
         image_size: height and width of the images in pixels; default: 224. A vision transformer has its
             own.
         library: "transformers"; or "timm", for residual networks.
+        preprocessing: how images were resized and cropped in training. By default, the shorter side is
+            resized to the image size and the centre is cropped.
 
     Raises:
         ValueError: the library has no such network, or the number of names is not that of the classes.
@@ -98,7 +102,8 @@ def save(
             kernel = np.pad(params["head"]["kernel"], [(0, module.width), (0, 0)])
             params["head"] = {**params["head"], "kernel": kernel}
     images = (size, tuple(map(float, mean)), tuple(map(float, std)))
-    files = configurations.write(Description(module, library, *images, tuple(class_names)))
+    description = Description(module, library, *images, tuple(class_names))
+    files = configurations.write(description, preprocessing)
     names = parameter_names(module, library)
     arrays = to_torch(names, params, norm="batch", batch_stats=statistics)
     # What only training reads, but transformers asks for.
@@ -115,7 +120,8 @@ def save(
     folder.mkdir(parents=True, exist_ok=True)
     # In the order of rows: safetensors writes the memory as it lies.
     arrays = {name: np.asarray(array, order="C") for name, array in arrays.items()}
-    _safetensors().save_file(arrays, folder / _WEIGHTS, metadata={"format": "pt"})
+    # `save_file` ignores the umask and makes the file readable only by its owner.
+    (folder / _WEIGHTS).write_bytes(_safetensors().save(arrays, metadata={"format": "pt"}))
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content, indent=2) + "\n")
 

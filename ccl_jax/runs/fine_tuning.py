@@ -86,6 +86,11 @@ def checksum(config: Config, num_classes: int) -> str | None:
     return _load(config, num_classes).checksum if pretrained.source_of(config.model) else None
 
 
+def library(config: Config, num_classes: int) -> str:
+    """The library whose file layout the pretrained model has: "transformers" or "timm"."""
+    return _load(config, num_classes).library
+
+
 def keep_pixels(model: nn.Module | FineTuned, data: Data) -> Data:
     """Leaves it to a pretrained network to normalise images, as its checkpoint says."""
     if not isinstance(model, FineTuned):

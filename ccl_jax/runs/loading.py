@@ -6,19 +6,26 @@ probabilities = run.predict(images, agent=3)     # of one agent's
 """
 
 import dataclasses
+import functools
 import os
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import linen as nn
+from tqdm import tqdm
 
 from ccl_jax import algorithms, models
+from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import environment
 from ccl_jax.models import pretrained
+from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
 from ccl_jax.runs import console, fine_tuning, preparation, run_data, sites, trainer
@@ -57,6 +64,12 @@ class LoadedRun:
     agents: dict[str, PyTree]
     consensus: dict[str, PyTree]
 
+    @property
+    def preprocessing(self) -> Preprocessing:
+        """Every step from an image file to the input of the model."""
+        pixels = self.model.pixels if isinstance(self.model, FineTuned) else None
+        return Preprocessing.of(self.dataset, pixels)
+
     def variables(self, agent: int | None = None) -> dict[str, PyTree]:
         """One model's variables: an agent's, or of None the consensus model's."""
         if agent is None:
@@ -70,7 +83,72 @@ class LoadedRun:
         self, images: jax.typing.ArrayLike, agent: int | None = None
     ) -> tuple[jax.Array, jax.Array]:
         """What `predict` makes probabilities of: `[n, F]` and `[n, classes]` float32."""
-        images, (*size, channels) = jnp.asarray(images), self.dataset.image_shape
+        images = jnp.asarray(images)
+        self._check_shape(images)
+        variables = self.variables(agent)
+        with jax.enable_x64(False), trainer.precision(self.config):  # As in training.
+            return evaluation.features_and_logits(self.model, self.dataset, variables, images)
+
+    def logits_of_all_agents(
+        self, images: jax.typing.ArrayLike, progress: bool = True
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Logits of the consensus model and of every agent. A frozen backbone runs once per image.
+
+        Args:
+          images: As for `predict`.
+          progress: Show a progress bar if stderr is a terminal.
+
+        Returns:
+          The consensus model's logits `[n, classes]` and the agents' `[agents, n, classes]`, float32.
+        """
+        images = np.asarray(images)
+        self._check_shape(images)
+        every_model = [self.consensus, *map(self.variables, range(self.config.agents))]
+        logits = np.zeros((len(every_model), len(images), self.dataset.num_classes), np.float32)
+        batch_size = min(evaluation.images_per_pass(), max(1, len(images)))
+        bar = tqdm(total=len(images), unit="image", leave=False, disable=None if progress else True)
+        with bar, jax.enable_x64(False), trainer.precision(self.config):
+            backbone, top = self._backbone_and_top
+            for start in range(0, len(images), batch_size):
+                batch = images[start : start + batch_size]
+                # All batches have one shape, so that the model is compiled once.
+                padding = [(0, batch_size - len(batch)), (0, 0), (0, 0), (0, 0)]
+                inputs, info = backbone(jnp.asarray(np.pad(batch, padding)))
+                for index, variables in enumerate(every_model):
+                    _, outputs = evaluation.features_and_logits(top, info, variables, inputs)
+                    logits[index, start : start + batch_size] = np.asarray(outputs)[: len(batch)]
+                bar.update(len(batch))
+        return logits[0], logits[1:]
+
+    @functools.cached_property
+    def _backbone_and_top(self) -> tuple[Callable[[jax.Array], tuple[jax.Array, DatasetInfo]], Any]:
+        """The model split into the frozen layers that all agents share and the layers above them.
+
+        The first returns the inputs of the second, and their shape and normalisation.
+        """
+        model, info = self.model, self.dataset
+        if not isinstance(model, FineTuned):
+            return lambda images: (images, info), model
+        model = model.with_frozen(jax.device_put(model.frozen))
+        if not model.frozen_layers:
+            return lambda images: (images, info), model
+        module, pixels = model.module.clone(stop=model.frozen_layers), model.pixels
+
+        @jax.jit
+        def frozen_layers(variables: PyTree, images: jax.Array) -> jax.Array:
+            images = augment.centre_crop(images, info.image_shape[:2])
+            images = augment.normalize(images, info.mean, info.std, info.scale)
+            return module.apply(variables, pixels.prepare(images))
+
+        def backbone(images: jax.Array) -> tuple[jax.Array, DatasetInfo]:
+            outputs = frozen_layers(model.frozen, images)
+            shape = outputs.shape[1:]
+            return outputs, info._replace(image_shape=shape, mean=(0.0,), std=(1.0,), scale=1.0)
+
+        return backbone, model.above()
+
+    def _check_shape(self, images: jax.Array | np.ndarray) -> None:
+        *size, channels = self.dataset.image_shape
         shapes = [(*size, channels), (self.dataset.side, self.dataset.side, channels)]
         if images.ndim != 4 or images.shape[1:] not in shapes:
             wanted = " or ".join(f"[n, {h}, {w}, {c}]" for h, w, c in dict.fromkeys(shapes))
@@ -78,9 +156,6 @@ class LoadedRun:
                 f"images are {list(images.shape)}; {self.directory} was trained on {wanted}: bring them "
                 "to that shape (`python -m experiments.predict --images=...` does it)"
             )
-        variables = self.variables(agent)
-        with jax.enable_x64(False), trainer.precision(self.config):  # As in training.
-            return evaluation.features_and_logits(self.model, self.dataset, variables, images)
 
     def logits(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
         """As `predict`, before the softmax: `[n, classes]` float32."""

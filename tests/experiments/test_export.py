@@ -362,3 +362,8 @@ def test_what_takes_a_place_is_whole(tmp_path, name):
     assert (tmp_path / "link").is_symlink() and (tmp_path / "file").read_text() == "new"
     assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
     assert {path.name for path in tmp_path.iterdir()} == {name, "file", "link"}
+
+
+def test_everybody_who_can_read_the_configuration_can_read_the_weights(fine_tuned, tmp_path):
+    path = export.export(fine_tuned, "pretrained", path=tmp_path / "mine")
+    assert (path / "model.safetensors").stat().st_mode == (path / "config.json").stat().st_mode

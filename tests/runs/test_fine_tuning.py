@@ -15,6 +15,7 @@ import ccl_jax
 from ccl_jax import Config
 from ccl_jax.data import datasets
 from ccl_jax.models import hub
+from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.vit import ViT
 from ccl_jax.runs import fine_tuning
 from ccl_jax.runs.preparation import check_settings, prepare
@@ -185,3 +186,29 @@ def test_solar_compares_the_sites_of_a_folder(config, tmp_path, capsys):
     sent = [each["bytes_sent_per_agent"] > 0 for each in found.values()]
     assert sent == [False, True, True]
     assert found["each site alone"]["agents"] == 2
+
+
+@pytest.mark.parametrize("train", ["head", "last:1", "lora:2", None])
+def test_logits_of_all_agents_are_those_of_each_model(config, train, tmp_path):
+    settings = config.replace(train=train) if train else config.replace(model="digits-cnn")
+    saved_run.save(tmp_path, settings, saved_run.facts()._replace(side=10))
+    run = ccl_jax.load_run(tmp_path)
+    images = np.random.default_rng(0).integers(0, 256, (27, 10, 10, 1), np.uint8)
+    consensus, agents = run.logits_of_all_agents(images)
+    assert agents.shape == (2, 27, 10) and np.abs(agents[0] - agents[1]).max() > 0.01
+    for agent, logits in ((None, consensus), *enumerate(agents)):
+        np.testing.assert_allclose(logits, run.logits(images, agent), atol=1e-5)
+
+
+def test_the_backbone_runs_once_for_all_agents(config, tmp_path, monkeypatch):
+    saved_run.save(tmp_path, config.replace(train="head"), saved_run.facts())
+    run, prepare_pixels, passes = ccl_jax.load_run(tmp_path), Pixels.prepare, []
+
+    def counted(self, images):
+        jax.debug.callback(lambda: passes.append(len(images)))
+        return prepare_pixels(self, images)
+
+    monkeypatch.setattr(Pixels, "prepare", counted)
+    run.logits_of_all_agents(np.zeros((50, 8, 8, 1), np.uint8))
+    jax.effects_barrier()
+    assert sum(passes) == 50
