@@ -5,6 +5,7 @@ import http.server
 import io
 import json
 import re
+import shutil
 import sys
 import threading
 import urllib.parse
@@ -12,6 +13,7 @@ import urllib.parse
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import yaml
 from PIL import Image
 
 from ccl_jax.data import datasets
@@ -35,15 +37,17 @@ configs:
 """
 
 
-def parquet(labels, *, image="img", label="label", names=("ant", "bee", "cat"), **columns):
-    """A file as the Hub's library writes it: image k is a grey of 10 k."""
+def parquet(labels, *, image="img", label="label", names=("ant", "bee", "cat"), first=0, **columns):
+    """A file as the Hub's library writes it: image k is a grey of first + 10 k."""
 
     def png(grey):
         file = io.BytesIO()
         Image.new("L", (4, 4), grey).save(file, "PNG")
         return {"bytes": file.getvalue(), "path": None}
 
-    table = pa.table({image: [png(10 * k) for k in range(len(labels))], label: labels} | columns)
+    table = pa.table(
+        {image: [png(first + 10 * k) for k in range(len(labels))], label: labels} | columns
+    )
     features = {
         image: {"_type": "Image"},
         label: {"names": names, "_type": "ClassLabel"},
@@ -107,7 +111,7 @@ class Hub(http.server.BaseHTTPRequestHandler):
             status, code = REFUSED.get(repository, (401, "RepoNotFound"))
             self.answer(b"", status, {"X-Error-Code": code})
         elif what == "revision":
-            commit = self.commit(repository, rest)
+            commit = rest if rest in branches else self.commit(repository, rest)
             status, code = (
                 (200, {}) if commit in branches else (404, {"X-Error-Code": "RevisionNotFound"})
             )
@@ -224,3 +228,240 @@ def test_files_that_the_hub_converted():
 def test_what_cannot_be_read_is_said(name, options, message):
     with pytest.raises(ValueError, match=f"^hub:{name}.* {message}"):
         datasets.load(f"hub:{name}", **options)
+
+
+def card(*configs, **metadata):
+    metadata |= {"configs": list(configs)} if configs else {}
+    return f"---\n{yaml.safe_dump(metadata)}---\n".encode()
+
+
+def config(name="default", **paths):
+    entries = [{"split": split, "path": path} for split, path in paths.items()]
+    return {"config_name": name, "data_files": entries}
+
+
+@pytest.fixture
+def publish(monkeypatch, tmp_path):
+    """Puts a branch of my/set on the Hub. The first image of its k-th Parquet file has the grey k."""
+    monkeypatch.setitem(SETS, "my/set", {MAIN: {}})
+
+    def put(files, readme=None, branch=MAIN):
+        content = {name: parquet([0, 1] * 5, first=k) for k, name in enumerate(files.split())}
+        SETS["my/set"][branch] = content | ({"README.md": readme} if readme else {})
+
+    return put
+
+
+def load(cache, suffix="", **options):
+    return datasets.load(f"hub:my/set{suffix}", cache, image_size=4, **options)
+
+
+def files_of(found):
+    """The numbers of the files that the training and the test images come from."""
+    parts = (found.train_images, found.test_images)
+    return tuple(sorted({grey % 10 for grey in greys(images)}) for images in parts)
+
+
+def shards(*splits):
+    return " ".join(f"data/{split}-00000-of-00001.parquet" for split in splits)
+
+
+def sharded(*splits):
+    return card(config(**{split: f"data/{split}-*" for split in splits}))
+
+
+NOISY = ("train_noisy", "train", "test_corrupted", "test")
+SIZES = "small/train.parquet small/test.parquet large/train.parquet large/test.parquet"
+BY_FOLDER = card(
+    {"config_name": "small", "data_dir": "small", "default": True},
+    {"config_name": "large", "data_dir": "large"},
+)
+# Files, card, and the numbers of the files that are used for training and for testing.
+LAYOUTS = {
+    "exact names first": (shards(*NOISY), sharded(*NOISY), [1], [3]),
+    "eval without a card": (shards("train", "eval"), None, [0], [1]),
+    "eval in the card": (shards("train", "eval"), sharded("train", "eval"), [0], [1]),
+    "unknown split": (shards("train", "ood", "validation"), None, [0], [2]),
+    "train_eval is no test": (shards("train", "train_eval", "dev"), None, [0], [2]),
+    "data_dir": (SIZES, BY_FOLDER, [0], [1]),
+    "data_dir and patterns": (
+        "a.parquet b.parquet v2/a.parquet v2/b.parquet",
+        card(config(train="./a.parquet", test="b*") | {"data_dir": "v2/"}),
+        [2],
+        [3],
+    ),
+    "* stays in its folder": (
+        "a.parquet holdout/a.parquet",
+        card(config(train="*.parquet", test="holdout/*.parquet")),
+        [0],
+        [1],
+    ),
+    "** may be no folder": (
+        "train/a.parquet train/x/b.parquet test/a.parquet",
+        card(config(train="train/**/*.parquet", test="test/*.parquet")),
+        [0, 1],
+        [2],
+    ),
+    "keywords are whole words": (
+        "train.parquet contest.parquet my_evaluation.parquet",
+        None,
+        [0],
+        [2],
+    ),
+    "folders before names": ("train/test.parquet test/a.parquet train.parquet", None, [0], [1]),
+    "hidden files": (
+        "train/a.parquet train/._a.parquet __x/train/a.parquet test/a.parquet",
+        None,
+        [0],
+        [3],
+    ),
+    "some shards on purpose": (
+        "train-00000-of-00002.parquet train-00001-of-00002.parquet test[1].parquet",
+        card(config(train="train-00001-*", test="test*")),
+        [1],
+        [2],
+    ),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_splits_follow_the_rules_of_the_hub(layout, publish, tmp_path):
+    files, readme, *expected = LAYOUTS[layout]
+    publish(files, readme)
+    assert files_of(load(tmp_path)) == tuple(expected)
+    assert files_of(load(tmp_path, download=False)) == tuple(expected)
+
+
+def test_a_configuration_ignores_others_in_the_cache(publish, tmp_path):
+    publish(SIZES, BY_FOLDER)
+    assert files_of(load(tmp_path, ":large")) == ([2], [3])
+    assert files_of(load(tmp_path, ":small")) == ([0], [1])
+
+
+def test_converted_splits_stay_apart_and_are_reported(publish, tmp_path):
+    splits = ("train", "test", "ood", "test_hard")
+    publish(" ".join(f"default/{split}/0000.parquet" for split in splits), branch=CONVERTED)
+    found = load(tmp_path)
+    assert files_of(found) == ([0], [1])
+    assert found.notes[0] == (
+        "hub:my/set: training on split train (10 images), testing on split test (10 images); "
+        "not used: ood, test_hard."
+    )
+    assert files_of(load(tmp_path, download=False)) == ([0], [1])
+    assert files_of(load(tmp_path, "::train:ood")) == ([0], [2])
+    # The printed name selects the same files.
+    pinned = re.search(r"read as hub:my/set(@\w{40}:default) ", found.notes[1])[1]
+    assert files_of(load(tmp_path, pinned)) == ([0], [1])
+    shutil.rmtree(tmp_path / "datasets--my--set/snapshots" / Hub.tag(None, b"my/set main"))
+    assert files_of(load(tmp_path, download=False)) == ([0], [1])
+
+
+def test_configurations_of_the_converted_branch_are_named(publish, tmp_path):
+    publish("160px/train/0000.parquet 320px/train/0000.parquet", branch=CONVERTED)
+    with pytest.raises(ValueError, match=r"which configuration\? Add one of 160px, 320px"):
+        load(tmp_path)
+    assert files_of(load(tmp_path, ":320px")) == ([1], [1])
+
+
+def test_an_image_folder_with_parquet_metadata_is_read_from_the_converted_branch(publish, tmp_path):
+    publish("train/a.png train/metadata.parquet")
+    publish("default/test/0000.parquet default/train/0000.parquet", branch=CONVERTED)
+    assert files_of(load(tmp_path)) == ([1], [0])
+
+
+def test_a_revision_is_read(publish, tmp_path):
+    publish(shards("train", "test"))
+    publish(shards("test", "train"), branch="v1.0")
+    publish("script.py", branch="v0")
+    assert files_of(load(tmp_path)) == ([0], [1])
+    for suffix in ("@v1.0", "@v1.0:default", ":default@v1.0"):
+        assert files_of(load(tmp_path, suffix)) == ([1], [0])
+    assert files_of(load(tmp_path, f"@{Hub.tag(None, b'my/set v1.0')}", download=False)) == (
+        [1],
+        [0],
+    )
+    with pytest.raises(ValueError, match="has no revision 'v2'"):
+        load(tmp_path, "@v2")
+    with pytest.raises(ValueError, match="converts only the main branch"):
+        load(tmp_path, "@v0")
+
+
+@pytest.mark.parametrize(
+    ("files", "readme", "suffix", "message"),
+    [
+        (shards("train_a", "train_b"), None, "", "for training.* hub:my/set:default:train_a"),
+        (shards("train", "test_a", "test_b"), None, "", "for testing.*:default:train:test_a"),
+        (
+            shards("train", "test"),
+            None,
+            "::train:ood",
+            "no split 'ood'. Its splits are test, train",
+        ),
+        (shards("train", "test"), None, "@", "the name is malformed"),
+        (shards("test"), sharded("train", "test"), "", "split train has no Parquet files"),
+        (shards("train"), sharded("train", "test"), "", "split test has no Parquet files"),
+        (
+            "a.parquet b.parquet",
+            card(config(train="*", test="b*")),
+            "",
+            "b.parquet belongs to both",
+        ),
+        ("a.parquet", card(config(train=None)), "", "data_files in its README.md is invalid"),
+        ("a.parquet", b"---\nconfigs: [\n---\n", "", "is not valid YAML"),
+        ("a.parquet", card(config(train="*") | {"filters": [["a", "==", 1]]}), "", "filters its"),
+    ],
+)
+def test_unclear_splits_are_refused(files, readme, suffix, message, publish, tmp_path):
+    publish(files, readme)
+    with pytest.raises(ValueError, match=message):
+        load(tmp_path, suffix)
+
+
+def test_a_test_file_that_the_hub_puts_into_training_is_reported(publish, tmp_path):
+    publish("Train.parquet Test.parquet")
+    assert any("assigns Test.parquet to split train" in note for note in load(tmp_path).notes)
+
+
+HALVES = "data/train-00000-of-00002.parquet data/train-00001-of-00002.parquet " + shards("test")
+COUNTED = card(
+    dataset_info={
+        "splits": [{"name": "train", "num_examples": 20}, {"name": "test", "num_examples": 10}]
+    }
+)
+
+
+@pytest.mark.parametrize("listed", [True, False], ids=["with the list of files", "without it"])
+@pytest.mark.parametrize(
+    ("files", "readme", "lost"),
+    [
+        (HALVES, None, "train-00001*"),
+        (HALVES, None, "train-*"),
+        (HALVES, sharded("train", "test"), "test-*"),
+        (HALVES, COUNTED, "test-*"),
+        ("train/a.parquet train/b.parquet test/c.parquet", COUNTED, "b.parquet"),
+        ("a.parquet b.parquet", card(config(train=["a.parquet", "b.parquet"])), "b.parquet"),
+    ],
+)
+def test_an_incomplete_download_is_refused_offline_and_completed_online(
+    files, readme, lost, listed, publish, tmp_path
+):
+    publish(files, readme)
+    expected = files_of(load(tmp_path))
+    for path in list(tmp_path.rglob(lost)):
+        path.unlink()
+    if not listed:
+        shutil.rmtree(tmp_path / "datasets--my--set/trees")
+        # huggingface_hub also keeps the list in memory, by the path of the cache.
+        tmp_path = shutil.copytree(tmp_path, tmp_path / "copy", symlinks=True)
+    with pytest.raises(ValueError, match=r"download is incomplete: .* without --nodownload"):
+        load(tmp_path, download=False)
+    assert files_of(load(tmp_path)) == expected
+
+
+def test_a_truncated_file_is_refused(publish, tmp_path):
+    publish(HALVES)
+    load(tmp_path)
+    path = next(tmp_path.rglob("train-00001*"))
+    path.write_bytes(path.read_bytes()[:100])
+    with pytest.raises(ValueError, match=r"is truncated .* Delete .* to download it again"):
+        load(tmp_path)
