@@ -28,6 +28,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import signatures, trees
+from ccl_jax._deprecation import TRANSLATORS, accepts_old_form
 from ccl_jax.algorithms import contracts
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.names import check_free, look_up_own
@@ -103,6 +104,8 @@ def advance(
     """
     before = params, state
     sent = algorithm.communicate(params, state, talk, lr)
+    if isinstance(sent, tuple) and len(sent) == 2:  # A method of the first release.
+        sent = TRANSLATORS["without_models"](sent, algorithm, params, state, talk)
     eval_params, state, models = contracts.parts(
         "communicate", sent, "(eval_params, state, models)"
     )
@@ -346,6 +349,7 @@ def rate_at(gossip_rate: GossipRate, talk: Round) -> jax.Array | float:
     return gamma if talk.exact is None else jnp.where(talk.exact, 1.0, gamma)
 
 
+@accepts_old_form("gossip_keywords")
 def gossip(talk: Round, message: Message, gossip_rate: GossipRate) -> tuple[PyTree, PyTree]:
     """x + r with r = gamma * (W - I) x.
 

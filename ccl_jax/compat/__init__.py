@@ -4,7 +4,8 @@ A module that has moved can be imported by its old name, and a name that has mov
 module; a `DeprecationWarning` names the new one. Releases are known by their commits. Whoever moves or
 renames something public adds a line to `MODULES` or `NAMES`.
 
-Beside it, `functions` has what today's package does without, and `old_forms` takes old arguments.
+`functions` has the functions that the current package no longer needs, and `old_forms` translates old
+arguments. `install` only adds old names: it replaces no object of the current API.
 What earlier releases stored is read by `ccl_jax.runs.formats`.
 """
 
@@ -159,6 +160,10 @@ def _moved(old: str, new: str, names: str) -> dict[str, str]:
 NAMES: dict[str, str] = {
     "ccl_jax.algorithms.lookup": "ccl_jax.algorithms.base.get",
     "ccl_jax.algorithms.base.lookup": "ccl_jax.algorithms.base.get",
+    **{
+        f"ccl_jax.{module}.make": "ccl_jax.compat.old_forms.make"
+        for module in ("algorithms", "algorithms.base")
+    },
     "ccl_jax.algorithms.base.per_agent": "ccl_jax.algorithms.base.each_agent",
     "ccl_jax.algorithms.base.subtract": "ccl_jax.compat.functions.subtract",
     "ccl_jax.algorithms.base.zeros": "optax.tree.zeros_like",
@@ -171,6 +176,8 @@ NAMES: dict[str, str] = {
     "ccl_jax.algorithms.d2.D2State": "ccl_jax.algorithms.d2.SafeState",
     "ccl_jax.algorithms.under_faults.check": "ccl_jax.compat.functions.check_faults",
     "ccl_jax.algorithms.under_settings.check": "ccl_jax.compat.functions.check_settings",
+    **_moved("ccl_jax.compat.old_forms", "ccl_jax.algorithms", "register"),
+    **_moved("ccl_jax.compat.old_forms", "ccl_jax.training", "init_state make_step"),
     "ccl_jax.cross_features.CrossFeatures": "ccl_jax.compat.functions.CrossFeatures",
     "ccl_jax.cross_features.exchange": "ccl_jax.compat.functions.exchange",
     **_moved("ccl_jax.data.cifar", "ccl_jax.compat.functions", "find read check_md5"),
@@ -382,6 +389,8 @@ def _find(module: str, name: str, places: Sequence[str] = ()) -> Any:
     for new in (NAMES[old],) if old in NAMES else (f"{place}.{name}" for place in places):
         home, _, last = new.removesuffix("()").rpartition(".")
         found = getattr(importlib.import_module(home), last, None)
+        if found is old_forms.make:  # It warns by itself if a program unpacks two values.
+            return found
         if found is not None:
             warn(
                 old,

@@ -228,6 +228,7 @@ def exchange(
     message: PyTree | None = None,
 ) -> CrossFeatures:
     """The cross-features of all agents; today `ccl_jax.losses.collect`."""
+    network = Round.of(network)
     if message is not None:
         sent = network.message(message)
         models = Message(models, network._known(models), None, None, sent.sources)

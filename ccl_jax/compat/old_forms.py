@@ -1,34 +1,65 @@
-"""The forms in which programs written for earlier releases give methods and their messages.
+"""Translates calls in the forms of earlier releases; a `DeprecationWarning` names the new form.
+
+The current API is not replaced. Its functions detect an old call themselves (`ccl_jax._deprecation`)
+and pass it to one of the translators that `install` registers. A translator receives the current
+function, followed by the arguments of the call.
 
 Methods of 2e3e69d exchange bare arrays (`network.mix(params)`), and their `communicate` returns two
-values. `install` replaces the functions by which programs come in; what they give is translated there
-once, and a `DeprecationWarning` names the new form. The package itself calls what is behind them.
+values.
 """
 
 import dis
 import functools
 import sys
+import types
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, Self
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from ccl_jax import algorithms, losses, training
-from ccl_jax.algorithms import Algorithm, Method, base
-from ccl_jax.losses import needs
+from ccl_jax._deprecation import TRANSLATORS
+from ccl_jax.algorithms import Algorithm, base
+from ccl_jax.compat import _positions
 from ccl_jax.network import Memory, Network
 from ccl_jax.network import round as today
 from ccl_jax.network.messages import Message
-from ccl_jax.training import Objective, step
+from ccl_jax.runs import trainer
+from ccl_jax.runs.preparation import Run
+from ccl_jax.training import Objective
 
 PyTree = Any
 
 
 def warn(old: str, new: str, stacklevel: int = 3) -> None:
     """Tells a program what to write instead; shown by Python where the program's own code is run."""
-    warnings.warn(f"{old} is now {new}", DeprecationWarning, stacklevel=stacklevel)
+    frame: types.FrameType | None = sys._getframe(1)
+    level = 2
+    # The warning points at the program, however many of our own functions the call passed through.
+    while frame is not None and (level < stacklevel or _is_ours(frame)):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(f"{old} is now {new}", DeprecationWarning, stacklevel=level)
+
+
+def _is_ours(frame: types.FrameType) -> bool:
+    return frame.f_globals.get("__name__", "").startswith("ccl_jax.")
+
+
+def renamed(**names: str) -> Callable[..., Callable[..., Any]]:
+    """Takes arguments by their old names, too, as `renamed(old="new")`."""
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*args: Any, **given: Any) -> Any:
+            for old in names.keys() & given.keys():
+                warn(f"{function.__name__}({old}=...)", f"{names[old]}=...")
+                given[names[old]] = given.pop(old)
+            return function(*args, **given)
+
+        return call
+
+    return decorate
 
 
 class Traffic(NamedTuple):
@@ -58,19 +89,19 @@ class Round(today.Round):
 
     @classmethod
     def of(cls, talk: Any) -> Any:
-        """The same round for a function of a program; anything else stays as it is."""
-        if type(talk) is not today.Round:
-            return talk
-        own = cls.__new__(cls)
-        own.__dict__ = talk.__dict__  # What is sent through one is sent.
-        return own
+        """Turns a current round into one of this class, in place; returns anything else unchanged."""
+        if type(talk) is today.Round:
+            talk.__class__ = cls  # The program keeps using the object that it already has.
+        return talk
 
+    @renamed(tree="message")
     def mix(self, message: Message | PyTree) -> PyTree:
         return super().mix(self.message(message, compress=True))
 
     def approach(self, message: Message | PyTree, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
         return super().approach(self.message(message, compress=True), rate)
 
+    @renamed(tree="message")
     def gather(self, message: Message | PyTree) -> PyTree:
         return super().gather(self.message(message))
 
@@ -92,7 +123,7 @@ class Round(today.Round):
 
     def reply(
         self,
-        name: str | PyTree,
+        name: str | PyTree = None,
         tree: PyTree = None,
         *,
         compress: bool | None = None,
@@ -101,16 +132,14 @@ class Round(today.Round):
         if not isinstance(name, str):
             warn("reply(values)", "reply(name, values)")
             self._replies += 1
-            name, tree, compress = f"bare reply {self._replies}", name, bool(compress)
+            tree = tree if name is None else name
+            name, compress = f"bare reply {self._replies}", bool(compress)
         return super().reply(name, tree, compress=compress is not False, **options)
-
-    def unmetered(self) -> Self:
-        warn("unmetered()", "measuring()")
-        return self.measuring()
 
     def traffic(self) -> Any:
         found = super().traffic()
-        if not (self._bare or self._replies):
+        # The training step needs the current layout, also when its method sends bare arrays.
+        if not (self._bare or self._replies) or _is_ours(sys._getframe(1)):
             return found
         lost = None if found.lost is None else found.lost.T
         return Traffic(found.message_bytes[0], found.messages.T, lost)
@@ -190,101 +219,124 @@ def two_or_three(communicate: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def method(given: Algorithm) -> Algorithm:
-    """A program's method as today's."""
+    """A method whose `communicate` returns three values, whichever form it is written in."""
 
-    def translated(function: Callable[..., Any]) -> Callable[..., Any]:
-        return functools.wraps(function)(lambda *args: function(*map(Round.of, args)))
-
+    @functools.wraps(given.communicate)
     def communicate(params: PyTree, state: PyTree, talk: Round, lr: jax.Array) -> Any:
-        talk = Round.of(talk)
         returned = given.communicate(params, state, talk, lr)
         return exchanged(returned, given, params, state, talk)
 
-    return given._replace(
-        init=translated(given.init),
-        communicate=communicate,
-        update=translated(given.update),
-        combine=given.combine and translated(given.combine),
-    )
-
-
-class _Method(Method):
-    """One that a program has registered."""
-
-    def make(self, **hyperparameters: Any) -> Algorithm:
-        return method(super().make(**hyperparameters))
-
-
-# The package's own, which stand behind those that follow.
-_register = base.register
-
-
-@functools.wraps(_register)
-def register(name: str, **about: Any) -> Callable[..., Any]:
-    enter = _register(name, **about)
-
-    def entered(build: Callable[..., Algorithm]) -> Callable[..., Algorithm]:
-        enter(build)
-        base.REGISTRY[name] = _Method(**vars(base.REGISTRY[name]))
-        return build
-
-    return entered
+    return given._replace(communicate=communicate)
 
 
 def make(name: str, **hyperparameters: Any) -> Algorithm:
     """`algorithms.create` for programs that unpack two or three values from `communicate`."""
-    algorithm = base.create(name, **hyperparameters)
+    algorithm = method(base.create(name, **hyperparameters))
     return algorithm._replace(communicate=two_or_three(algorithm.communicate))
 
 
 def begin(network: Network, step: jax.Array | int, memory: Memory | tuple[()] = ()) -> Round:
-    """The communication of one step; see `Network.round`."""
-    return Round(network, step, memory or Memory())
+    """`Network.round` with a round that accepts bare arrays from the start."""
+    return Round.of(network.round(step, memory or Memory()))
 
 
-@functools.wraps(step.init_state)
-def init_state(
-    model: Any, algorithm: Algorithm, network: Network, *args: Any, **named: Any
-) -> step.TrainState:
-    if "objective" not in named and not (args and isinstance(args[0], Objective)):
-        warn("init_state(model, algorithm, network, image_shape, key)", "given the objective, too")
-        args = (Objective(num_classes=1), *args)  # Which keeps nothing from step to step.
-    return step.init_state(model, method(algorithm), network, *args, **named)
+def _bare_arrays(current: Callable[..., Any], talk: today.Round, *args: Any, **kwargs: Any) -> Any:
+    """Translates a method of `Round` that is passed arrays instead of a message."""
+    if type(talk) is not today.Round:
+        return current(talk, *args, **kwargs)
+    return getattr(Round.of(talk), current.__name__)(*args, **kwargs)
 
 
-@functools.wraps(step.make_step)
-def make_step(model: Any, algorithm: Algorithm, *args: Any, **named: Any) -> step.Step:
-    return step.make_step(model, method(algorithm), *args, **named)
+def _unmetered(talk: today.Round) -> today.Round:
+    warn("unmetered()", "measuring()")
+    return talk.measuring()
 
 
-def renamed(**names: str) -> Callable[..., Callable[..., Any]]:
-    """Takes arguments by their old names, too, as `renamed(old="new")`."""
+def _empty_memory(
+    current: Callable[..., today.Round], network: Network, step: jax.Array | int, memory: Any = ()
+) -> today.Round:
+    """Translates `Network.round` of 2e3e69d, whose memory before the first step was `()`."""
+    return current(network, step, memory or Memory())
 
-    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(function)
-        def call(*args: Any, **given: Any) -> Any:
-            for old in names.keys() & given.keys():
-                warn(f"{function.__name__}({old}=...)", f"{names[old]}=...")
-                given[names[old]] = given.pop(old)
-            return function(*args, **given)
 
-        setattr(call, "renamed", names)  # noqa: B010
-        return call
+def _gossip_keywords(
+    current: Callable[..., Any], network: today.Round, params: PyTree, gossip_rate: Any
+) -> Any:
+    """Translates the keyword arguments of `algorithms.base.gossip` of 2e3e69d."""
+    warn("gossip(network=, params=)", "gossip(talk=, message=)")
+    return current(network, params, gossip_rate)
 
-    return decorate
+
+def _heard(current: Callable[..., Any], *args: Any, heard: Any, **kwargs: Any) -> Any:
+    """Translates the keyword argument `heard` of the losses of 66217f7."""
+    warn(f"{current.__name__}(heard=...)", "received=...")
+    return current(*args, received=heard, **kwargs)
+
+
+def _without_objective(
+    current: Callable[..., Any],
+    model: Any,
+    algorithm: Algorithm,
+    network: Network,
+    image_shape: tuple[int, ...],
+    key: jax.Array,
+    **options: Any,
+) -> Any:
+    """Translates `init_state` of 2e3e69d, which had no objective."""
+    if (
+        isinstance(image_shape, Objective) or "objective" in options
+    ):  # A current call with a mistake.
+        return current(model, algorithm, network, image_shape, key, **options)
+    warn(
+        "init_state(model, algorithm, network, image_shape, key)",
+        "init_state(model, algorithm, network, objective, image_shape, key)",
+    )
+    # The losses of that release kept nothing between steps, and neither does this objective.
+    objective = Objective(num_classes=1)
+    return current(model, algorithm, network, objective, image_shape, key, **options)
+
+
+def _positional_objective(
+    current: Callable[..., None], objective: Objective, *args: Any, **kwargs: Any
+) -> None:
+    """Translates `Objective` of 66217f7 and 26427b1, where the SAM settings were positional."""
+    if not len(_positions.OBJECTIVE) - 2 < len(args) <= len(_positions.OBJECTIVE):
+        return current(objective, *args, **kwargs)
+    warn("Objective with positional SAM settings", "Objective(..., sam_rho=, sam_adaptive=)")
+    return current(objective, **dict(zip(_positions.OBJECTIVE, args, strict=False)), **kwargs)
+
+
+def _positional_config(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings of a `Config` by name, from the positional arguments of any release."""
+    release, named = _positions.name_config_arguments(args, kwargs)
+    last = list(named)[-1]
+    warn(
+        f"Config with {len(args)} positional settings (read in the order of release {release}, "
+        f"in which the last one is {last})",
+        "called with keyword arguments",
+    )
+    return {**named, **kwargs}
+
+
+def _prepared_run(current: Callable[..., Any], run: Run, stop: Callable[[], int]) -> Any:
+    """Translates `trainer.train` of 66217f7, which trained a run whose directory was already open."""
+    if not isinstance(run, Run):
+        return current(run, stop)
+    warn("trainer.train(run, stop)", "ccl_jax.execute(run)")
+    return trainer._train(run, stop)
 
 
 def install() -> None:
-    """Puts these where programs come in. Modules of the package call what is behind them."""
-    take_heard = renamed(heard="received")
-    own_losses = [entry.loss for entry in losses.REGISTRY.values()]
-    for place, name, function in (
-        *((module, "register", register) for module in (algorithms, base)),
-        *((module, "make", make) for module in (algorithms, base)),
-        (Network, "round", begin),
-        (training, "init_state", init_state),
-        (training, "make_step", make_step),
-        *((module, "collect", take_heard(needs.collect)) for module in (losses, needs)),
-        *((sys.modules[loss.__module__], loss.__name__, take_heard(loss)) for loss in own_losses),
-    ):
-        setattr(place, name, function)
+    """Registers the translators, and adds the methods that current classes no longer have."""
+    TRANSLATORS.update(
+        bare_arrays=_bare_arrays,
+        empty_memory=_empty_memory,
+        gossip_keywords=_gossip_keywords,
+        heard=_heard,
+        positional_config=_positional_config,
+        positional_objective=_positional_objective,
+        prepared_run=_prepared_run,
+        without_models=exchanged,
+        without_objective=_without_objective,
+    )
+    setattr(today.Round, "unmetered", _unmetered)  # noqa: B010

@@ -17,6 +17,7 @@ import chex
 import jax
 import jax.numpy as jnp
 
+from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 from ccl_jax.losses.needs import NeighborPrototypes
@@ -37,6 +38,7 @@ def mean_prototypes(prototypes: NeighborPrototypes) -> tuple[jax.Array, jax.Arra
     summary="towards the class means of my neighbours' own features",
     reference="Tan et al., AAAI 2022, arXiv:2105.00243",
 )
+@accepts_old_form("heard")
 def prototype_loss(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:
     """The loss of one agent: a mean over samples and features."""
     chex.assert_rank([own.features, own.labels], [2, 1])

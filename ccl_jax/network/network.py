@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 
+from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.round import Round
 from ccl_jax.network.setup import Setup
@@ -30,6 +31,7 @@ class Network(Setup):
 
         return Memory.before(jax.eval_shape(remember))
 
+    @accepts_old_form("empty_memory", memory=Memory)
     def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
         """The communication of one step.
 

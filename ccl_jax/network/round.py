@@ -32,6 +32,7 @@ import numpy as np
 import optax
 
 from ccl_jax import trees
+from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network.channels import Channel, Moment
 from ccl_jax.network.device_blocks import Block
@@ -172,6 +173,7 @@ class Round:
                 return message
         return None
 
+    @accepts_old_form("bare_arrays", message=Message)
     def mix(self, message: Message) -> PyTree:
         """Gossip: `[Wx]_i = sum_j W[i, j] x_j` for every leaf `[agents, ...]`.
 
@@ -193,6 +195,7 @@ class Round:
             self._reduced.append(message)
         return trees.where(when, self._links.mean(message.own), gossiped)
 
+    @accepts_old_form("bare_arrays", message=Message)
     def approach(self, message: Message, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
         """A part of the way to what `mix` returns.
 
@@ -204,6 +207,7 @@ class Round:
         )
         return optax.tree.add(message.own, way), way
 
+    @accepts_old_form("bare_arrays", message=Message)
     def gather(self, message: Message) -> PyTree:
         """Each agent's neighbours' values, as it knows them.
 
@@ -213,6 +217,7 @@ class Round:
         self._pay_if_owed(message)
         return self._links.gather(message.known)
 
+    @accepts_old_form("bare_arrays", message=Message)
     def cross(
         self,
         fn: Callable[[PyTree, PyTree], PyTree],
@@ -243,6 +248,7 @@ class Round:
             return self._links.cross_at_receivers(fn, message.known, data)
         return self._links.cross(fn, message.known, data, per_sample)
 
+    @accepts_old_form("bare_arrays", name=str)
     def reply(
         self,
         name: str,

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax import ranges, settings
+from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
 from ccl_jax.devices.settings import DeviceSettings
@@ -169,12 +170,18 @@ class Config(
 OWN = ("folder", "folder-full", "npz", "table")  # Datasets that say nothing of what they show.
 
 
+# The first settings, up to `validation`, have the same position in every release. The later ones
+# move when a setting is added, so new programs pass them by keyword.
+_STABLE_POSITIONS = 11
+
 _init = Config.__init__
 
 
 @functools.wraps(_init)
 def _checked_init(self: Config, *values: Any, **given: Any) -> None:
     """Answers a setting that there is not with the one that was likely meant."""
+    if len(values) > _STABLE_POSITIONS:
+        values, given = (), TRANSLATORS["positional_config"](values, given)
     given.pop("made_with", None)  # config.json has it beside the settings.
     known = {field.name: field.metadata["help"] for field in dataclasses.fields(Config)}
     for name in given.keys() - known.keys():

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 
 from ccl_jax import algorithms, models, training
+from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
@@ -45,6 +46,7 @@ Result = dict[str, Any] | Diverged
 ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
 
 
+@accepts_old_form("prepared_run", config=Config)
 def train(config: Config) -> dict[str, Any]:
     """One run from its settings to its summary; `prepare` and `execute` in one."""
     run = prepare(config)

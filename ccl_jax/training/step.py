@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import algorithms, losses, lowering, models, randomness, trees
+from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import Algorithm, base, contracts
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
@@ -79,6 +80,7 @@ class StepMetrics(NamedTuple):
 Step = Callable[[TrainState, Batch], tuple[TrainState, StepMetrics]]
 
 
+@accepts_old_form("without_objective")
 def init_state(
     model: Model,
     algorithm: Algorithm,

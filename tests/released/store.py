@@ -27,15 +27,20 @@ def is_private(dotted_name: str) -> bool:
     return any(part.startswith("_") and part != "__main__" for part in dotted_name.split("."))
 
 
-def public(body: list[ast.stmt]) -> dict[str, list[str]]:
+def public(module: str, modules: dict[str, ast.Module]) -> dict[str, list[str]]:
     """Names that a module defines, with the arguments of functions and classes."""
     found: dict[str, list[str]] = {}
-    for node in body:
+    for node in modules[module].body:
         if isinstance(node, ast.FunctionDef):
             found[node.name] = arguments(node.args)
         elif isinstance(node, ast.ClassDef):
-            inits = [n for n in node.body if getattr(n, "name", "") == "__init__"]
-            found[node.name] = arguments(inits[0].args)[1:] if inits else fields(node)
+            if init := find_constructor(node, module, modules):
+                found[node.name] = arguments(init.args)[1:]
+            else:
+                declared = fields(node, module, modules)
+                positional = [name for name, keyword_only in declared.items() if not keyword_only]
+                named = [name for name, keyword_only in declared.items() if keyword_only]
+                found[node.name] = [*positional, *(["*", *named] if named else [])]
         elif isinstance(node, ast.Assign):
             found |= {target.id: [] for target in node.targets if isinstance(target, ast.Name)}
         elif isinstance(node, ast.AnnAssign):
@@ -43,18 +48,52 @@ def public(body: list[ast.stmt]) -> dict[str, list[str]]:
     return {name: own for name, own in found.items() if not is_private(name)}
 
 
-def fields(definition: ast.ClassDef) -> list[str]:
-    """The public fields of a dataclass or named tuple; fields after "*" are keyword-only."""
+def find_constructor(
+    definition: ast.ClassDef, module: str, modules: dict[str, ast.Module]
+) -> ast.FunctionDef | None:
+    """The `__init__` that a class defines or inherits; None if it is generated from fields."""
+    for node in definition.body:
+        if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+            return node
+    if any("dataclass" in ast.unparse(node) for node in definition.decorator_list):
+        return None
+    for base in definition.bases:
+        inherited = find_class(ast.unparse(base), module, modules)
+        if inherited and (init := find_constructor(*inherited, modules)):
+            return init
+    return None
+
+
+def fields(
+    definition: ast.ClassDef, module: str, modules: dict[str, ast.Module]
+) -> dict[str, bool]:
+    """Whether each public field of a dataclass or named tuple is keyword-only, in field order."""
+    declared: dict[str, bool] = {}
+    for base in reversed(definition.bases):  # A dataclass has the fields of its last base first.
+        if inherited := find_class(ast.unparse(base), module, modules):
+            declared |= fields(*inherited, modules)
     keyword_only = any("kw_only=True" in ast.unparse(node) for node in definition.decorator_list)
-    names = ["*"] if keyword_only else []
     for node in definition.body:
         if not isinstance(node, ast.AnnAssign):
             continue
         if ast.unparse(node.annotation).endswith("KW_ONLY"):
-            names.append("*")
+            keyword_only = True
         elif not is_private(node.target.id):
-            names.append(node.target.id)
-    return names
+            declared[node.target.id] = keyword_only or "kw_only=True" in ast.unparse(node)
+    return declared
+
+
+def find_class(
+    name: str, module: str, modules: dict[str, ast.Module]
+) -> tuple[ast.ClassDef, str] | None:
+    """The definition and the module of a class of ours that `module` defines or imports by name."""
+    for node in modules[module].body:
+        if isinstance(node, ast.ClassDef) and node.name == name:
+            return node, module
+        from_ours = isinstance(node, ast.ImportFrom) and node.module in modules
+        if from_ours and node.module != module and name in [each.name for each in node.names]:
+            return find_class(name, node.module, modules)
+    return None
 
 
 def arguments(given: ast.arguments) -> list[str]:
@@ -66,7 +105,7 @@ def arguments(given: ast.arguments) -> list[str]:
 
 def store(commit: str, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
-    names = {}
+    modules = {}
     for path in git("ls-tree", "-r", "--name-only", commit).splitlines():
         file = Path(path)
         if re.fullmatch(r"README\.md|docs/\w+\.md", path):
@@ -78,8 +117,8 @@ def store(commit: str, folder: Path) -> None:
             (folder / f"{file.stem}.py").write_text("\n\n# %%\n".join(code) + "\n")
         elif re.match(r"(ccl_jax|experiments)/.*\.py$", path):
             module = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
-            if not is_private(module):
-                names[module] = public(ast.parse(git("show", f"{commit}:{path}")).body)
+            modules[module] = ast.parse(git("show", f"{commit}:{path}"))
+    names = {module: public(module, modules) for module in modules if not is_private(module)}
     lines = [f"{json.dumps(module)}: {json.dumps(own)}" for module, own in names.items() if own]
     (folder / "names.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

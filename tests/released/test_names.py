@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 import ccl_jax
+from ccl_jax._deprecation import TRANSLATORS
+from ccl_jax.compat import _positions
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.training import Objective
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/names.json"))
 
@@ -31,7 +34,6 @@ LOST = {
     "ccl_jax.compat.forecast.MOST_STEPS": "the forecast takes all steps",
     "ccl_jax.runs.forecast.MOST_STEPS": "the forecast takes all steps",
     "ccl_jax.compat.old_forms.without_objective": "how an old form was taken, which still is",
-    "ccl_jax.algorithms.base.gossip": BY_PLACE,
     "ccl_jax.algorithms.d2.D2State": STATE,
     "ccl_jax.data.base.Part": PART,
     "ccl_jax.data.base.Relabelled": PART,
@@ -73,7 +75,6 @@ LOST = {
     "ccl_jax.models.layers.Conv": BY_NAME,
     "ccl_jax.network.Round": STATE,
     "ccl_jax.progress.Totals": STATE,
-    "ccl_jax.runs.config.Config": BY_NAME,
     **{
         f"ccl_jax.runs.{module}.{name}": "how settings are read; a Config does it"
         for module in ("fields", "settings")
@@ -82,13 +83,11 @@ LOST = {
             *("number_or_schedule", "named_values"),
         )
     },
-    "ccl_jax.training.objective.Objective": "takes those of SAM by name",
     "ccl_jax.runs.forward.features_and_logits": BY_PLACE,
     "ccl_jax.runs.trackers.Tracker": "says what a tracker has; no program made one",
     **dict.fromkeys(
         (
             "ccl_jax.runs.trainer.make_autosave",
-            "ccl_jax.runs.trainer.train",
             "ccl_jax.training.ledger.Ledger",
             *(f"ccl_jax.training.loop.{name}" for name in ("is_evaluated", "run_epoch", "Take")),
             *(
@@ -106,7 +105,6 @@ LOST = {
     ),
     "ccl_jax.training.StepMetrics": STATE,
     "ccl_jax.training.TrainState": STATE,
-    "ccl_jax.training.init_state": "test_programs.py calls it without the objective",
     **{
         f"experiments.{name}": COMMAND
         for name in (
@@ -136,7 +134,6 @@ LOST = {
     },
     "experiments.compare.Row": COMMAND,
     "experiments.compare.shared_points": COMMAND,
-    "experiments.config.Config": BY_NAME,
     "experiments.idea.define_flags": COMMAND,
     "experiments.make_presets.FOLDER": COMMAND,
     "experiments.make_presets.forward_flop": COMMAND,
@@ -191,11 +188,37 @@ def lost(module: str, name: str, arguments: list[str]) -> str | None:
         return str(error)
     if not arguments or not callable(there):
         return None
-    renamed = getattr(there, "renamed", {})
-    arguments = [renamed.get(name, name) for name in arguments]
-    parameters = inspect.signature(there).parameters.values()
+    parameters = list(inspect.signature(there).parameters.values())
     if any(p.kind in (p.VAR_KEYWORD, p.VAR_POSITIONAL) for p in parameters):
         return None
+    problems = [mismatch(arguments, form) for form in (parameters, *old_forms(there, parameters))]
+    return problems[0] if all(problems) else None
+
+
+def old_forms(function, current: list[inspect.Parameter]) -> list[list[inspect.Parameter]]:
+    """The other parameter lists that `compat` accepts for a function; test_old_forms.py calls them."""
+
+    def reordered(order):
+        kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+        by_name = {parameter.name: parameter for parameter in current}
+        return [by_name[name].replace(kind=kind) for name in order] + [
+            parameter for parameter in current if parameter.name not in order
+        ]
+
+    if function is ccl_jax.Config:
+        return [reordered(order.split()) for order in _positions._CONFIG.values()]
+    if function is Objective:
+        return [reordered(_positions.OBJECTIVE)]
+    translator = getattr(function, "old_form", None)
+    if translator == "heard":
+        return [[p.replace(name="heard") if p.name == "received" else p for p in current]]
+    if translator is not None:
+        return [list(inspect.signature(TRANSLATORS[translator]).parameters.values())[1:]]
+    return []
+
+
+def mismatch(arguments: list[str], parameters: list[inspect.Parameter]) -> str | None:
+    """Why a function with these parameters does not accept the stored arguments, if it does not."""
     by_place = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
     placed = arguments[: arguments.index("*")] if "*" in arguments else arguments
     missing = set(arguments) - {"*"} - {p.name for p in parameters}
