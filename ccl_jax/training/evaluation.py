@@ -71,6 +71,10 @@ class Evaluation(NamedTuple):
         if class_counts is not None and self.accuracy_by_class is not None:
             accuracy = own_distribution_accuracy(self.accuracy_by_class, class_counts)
             own["local_accuracy_own_distribution"] = float(np.nanmean(accuracy))
+        if self.accuracy_by_class is not None:
+            # Classes without test samples are NaN.
+            balanced = np.nanmean(self.accuracy_by_class, axis=1)
+            own["local_balanced_accuracy_mean"] = float(balanced.mean())
         return {
             "local_accuracy_mean": float(local.mean()),
             "local_accuracy_min": float(local.min()),
