@@ -26,8 +26,16 @@ class Traffic(NamedTuple):
     messages: jax.Array
     lost: jax.Array | None = None
 
-    def bytes_sent(self) -> np.ndarray:
-        """`[..., agents]` int64 bytes that each agent sent; leading axes (steps) are kept."""
+    def bytes_sent(self) -> np.ndarray | jax.Array:
+        """Returns the number of bytes that each agent sent, `[..., agents]`.
+
+        Leading axes, such as the steps of a scan, are kept. The result is an exact int64 NumPy array.
+        Under `jax.jit` or another transformation it is a float32 JAX array, because int32 would
+        overflow at 2 GiB, or an int64 JAX array if 64-bit types are enabled.
+        """
+        if any(isinstance(x, jax.core.Tracer) for x in (self.message_bytes, self.messages)):
+            dtype = jnp.int64 if jax.config.jax_enable_x64 else jnp.float32
+            return (self.message_bytes.astype(dtype) * self.messages.astype(dtype)).sum(axis=-1)
         sizes = np.asarray(self.message_bytes, np.int64)
         return (sizes * np.asarray(self.messages, np.int64)).sum(axis=-1)
 
