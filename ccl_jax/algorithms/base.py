@@ -28,8 +28,8 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import signatures, trees
-from ccl_jax._deprecation import TRANSLATORS, accepts_old_form
-from ccl_jax.algorithms import contracts
+from ccl_jax._deprecation import accepts_old_form
+from ccl_jax.algorithms import _phases, contracts
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.names import check_free, look_up_own
 from ccl_jax.network import Message, Round
@@ -103,22 +103,11 @@ def advance(
         neighbours' models on the own data; called for methods that combine them.
     """
     before = params, state
-    sent = algorithm.communicate(params, state, talk, lr)
-    if isinstance(sent, tuple) and len(sent) == 2:  # A method of the first release.
-        sent = TRANSLATORS["without_models"](sent, algorithm, params, state, talk)
-    eval_params, state, models = contracts.parts(
-        "communicate", sent, "(eval_params, state, models)"
-    )
-    contracts.check_exchange(eval_params, models, params)
-    if models is None:  # Perhaps they were sent all the same, and need not be sent again.
-        models = talk.sent(params)
+    eval_params, state, models = _phases.communicate(algorithm, params, state, talk, lr)
     grads, aux = gradient(eval_params, models)
     if algorithm.combine is not None:
-        combined = algorithm.combine(grads, cross_gradient(models), state, talk)
-        grads, state = contracts.parts("combine", combined, "(grads, state)")
-    updated = algorithm.update(grads, eval_params, state, talk, lr)
-    params, state = contracts.parts("update", updated, "(params, state)")
-    contracts.check_step((params, state), before)
+        grads, state = _phases.combine(algorithm, grads, cross_gradient(models), state, talk)
+    params, state = _phases.update(algorithm, grads, eval_params, state, talk, lr, like=before)
     return Advance(params, state, grads, aux)
 
 

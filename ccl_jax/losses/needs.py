@@ -177,6 +177,8 @@ def collect(
     kept: dict[str, PyTree] | None = None,
     received: dict[str, Any] | None = None,
     own: dict[str, PyTree] | None = None,
+    *,
+    per_sample: bool = True,
 ) -> dict[str, Any]:
     """Exchanges what losses need.
 
@@ -191,6 +193,7 @@ def collect(
       kept: What agents have kept from the step before, if a need asks for it; see `start`.
       received: What has been received in this step already, if anything.
       own: By need, the other models of the agents' own that needs take, leaves `[agents, ...]`.
+      per_sample: Whether `forward` treats each sample independently; see `Round.cross`.
 
     Returns:
       `received`, and for each need its NamedTuple of this module, or its features `[agents, batch, F]`,
@@ -200,11 +203,11 @@ def collect(
     received = dict(received or {})
     features = lambda model, images: forward(model, images)[0]
     if "neighbor_logits" in needs:
-        z, logits = talk.cross(forward, models, batch.images, per_sample=True)
+        z, logits = talk.cross(forward, models, batch.images, per_sample=per_sample)
         received["neighbor_features"] = NeighborFeatures(z, talk.mask)
         received["neighbor_logits"] = NeighborLogits(logits, talk.mask)
     elif foreign(needs) and "neighbor_features" not in received:
-        z = talk.cross(features, models, batch.images, per_sample=True)
+        z = talk.cross(features, models, batch.images, per_sample=per_sample)
         received["neighbor_features"] = NeighborFeatures(z, talk.mask)
     for need in own_models(needs):
         received[need] = lowering.over_agents(features)(own[need], batch.images)

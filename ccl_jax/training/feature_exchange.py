@@ -32,7 +32,7 @@ class KnownModels:
         self._stats: Message | None = None
         self._pair: Message | None = None
         self.own_stats = model_state
-        if gossip and model_state:
+        if gossip and jax.tree.leaves(model_state):
             self._stats = self._send_stats(talk)
             self.own_stats = talk.mix(self._stats)
 
@@ -54,7 +54,7 @@ class KnownModels:
         if self._pair is not None:
             return self._pair
         params = talk.send("models", self._params) if sent is None else sent
-        if self._model_state:
+        if jax.tree.leaves(self._model_state):
             pair = params.join(self._stats or self._send_stats(talk))
         else:
             pair = params.map(lambda x: (x, self._model_state))
@@ -77,6 +77,8 @@ def exchange_for_losses(
     batch: Batch,
     kept: dict[str, PyTree],
     forward: Callable[[PyTree, jax.Array], tuple[jax.Array, jax.Array]],
+    *,
+    per_sample: bool = True,
 ) -> tuple[dict[str, Any], dict[str, PyTree]]:
     """Exchanges what the losses need, and what is measured beside them.
 
@@ -89,6 +91,7 @@ def exchange_for_losses(
       batch: Stacked batches.
       kept: What losses have kept from the step before.
       forward: As for `needs.collect`.
+      per_sample: As for `needs.collect`.
 
     Returns:
       By need, what was received (`needs.collect`), and the losses' own `memory` if any; and the models
@@ -105,7 +108,16 @@ def exchange_for_losses(
     for wanted, where in ((objective.needs, talk), (objective.measured_needs, talk.measuring())):
         message = known.message(sent, where) if needs.foreign(wanted) else None
         received = collect(
-            wanted, where, forward, message, batch, objective.num_classes, kept, received, own
+            wanted,
+            where,
+            forward,
+            message,
+            batch,
+            objective.num_classes,
+            kept,
+            received,
+            own,
+            per_sample=per_sample,
         )
     if "memory" in kept:
         received["memory"] = kept["memory"]

@@ -1,5 +1,6 @@
 """The loss of one agent on its batch, and its gradient."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -7,10 +8,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import losses, lowering, models, trees
+from ccl_jax import losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
+from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import Objective
 
 PyTree = Any
@@ -40,19 +42,18 @@ class Seen(NamedTuple):
     kept: dict[str, PyTree]
 
 
-def make_loss_fn(model: Model, objective: Objective) -> Callable[..., Any]:
+def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
     """The loss of one agent.
 
     Returns:
       `loss_fn(params, model_state, batch, received, rise, key) -> (loss, Seen)` with one agent's
       `Batch`, what it has received (`needs.collect`), `Objective.rise`, and a key for dropout.
     """
+    train = as_functional(model).train
     distance = losses.DISTANCES[objective.distance]
 
     def loss_fn(params, model_state, batch, received, rise=1.0, key=None):
-        (features, logits), model_state = models.apply_train(
-            model, params, model_state, batch.images, key
-        )
+        (features, logits), model_state = train(params, model_state, batch.images, key)
         per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(logits, batch.labels)
         cross_entropy = losses.masked_mean(per_sample, batch.mask)
         own = losses.Own(features, logits, batch.labels, batch.mask)
@@ -97,7 +98,7 @@ def _classification_loss(
     return loss
 
 
-def make_gradient_fn(model: Model, objective: Objective) -> Callable[..., Any]:
+def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
     """The gradient of `make_loss_fn` by the parameters; on CPUs accumulated over microbatches.
 
     Only the cross-entropy is a mean of what each sample gives by itself: with feature losses or batch
@@ -107,11 +108,12 @@ def make_gradient_fn(model: Model, objective: Objective) -> Callable[..., Any]:
       `gradient_fn(params, model_state, batch, received, rise, key) -> (grads, Seen)`.
     """
     gradient_fn = jax.grad(make_loss_fn(model, objective), has_aux=True)
-    if objective.reported or lowering.platform() != "cpu":
+    if objective.reported or not as_functional(model).per_sample or lowering.platform() != "cpu":
         return gradient_fn
 
     def accumulated(params, model_state, batch, received, rise=1.0, key=None):
-        count = 1 if model_state else _microbatches(model, params, batch.images)
+        stateful = bool(jax.tree.leaves(model_state))
+        count = 1 if stateful else _microbatches(model, params, batch.images, model_state)
         if count == 1:
             return gradient_fn(params, model_state, batch, received, rise, key)
 
@@ -133,14 +135,27 @@ def make_gradient_fn(model: Model, objective: Objective) -> Callable[..., Any]:
     return accumulated
 
 
-def _microbatches(model: Model, params: PyTree, images: jax.Array) -> int:
-    """The number of equal parts in which a batch of images is fastest."""
-    most = len(images) // _FEWEST_IMAGES
+def _microbatches(
+    model: Model | FunctionalModel, params: PyTree, inputs: PyTree, model_state: PyTree = None
+) -> int:
+    """The number of equal parts in which a batch is fastest; `model_state` has no leaves."""
+    batch_size = jax.tree.leaves(inputs)[0].shape[0]
+    most = batch_size // _FEWEST_IMAGES
     if most < 2:
         return 1
-    activations = models.activation_bytes(model, *jax.eval_shape(lambda: ((params, {}), images)))
+    variables = (params, {} if model_state is None else model_state)
+    activations = _activation_bytes(as_functional(model), variables, inputs)
     if activations < memory.LARGE:
         return 1
     parameters = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     most = min(most, activations // (_TIMES_PARAMETERS * max(parameters, 1)))
-    return max(n for n in range(1, max(1, most) + 1) if len(images) % n == 0)
+    return max(n for n in range(1, max(1, most) + 1) if batch_size % n == 0)
+
+
+def _activation_bytes(
+    model: FunctionalModel, variables: tuple[PyTree, PyTree], inputs: PyTree
+) -> int:
+    """The total size of all intermediate results of one forward pass."""
+    program = jax.make_jaxpr(model.forward)(*jax.eval_shape(lambda: (variables, inputs)))
+    results = (variable.aval for equation in program.eqns for variable in equation.outvars)
+    return sum(math.prod(x.shape) * x.dtype.itemsize for x in results)

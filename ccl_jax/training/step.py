@@ -1,8 +1,8 @@
-"""Training: the state of a run, and one step of all agents.
+"""The training state, and one training step of all agents.
 
-The step keeps the authors' order (arXiv:2310.15890): exchange the models and mix; what the losses need,
-from the *pre-mix* models, without gradient; loss and gradient at the mixed point on the own batch; local
-step. Everything is stacked over agents, and the whole step is one jitted function.
+The step follows the five steps of docs/method.md, in the order of the CCL paper (arXiv:2310.15890). All
+arrays are stacked over agents, and the whole step is one pure function. The trainer and
+`ccl_jax.make_train_step` both use it.
 """
 
 from collections.abc import Callable
@@ -12,13 +12,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import algorithms, losses, lowering, models, randomness, trees
+from ccl_jax import losses, lowering, models, randomness, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import Algorithm, base, contracts
+from ccl_jax.algorithms import Algorithm, _phases, base, contracts
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
 from ccl_jax.training import sam
+from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import KnownModels, exchange_for_losses
 from ccl_jax.training.gradient import Seen, make_gradient_fn
 from ccl_jax.training.objective import Objective
@@ -72,7 +73,7 @@ class StepMetrics(NamedTuple):
     online: jax.Array
     taken: jax.Array
     gradient_norm: jax.Array
-    lr: jax.Array
+    lr: jax.Array | None
     traffic: Traffic
     exchanged: jax.Array | None = None
 
@@ -104,40 +105,57 @@ def init_state(
       params: Parameters of one agent from which all start; default: drawn with the key.
       gossip_batch_stats: As for `make_step`.
     """
-    agents, whole = network.topology.agents, network.whole()
-    objective = objective.on(network)
+    image = jax.ShapeDtypeStruct((1, *image_shape), jnp.result_type(float))
 
-    def build(variables, run_key):
-        params, model_state = trees.stack(variables, agents)
-        algorithm_state = algorithm.init(params, Round(whole, 0))
-        contracts.check_start(algorithm_state, agents)
-        one = jax.tree.map(lambda x: x[0], (params, model_state))
-        forward = lambda variables, images: models.apply_eval(model, *variables, images)
-        features, logits = jax.eval_shape(forward, one, jnp.zeros((1, *image_shape)))
-        apart = (params, model_state) if network.local_steps > 1 else None
-        kept = needs.start(objective.needs, agents, objective.num_classes, features, apart)
-        label, there = (jax.ShapeDtypeStruct((1,), kind) for kind in (jnp.int32, bool))
-        if memories := objective.memories(losses.Own(features, logits, label, there)):
-            kept["memory"] = trees.stack(memories, agents)
-        zero = jnp.int32(0)
-        return TrainState(zero, params, model_state, algorithm_state, kept, Memory(), run_key)
+    def build(variables: tuple[PyTree, PyTree], run_key: jax.Array) -> TrainState:
+        parts = (as_functional(model), algorithm, network, objective)
+        return _start_state(*parts, variables, image, run_key, gossip_batch_stats)
 
     draw = _make_draw(model, image_shape)
-    state = _for_one_call(build)(*draw(key, params))
-    if not network.remembers:
-        return state._replace(memory=Memory.before(Memory()))
-    # What the network will remember, from a step that is traced and not run.
-    step = make_step(
-        model,
-        algorithm,
-        whole,
-        objective,
-        optax.constant_schedule(0.0),
-        gossip_batch_stats=gossip_batch_stats,
-    )
-    shape = lambda dtype, *rest: jax.ShapeDtypeStruct((agents, 1, *rest), dtype)
-    batch = Batch(shape(jnp.float32, *image_shape), shape(jnp.int32), shape(bool))
-    memory = jax.eval_shape(step, state, batch)[0].memory
+    return _for_one_call(build)(*draw(key, params))
+
+
+def _start_state(
+    model: FunctionalModel,
+    algorithm: Algorithm,
+    network: Network,
+    objective: Objective,
+    variables: tuple[PyTree, PyTree],
+    inputs: PyTree,
+    key: jax.Array,
+    gossip_batch_stats: bool,
+) -> TrainState:
+    """The state before the first step, as a pure function.
+
+    All agents start from `variables`, one agent's (params, model_state). Only the shapes and dtypes of
+    `inputs`, one agent's batch, are used.
+    """
+    agents, network = network.topology.agents, network.whole()
+    objective = objective.on(network)
+    params, model_state = trees.stack(variables, agents)
+    algorithm_state = algorithm.init(params, Round(network, 0))
+    contracts.check_start(algorithm_state, agents)
+
+    features, logits = jax.eval_shape(model.forward, variables, inputs)
+    labels = jax.ShapeDtypeStruct(logits.shape[:1], jnp.int32)
+    mask = jax.ShapeDtypeStruct(logits.shape[:1], bool)
+    stored_models = (params, model_state) if network.local_steps > 1 else None
+    kept = needs.start(objective.needs, agents, objective.num_classes, features, stored_models)
+    if memories := objective.memories(losses.Own(features, logits, labels, mask)):
+        kept["memory"] = trees.stack(memories, agents)
+    state = TrainState(jnp.int32(0), params, model_state, algorithm_state, kept, Memory(), key)
+
+    memory = Memory()
+    if network.remembers:
+        # Tracing one step, without running it, gives the shapes of the channels' memory.
+        schedule = optax.constant_schedule(0.0)
+        step = make_step(
+            model, algorithm, network, objective, schedule, gossip_batch_stats=gossip_batch_stats
+        )
+        batch = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), Batch(inputs, labels, mask)
+        )
+        memory = jax.eval_shape(step, state, batch)[0].memory
     return state._replace(memory=Memory.before(memory))
 
 
@@ -160,7 +178,7 @@ def _for_one_call(fn: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def make_step(
-    model: Model,
+    model: Model | FunctionalModel,
     algorithm: Algorithm,
     network: Network,
     objective: Objective,
@@ -189,68 +207,125 @@ def make_step(
         raise ValueError(
             "gossip_batch_stats needs weights whose rows sum to 1; with a push-sum method leave it out"
         )
-    objective = objective.on(network)
-    method = algorithm
+    model, objective = as_functional(model), objective.on(network)
     if objective.clip_norm is not None:
-        method = base.clip(algorithm, objective.clip_norm)
-    ascent = objective.sam_rho, objective.sam_adaptive
-    gradient_fn = make_gradient_fn(model, objective)
-    gradient_of_agent = sam.sharpness_aware(gradient_fn, *ascent)
-    # Methods that use gradients of neighbours' models take those of the cross-entropy alone.
-    plain = Objective(
-        objective.num_classes,
-        label_smoothing=objective.label_smoothing,
-        class_weights=objective.class_weights,
-    )
-    plain_fn = make_gradient_fn(model, plain)
-    plain_fn = sam.sharpness_aware(plain_fn, *ascent)
-    plain_gradient = lambda variables, own: plain_fn(*variables, own[0], {}, 1.0, own[1])[0]
-    forward = lambda variables, images: models.apply_eval(model, *variables, images)
+        algorithm = base.clip(algorithm, objective.clip_norm)
+    local_gradients = _make_local_gradients(model, objective)
+    cross_gradient = _make_cross_gradient(model, objective)
 
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
-        talk = Round(network, state.step, state.memory)
-        key = randomness.step_key(state.key, randomness.Stream.DROPOUT, state.step)
-        keys = jax.vmap(jax.random.fold_in, (None, 0))(key, talk.ids)
-        known = KnownModels(talk, state.params, state.model_state, gossip_batch_stats)
+        comm = Round(network, state.step, state.memory)
+        keys = _dropout_keys(state, comm)
+        known = KnownModels(comm, state.params, state.model_state, gossip_batch_stats)
 
-        def gradient(eval_params, sent):
-            received, exchanged = exchange_for_losses(
-                objective, talk, known, sent, eval_params, batch, state.kept, forward
-            )
-            rise = objective.rise(state.step)
-            gradients = lowering.over_agents(lambda key, *own: gradient_of_agent(*own, rise, key))
-            grads, seen = gradients(keys, eval_params, known.own_stats, batch, received)
-            return grads, (seen, exchanged)
-
-        def cross_gradient(sent):
-            return talk.cross(plain_gradient, known.message(sent, talk), (batch, keys))
-
-        new = algorithms.advance(
-            method, state.params, state.algorithm, talk, lr, gradient, cross_gradient
+        # 1. Send the parameters to the neighbours and mix.
+        # 2. Update the algorithm's state, for example the quasi-global momentum.
+        mixed, algorithm_state, sent = _phases.communicate(
+            algorithm, state.params, state.algorithm, comm, lr
         )
-        seen, exchanged = new.aux
-        metrics = _report(new, seen, batch, talk, lr)
-        # Nothing seen, nothing learned: an empty batch leaves statistics and what is kept of it alone.
-        learned = (seen.model_state, seen.kept)
-        before = (known.own_stats, {name: state.kept[name] for name in seen.kept})
-        model_state, kept = trees.where_agent(metrics.samples > 0, learned, before)
-        return TrainState(
-            state.step + 1,
-            new.params,
-            model_state,
-            new.state,
-            kept | exchanged,
-            talk.memory(),
-            state.key,
-        ), metrics
+
+        # 3. Compute cross-features with the models as received, before mixing.
+        received, stored_models = exchange_for_losses(
+            objective,
+            comm,
+            known,
+            sent,
+            mixed,
+            batch,
+            state.kept,
+            model.forward,
+            per_sample=model.per_sample,
+        )
+
+        # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
+        grads, aux = local_gradients(state.step, keys, mixed, known.own_stats, batch, received)
+        if algorithm.combine is not None:
+            cross_grads = comm.cross(cross_gradient, known.message(sent, comm), (batch, keys))
+            grads, algorithm_state = _phases.combine(
+                algorithm, grads, cross_grads, algorithm_state, comm
+            )
+
+        # 5. Apply the local update, for example Nesterov momentum.
+        params, algorithm_state = _phases.update(
+            algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
+        )
+
+        metrics = _report(grads, aux, batch, comm, lr)
+        model_state, kept = _skip_empty_batches(metrics, aux, known.own_stats, state.kept)
+        new_state = TrainState(
+            step=state.step + 1,
+            params=params,
+            model_state=model_state,
+            algorithm=algorithm_state,
+            kept=kept | stored_models,
+            memory=comm.memory(),
+            key=state.key,
+        )
+        return new_state, metrics
 
     return freeze_offline(step) if network.faults.offline else step
 
 
-def _report(
-    new: algorithms.Advance, seen: Seen, batch: Batch, talk: Round, lr: jax.Array
-) -> StepMetrics:
+def _make_local_gradients(
+    model: FunctionalModel, objective: Objective
+) -> Callable[..., tuple[PyTree, Seen]]:
+    """Builds the function that computes every agent's gradient on its own batch."""
+    gradient_fn = sam.sharpness_aware(
+        make_gradient_fn(model, objective), objective.sam_rho, objective.sam_adaptive
+    )
+
+    def local_gradients(
+        step: jax.Array,
+        keys: jax.Array,
+        params: PyTree,
+        model_state: PyTree,
+        batch: Batch,
+        received: dict[str, Any],
+    ) -> tuple[PyTree, Seen]:
+        warmup_factor = objective.rise(step)
+
+        def of_agent(key: jax.Array, *arguments: PyTree) -> tuple[PyTree, Seen]:
+            return gradient_fn(*arguments, warmup_factor, key)
+
+        return lowering.over_agents(of_agent)(keys, params, model_state, batch, received)
+
+    return local_gradients
+
+
+def _make_cross_gradient(model: FunctionalModel, objective: Objective) -> Callable[..., PyTree]:
+    """Builds the gradient of a neighbour's model on the local batch, without feature losses."""
+    cross_entropy = Objective(
+        objective.num_classes,
+        label_smoothing=objective.label_smoothing,
+        class_weights=objective.class_weights,
+    )
+    gradient_fn = sam.sharpness_aware(
+        make_gradient_fn(model, cross_entropy), objective.sam_rho, objective.sam_adaptive
+    )
+
+    def cross_gradient(variables: tuple[PyTree, PyTree], data: tuple[Batch, jax.Array]) -> PyTree:
+        batch, key = data
+        return gradient_fn(*variables, batch, {}, 1.0, key)[0]
+
+    return cross_gradient
+
+
+def _dropout_keys(state: TrainState, comm: Round) -> jax.Array:
+    """One random key per agent, which depends only on the run's key, the step and the agent."""
+    key = randomness.step_key(state.key, randomness.Stream.DROPOUT, state.step)
+    return jax.vmap(jax.random.fold_in, (None, 0))(key, comm.ids)
+
+
+def _skip_empty_batches(
+    metrics: StepMetrics, aux: Seen, model_state: PyTree, kept: dict[str, PyTree]
+) -> tuple[PyTree, dict[str, PyTree]]:
+    """The new model state and loss state; an agent whose batch is all padding keeps the old ones."""
+    old = (model_state, {name: kept[name] for name in aux.kept})
+    return trees.where_agent(metrics.samples > 0, (aux.model_state, aux.kept), old)
+
+
+def _report(grads: PyTree, seen: Seen, batch: Batch, talk: Round, lr: jax.Array) -> StepMetrics:
     samples, online = batch.mask.sum(axis=1, dtype=jnp.int32), talk.conditions.online
     return StepMetrics(
         cross_entropy=seen.cross_entropy,
@@ -259,7 +334,7 @@ def _report(
         correct=seen.correct,
         online=online,
         taken=jnp.ones_like(online),
-        gradient_norm=jax.vmap(optax.tree.norm)(new.grads),
+        gradient_norm=jax.vmap(optax.tree.norm)(grads),
         lr=jnp.full(samples.shape, lr),
         traffic=talk.traffic(),
         exchanged=jnp.full(samples.shape, talk.active) if talk.local_steps > 1 else None,

@@ -1,0 +1,60 @@
+"""The form in which the training step sees a model: two pure functions."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from ccl_jax import models
+from ccl_jax.models.finetuning import Model
+
+PyTree = Any
+Outputs = tuple[jax.Array, jax.Array]
+
+
+@dataclasses.dataclass(frozen=True)
+class FunctionalModel:
+    """A model with a training mode, as two pure functions of one agent.
+
+    Use it instead of a plain `apply_fn` if the model has dropout or state such as batch statistics.
+    `from_nnx` and `from_linen` build one from a Flax module.
+
+    Attributes:
+      train: `train(params, model_state, inputs, key) -> ((features, logits), model_state)`, the
+        forward pass in training mode. The key differs for every agent and step.
+      evaluate: `evaluate(params, model_state, inputs) -> (features, logits)`, the forward pass in
+        evaluation mode. Cross-features are computed with it.
+      per_sample: Whether the outputs for a sample are independent of the rest of the batch, except
+        through `model_state`. If so, batches may be concatenated or split, which is faster.
+
+    Example:
+      >>> def evaluate(params, model_state, inputs):
+      ...     features = jnp.tanh(inputs @ params["hidden"])
+      ...     return features, features @ params["head"]
+      >>> def train(params, model_state, inputs, key):
+      ...     noisy_inputs = inputs + 0.1 * jax.random.normal(key, inputs.shape)
+      ...     return evaluate(params, model_state, noisy_inputs), model_state
+      >>> model = ccl_jax.FunctionalModel(train, evaluate, per_sample=True)
+      >>> init, step = ccl_jax.make_train_step(model, ccl_jax.graphs.make("ring", 4), optax.sgd(0.1))
+    """
+
+    train: Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[Outputs, PyTree]]
+    evaluate: Callable[[PyTree, PyTree, PyTree], Outputs]
+    per_sample: bool = False
+
+    def forward(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> Outputs:
+        """Calls `evaluate` with the pair (params, model_state)."""
+        return self.evaluate(*variables, inputs)
+
+
+def as_functional(model: Model | FunctionalModel) -> FunctionalModel:
+    """Converts a Linen module or a fine-tuned model; returns a `FunctionalModel` unchanged."""
+    if isinstance(model, FunctionalModel):
+        return model
+    return FunctionalModel(
+        train=functools.partial(models.apply_train, model),
+        evaluate=functools.partial(models.apply_eval, model),
+        per_sample=True,
+    )
