@@ -1,14 +1,13 @@
-"""ccl_jax: decentralized deep learning on heterogeneous data, in JAX.
+"""Decentralized deep learning on heterogeneous data, in JAX.
 
-    import ccl_jax
+There are three levels, each usable without the ones above it:
 
-    config = ccl_jax.Config(dataset="digits", model="digits-cnn", agents=8, lambda_m=0.1, lambda_d=0.1)
-    summary = ccl_jax.train(config.replace(workdir="runs/mine"))
-    run = ccl_jax.load_run("runs/mine")
-    probabilities = run.predict(images)
+1. Pure functions of stacked pytrees, for a training step of your own: `replicate`, `gossip`,
+   `compute_cross_features`, `ccl_losses` and `consensus`.
+2. A ready-made step for a training loop of your own: `make_train_step`, `batches` and `shard_step`.
+3. The trainer, which also handles data, evaluation and checkpoints: `Config`, `train` and `load_run`.
 
-The rooms, from the bottom up: `graphs`, `network`, `losses`, `algorithms`, `models`, `data`, `devices`,
-`training`, `runs`.
+docs/library.md is the tutorial, and docs/api.md lists the public API.
 """
 
 import sys
@@ -37,27 +36,65 @@ from ccl_jax import (
     runs,
     training,
 )
+from ccl_jax._library.batching import Batch, batches
+from ccl_jax._library.flax_models import from_linen, from_nnx
+from ccl_jax._library.functions import (
+    CrossFeatures,
+    ccl_losses,
+    compute_cross_features,
+    consensus,
+    consensus_distance,
+    gossip,
+    replicate,
+)
+from ccl_jax._library.sharding import shard_step
+from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
+from ccl_jax._library.train_step import make_train_step
+from ccl_jax.graphs import Topology
+from ccl_jax.network import Faults
 from ccl_jax.runs import Config, LoadedRun, Run, execute, load_run, prepare, train, train_seeds
+from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
 
 __all__ = [
+    "Batch",
     "Config",
+    "CrossFeatures",
+    "Faults",
+    "FunctionalModel",
     "LoadedRun",
     "Run",
+    "StepMetrics",
+    "Topology",
+    "TrainState",
     "algorithms",
+    "batches",
+    "ccl_losses",
+    "compute_cross_features",
+    "consensus",
+    "consensus_distance",
     "data",
     "devices",
     "execute",
+    "from_linen",
+    "from_nnx",
+    "gossip",
     "graphs",
     "load_run",
     "losses",
+    "make_train_step",
     "models",
     "network",
     "prepare",
+    "replicate",
     "runs",
+    "shard_step",
     "train",
     "train_seeds",
     "training",
+    "vmap_agents",
+    "with_fast_convolutions",
 ]
 
 compat.install()

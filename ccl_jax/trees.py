@@ -83,7 +83,9 @@ def copy(tree: PyTree) -> PyTree:
 
 def stack(tree: PyTree, agents: int) -> PyTree:
     """Gives every agent its own copy: leaves `[...]` become `[agents, ...]`."""
-    return jax.tree.map(lambda x: jnp.tile(x[None], (agents,) + (1,) * jnp.ndim(x)), tree)
+    return jax.tree.map(
+        lambda x: jnp.tile(jnp.asarray(x)[None], (agents,) + (1,) * jnp.ndim(x)), tree
+    )
 
 
 def per_agent(values: jax.Array, x: jax.Array) -> jax.Array:

@@ -93,7 +93,14 @@ def from_optax(
             raise ValueError(f"{name} of optax.{optimizer} is {value!r}; it must be true or false")
     _check_linear(optimizer, functools.partial(build, **options))
     # With a rate of 1 its updates are the negative directions.
-    updates = _per_agent(build(learning_rate=1.0, **options))
+    return _from_transformation(build(learning_rate=1.0, **options), gossip_rate)
+
+
+def _from_transformation(
+    optimizer: optax.GradientTransformation, gossip_rate: base.GossipRate
+) -> base.Algorithm:
+    """Gossip, then each agent adds its optimizer's update, multiplied by the step's learning rate."""
+    updates = _per_agent(optimizer)
 
     def direction(grads, state, params):
         step, state = updates.update(grads, state, params)

@@ -305,8 +305,8 @@ def make(
     labels: np.ndarray,
     agents: int,
     *,
-    alpha: float,
-    seed: int,
+    alpha: float | None = None,
+    seed: int = 0,
     min_samples: int = 10,
     shards_per_agent: int = 2,
     classes_per_agent: int = 2,
@@ -317,6 +317,11 @@ def make(
     "dirichlet" takes alpha, "dirichlet-clean" this and min_samples, "shards" and "classes" theirs, and
     "users" and "sites" the user or site of each sample, `users [n]`.
     """
+    if alpha is None and name in ("dirichlet", "dirichlet-clean"):
+        raise ValueError(
+            f"The partition {name!r} requires alpha. Pass alpha=0.1 for heterogeneous data, or "
+            "alpha=100 for nearly IID data."
+        )
     options = {
         "alpha": alpha,
         "seed": seed,

@@ -13,6 +13,7 @@ import dataclasses
 import functools
 from typing import Any, Literal, NamedTuple
 
+import jax
 import numpy as np
 
 Stochastic = Literal["row", "column"]
@@ -33,6 +34,8 @@ class Edges(NamedTuple):
     mask: np.ndarray
 
 
+# A static pytree node, so that a topology can be an argument of a jitted function.
+@jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False)
 class Topology:
     """A communication graph with mixing weights, static or changing from round to round.

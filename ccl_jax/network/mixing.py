@@ -47,19 +47,24 @@ def dense(tables: Tables, tree: PyTree, collected: PyTree) -> PyTree:
       tree: The agents' own values, leaves `[agents, ...]`; they are in `collected`, too.
       collected: Leaves `[buffer, ...]`.
     """
+    return _matrix_product(tables.weights, collected)
+
+
+def _matrix_product(weights: jax.Array, tree: PyTree) -> PyTree:
+    """Multiplies every leaf `[j, ...]` by a matrix `[i, j]`."""
 
     # Full precision, summed in float32: GPUs and TPUs would otherwise round weights to fewer bits.
     def mix(x: jax.Array) -> jax.Array:
-        dtype = trees.sum_type(x)
+        dtype = _sum_type(x)
         mixed = jnp.einsum(
             "ij,j...->i...",
-            tables.weights.astype(dtype),
+            weights.astype(dtype),
             x.astype(dtype),
             precision=jax.lax.Precision.HIGHEST,
         )
         return mixed.astype(x.dtype)
 
-    return jax.tree.map(mix, collected)
+    return jax.tree.map(mix, tree)
 
 
 @jax.jit
@@ -68,7 +73,7 @@ def sparse(tables: Tables, tree: PyTree, collected: PyTree) -> PyTree:
     peers, weights = tables.incoming.peers, tables.neighbor_weights
 
     def mix(x: jax.Array, others: jax.Array) -> jax.Array:
-        dtype = trees.sum_type(x)
+        dtype = _sum_type(x)
         scale = lambda w, y: trees.per_agent(w.astype(dtype), y) * y.astype(dtype)
         total = scale(tables.own_weights, x)
         for d in range(peers.shape[1]):
@@ -94,3 +99,8 @@ def choose(kind: str, degree: int, agents: int) -> Callable[[Tables, PyTree, PyT
     """
     cheaper = sparse if 8 * (degree + 1) < agents else dense
     return look_up("mixing", kind, {"auto": cheaper, "dense": dense, "sparse": sparse})
+
+
+def _sum_type(x: jax.Array) -> jnp.dtype:
+    """The dtype in which a leaf is mixed: at least float32, and complex for a complex leaf."""
+    return x.dtype if jnp.iscomplexobj(x) else trees.sum_type(x)

@@ -1,0 +1,108 @@
+"""Conversions and checks of the arguments that the library's functions share."""
+
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import numpy as np
+
+from ccl_jax import graphs, trees
+from ccl_jax.graphs.topology import Stochastic, Topology
+from ccl_jax.network.device_blocks import AXIS
+
+PyTree = Any
+Outputs = tuple[jax.Array, jax.Array]
+ApplyFn = Callable[[PyTree, PyTree], Outputs]
+TopologyLike: TypeAlias = Topology | jax.Array | np.ndarray
+
+
+def count_shards() -> int:
+    """The number of devices over which the calling function is sharded; 1 outside of `shard_step`."""
+    try:
+        return jax.lax.axis_size(AXIS)
+    except NameError:
+        return 1
+
+
+def check_not_a_name(topology: Any) -> None:
+    """Raises a ValueError if the name of a graph is passed in place of the graph."""
+    if isinstance(topology, str):
+        raise ValueError(
+            f"topology is the string {topology!r}. Build the graph first: "
+            f"ccl_jax.graphs.make({topology!r}, agents)."
+        )
+
+
+def as_topology(topology: Any, stochastic: Stochastic | None = None) -> Topology:
+    """Converts a mixing matrix or a networkx graph; by default a matrix may be of either kind."""
+    if isinstance(topology, Topology):
+        return topology
+    check_not_a_name(topology)
+    if isinstance(topology, nx.Graph):
+        return graphs.from_networkx(topology, stochastic=stochastic or "row")
+    if isinstance(topology, jax.core.Tracer):
+        raise ValueError(
+            "The mixing matrix is a traced value, but the neighbours must be known at compile time. "
+            "Pass ccl_jax.graphs.from_matrix(name, matrix), built outside of jax.jit."
+        )
+    try:
+        return graphs.from_matrix("matrix", topology, stochastic=stochastic or "row")
+    except ValueError as error:
+        if stochastic is not None:
+            raise
+        try:
+            return graphs.from_matrix("matrix", topology, stochastic="column")
+        except ValueError:
+            raise error from None
+
+
+def check_leading_axes(name: str, tree: PyTree, shape: tuple[int, ...], fix: str) -> None:
+    """Raises a ValueError, which ends with `fix`, unless every leaf's shape starts with `shape`."""
+    for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
+        if np.shape(leaf)[: len(shape)] != shape:
+            raise ValueError(
+                f"{name}{jax.tree_util.keystr(path)} has shape {list(np.shape(leaf))}, but must "
+                f"have shape [{', '.join(map(str, shape))}, ...]. {fix}"
+            )
+
+
+def check_stacked(params: PyTree, agents: int) -> None:
+    """Raises a ValueError unless every leaf has one row for each agent on this device."""
+    fix = f"The graph has {agents} agents; stack the parameters with ccl_jax.replicate."
+    check_leading_axes("params", params, (agents // count_shards(),), fix)
+
+
+def stacked_batch(
+    inputs: PyTree, labels: Any, mask: Any, agents: int
+) -> tuple[PyTree, jax.Array, jax.Array]:
+    """Checks the batches of all agents, and returns them as JAX arrays with int32 labels and a mask."""
+    rows = agents // count_shards()
+    fix = "Stack one batch per agent, for example with ccl_jax.batches."
+    labels = jnp.asarray(labels)
+    if labels.ndim != 2 or len(labels) != rows or not jnp.issubdtype(labels.dtype, jnp.integer):
+        raise ValueError(
+            f"labels are {trees.form(labels)}, but must be integer class indices of shape "
+            f"[{rows}, batch]. {fix}"
+        )
+    check_leading_axes("inputs", inputs, (rows,), fix)
+    mask = jnp.ones(labels.shape, bool) if mask is None else jnp.asarray(mask, bool)
+    if mask.shape != labels.shape:
+        raise ValueError(
+            f"mask has shape {list(mask.shape)}. Pass one value per label, {list(labels.shape)}."
+        )
+    return jax.tree.map(jnp.asarray, inputs), labels.astype(jnp.int32), mask
+
+
+def checked_outputs(outputs: Any) -> Outputs:
+    """Checks that a model returned (features, logits), and converts them to at least float32."""
+    is_pair = isinstance(outputs, (tuple, list)) and len(outputs) == 2
+    if not is_pair or any(getattr(x, "ndim", None) != 2 for x in outputs):
+        raise ValueError(
+            f"The model returns {jax.tree.map(trees.form, outputs)}. It must return the pair "
+            "(features [batch, F], logits [batch, classes]); the features are usually the input of "
+            "the last linear layer."
+        )
+    features, logits = outputs
+    return features.astype(trees.sum_type(features)), logits.astype(trees.sum_type(logits))

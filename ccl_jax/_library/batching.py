@@ -1,0 +1,118 @@
+"""Stacked mini-batches from arrays in memory."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax import ranges
+from ccl_jax._library.arguments import check_leading_axes
+from ccl_jax.data import feeds
+from ccl_jax.data.partition import Partition
+from ccl_jax.randomness import check_seed
+
+PyTree = Any
+
+
+class Batch(NamedTuple):
+    """One mini-batch for every agent.
+
+    Attributes:
+      inputs: An array or a pytree with leaves `[agents, batch, ...]`.
+      labels: `[agents, batch]` integer class indices.
+      mask: `[agents, batch]` bool, False for samples that are padding. None means no padding.
+
+    Example:
+      >>> batch = ccl_jax.Batch({"tokens": jnp.zeros((4, 8, 20), int)}, jnp.zeros((4, 8), int))
+      >>> batch.inputs["tokens"].shape, batch.mask
+      ((4, 8, 20), None)
+    """
+
+    inputs: PyTree
+    labels: Any
+    mask: Any = None
+
+
+def batches(
+    inputs: PyTree,
+    labels: Any,
+    partition: Partition | Sequence[Any],
+    batch_size: int,
+    *,
+    epochs: int = 1,
+    start_epoch: int = 0,
+    seed: int = 0,
+) -> Iterator[Batch]:
+    """Iterates over stacked mini-batches, in the same order as the trainer.
+
+    In each epoch, every agent sees each of its samples once. The order depends only on the seed, the
+    epoch and the agent. All batches have the same shape: an agent that runs out of samples is padded
+    with samples whose mask is False.
+
+    Args:
+      inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`, of any dtype.
+        Memory-mapped arrays are read one batch at a time.
+      labels: `[samples]`, the training labels.
+      partition: A `Partition`, or a sequence with one array of sample indices per agent.
+      batch_size: The number of samples per agent and step; at most the size of the smallest shard.
+      epochs: The number of epochs to iterate over.
+      start_epoch: The number of epochs already done. If you call this function once per epoch, pass
+        the epoch's index here, so that every epoch is shuffled differently.
+      seed: The seed of the shuffling.
+
+    Returns:
+      An iterator of `Batch` with NumPy arrays. An epoch has `ceil(largest shard / batch_size)` steps.
+
+    Raises:
+      ValueError: If the arrays differ in length or do not match the partition.
+
+    Example:
+      >>> inputs, labels = np.arange(10.0).reshape(5, 2), np.array([0, 0, 1, 1, 1])
+      >>> for batch in ccl_jax.batches(inputs, labels, [[0, 1], [2, 3, 4]], batch_size=2):
+      ...     print(batch.inputs.shape, batch.mask.tolist())
+      (2, 2, 2) [[True, True], [True, True]]
+      (2, 2, 2) [[False, False], [True, False]]
+    """
+    inputs, labels = jax.tree.map(np.asarray, inputs), np.asarray(labels)
+    fix = "Pass arrays, not lists, with one row per label."
+    check_leading_axes("inputs", inputs, labels.shape[:1], fix)
+    shards = _as_partition(partition, len(labels))
+    ranges.check_range("epochs", epochs, ranges.at_least(0))
+    ranges.check_range("start_epoch", start_epoch, ranges.at_least(0))
+    check_seed(seed)
+    feeds.steps_per_epoch(shards, batch_size)  # Checks the batch size before the first iteration.
+
+    def fetch(indices: np.ndarray) -> Batch:
+        mask = indices != feeds.PADDING
+        # Padding repeats real samples of the same agent, so that batch statistics stay realistic.
+        first_samples = np.array([shard[0] for shard in shards.indices])
+        rows = np.where(mask, indices, first_samples[:, None])
+        feeds.fill_gaps(rows, mask)
+        return Batch(jax.tree.map(lambda x: x[rows], inputs), labels[rows], mask)
+
+    def iterate() -> Iterator[Batch]:
+        # The trainer counts epochs from 1.
+        for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
+            yield from map(fetch, feeds.epoch_indices(shards, batch_size, epoch, seed))
+
+    return iterate()
+
+
+def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:
+    """Converts a sequence of index arrays, and checks that all indices exist."""
+    if not isinstance(partition, Partition):
+        shards = tuple(map(np.asarray, partition)) if np.iterable(partition) else ()
+        if not shards or any(x.ndim != 1 or (x.size and x.dtype.kind not in "iu") for x in shards):
+            raise ValueError(
+                "partition must contain one array of integer sample indices per agent. Build it with "
+                "ccl_jax.data.partition.make, or convert boolean masks with np.flatnonzero."
+            )
+        partition = Partition("partition", shards)
+    largest = max(int(shard.max()) for shard in partition.indices)
+    if largest >= samples:
+        raise ValueError(
+            f"The partition contains index {largest}, but there are only {samples} samples. Build "
+            "the partition from the same labels."
+        )
+    return partition

@@ -1,0 +1,123 @@
+"""Converts Flax modules, with their dropout and batch statistics, to pure functions."""
+
+import inspect
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import jax
+from flax import linen as nn
+
+from ccl_jax._library.arguments import Outputs
+from ccl_jax.training._model import FunctionalModel, as_functional
+
+if TYPE_CHECKING:
+    from flax import nnx
+
+PyTree = Any
+
+
+def from_linen(
+    module: nn.Module, variables: Mapping[str, PyTree]
+) -> tuple[FunctionalModel, PyTree, PyTree]:
+    """Converts a Flax Linen module for `make_train_step`.
+
+    Args:
+      module: A module whose `__call__(inputs)` returns `(features, logits)`. If it has an argument
+        `train`, that is True in training and False for cross-features. Dropout uses the random
+        stream "dropout". In evaluation mode, samples must not influence each other.
+      variables: The result of `module.init`.
+
+    Returns:
+      `(model, params, model_state)`: the `FunctionalModel`, the collection "params", and a dictionary
+      of all other collections, such as "batch_stats".
+
+    Example:
+      >>> class Net(nn.Module):
+      ...     @nn.compact
+      ...     def __call__(self, x, train=False):
+      ...         features = nn.BatchNorm(use_running_average=not train)(nn.Dense(16)(x))
+      ...         return features, nn.Dense(3)(features)
+      >>> inputs = jnp.ones((8, 5))
+      >>> model, params, model_state = ccl_jax.from_linen(Net(), Net().init(jax.random.key(0), inputs))
+      >>> list(model_state), model.evaluate(params, model_state, inputs)[1].shape
+      (['batch_stats'], (8, 3))
+    """
+    if "params" not in variables:
+        raise ValueError(
+            "variables has no collection 'params'. Pass the whole result of module.init."
+        )
+    model_state = dict(variables)
+    params = model_state.pop("params")
+    return as_functional(module), params, model_state
+
+
+def from_nnx(module: "nnx.Module") -> tuple[FunctionalModel, PyTree, PyTree]:
+    """Converts a Flax NNX module for `make_train_step`; the module itself is not modified.
+
+    Training uses the mode of `module.train()`, with new dropout keys for every agent and step.
+    Cross-features use the mode of `module.eval()`. To copy the result back into the module, call
+    `nnx.update(module, ccl_jax.consensus(state.params))`, and likewise for `state.model_state`.
+
+    Args:
+      module: A module whose `__call__(inputs)` returns `(features, logits)`. The arguments `train` and
+        `rngs` are passed if it has them. In evaluation mode, samples must not influence each other.
+
+    Returns:
+      `(model, params, model_state)`: the `FunctionalModel`, the `nnx.Param` variables, and all other
+      variables except random streams, such as batch statistics.
+
+    Example:
+      >>> class Net(nnx.Module):
+      ...     def __init__(self, rngs):
+      ...         self.hidden = nnx.Linear(5, 16, rngs=rngs)
+      ...         self.dropout = nnx.Dropout(0.1, rngs=rngs)
+      ...         self.head = nnx.Linear(16, 3, rngs=rngs)
+      ...     def __call__(self, x):
+      ...         features = nnx.relu(self.hidden(x))
+      ...         return features, self.head(self.dropout(features))
+      >>> model, params, model_state = ccl_jax.from_nnx(Net(nnx.Rngs(0)))
+      >>> model.evaluate(params, model_state, jnp.ones((8, 5)))[1].shape
+      (8, 3)
+    """
+    from flax import nnx  # Only programs that use NNX pay for its import.
+
+    if not isinstance(module, nnx.Module):
+        raise ValueError(
+            f"from_nnx got a {type(module).__name__}. Pass an instance of nnx.Module, for example "
+            "Net(rngs=nnx.Rngs(0))."
+        )
+    module = nnx.clone(module)
+    filters: Any = (nnx.Param, nnx.RngKey, nnx.RngCount, ...)
+    module.train()
+    train_graph, *states = nnx.split(module, *filters)
+    params, rng_keys, rng_counts, model_state = states
+    module.eval()
+    eval_graph = nnx.graphdef(module)
+    accepted = inspect.signature(type(module).__call__).parameters
+
+    def call(merged: Any, inputs: PyTree, train: bool, key: jax.Array) -> Outputs:
+        options = {"train": train, "rngs": nnx.Rngs(key)}
+        return merged(inputs, **{name: options[name] for name in options if name in accepted})
+
+    def merge(graph: Any, *states: PyTree) -> Any:
+        # Mapping creates new variables, which belong to the current trace and may be mutated.
+        return nnx.merge(graph, *jax.tree.map(lambda x: x, (*states, rng_counts)))
+
+    def train(
+        params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array
+    ) -> tuple[Outputs, PyTree]:
+        old_keys, structure = jax.tree.flatten(rng_keys)
+        call_key, *stream_keys = jax.random.split(key, len(old_keys) + 1)
+        new_keys = [
+            jax.random.split(new, old.shape) if old.shape else new
+            for new, old in zip(stream_keys, old_keys, strict=True)
+        ]
+        merged = merge(train_graph, params, model_state, jax.tree.unflatten(structure, new_keys))
+        outputs = call(merged, inputs, True, call_key)
+        return outputs, nnx.state(merged, *filters)[-1]
+
+    def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> Outputs:
+        merged = merge(eval_graph, params, model_state, rng_keys)
+        return call(merged, inputs, False, jax.random.key(0))
+
+    return FunctionalModel(train, evaluate, per_sample=True), params, model_state

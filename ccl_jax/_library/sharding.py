@@ -1,0 +1,91 @@
+"""Runs a training step on several devices, each of which holds a block of agents."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax.devices import parallel
+
+PyTree = Any
+Step = Callable[[PyTree, PyTree], tuple[PyTree, PyTree]]
+
+
+def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map") -> Step:
+    """Compiles a training step so that the agents are divided among devices.
+
+    Every device runs `step` on an equal block of agents, under the axis name "agents". There, the
+    steps of `make_train_step`, as well as `gossip`, `compute_cross_features` and `consensus`,
+    communicate between the devices. The results equal those on one device up to rounding.
+
+    On a CPU, create virtual devices before the first JAX operation, ideally one per core:
+    `jax.config.update("jax_num_cpu_devices", 4)`.
+
+    Args:
+      step: `step(state, batch) -> (state, metrics)`. Every leaf of the state and the batch is a scalar
+        or has a leading agents axis. Every leaf of the metrics has a leading agents axis.
+      devices: The number of devices, which must divide the number of agents. The default is the
+        largest such number that is available.
+      spmd: "shard_map" for `jax.shard_map`, or "pmap" for `jax.pmap`.
+
+    Returns:
+      A function like `step`, which takes and returns the arrays of all agents. It is already
+      compiled. Do not wrap it in `jax.jit` for a Python loop on a CPU: it waits for the previous
+      step, because XLA's CPU runtime can deadlock if many sharded steps are queued.
+
+    Raises:
+      ValueError: If the devices are not available or do not divide the agents.
+
+    Example:
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> def step(params, targets):
+      ...     params = ccl_jax.gossip(params, ring)
+      ...     return params - 0.5 * (params - targets), jnp.abs(params - targets)
+      >>> sharded_step = ccl_jax.shard_step(step)
+      >>> params, errors = sharded_step(jnp.array([0.0, 3.0, 6.0, 9.0]), jnp.zeros(4))
+      >>> print(params)
+      [2.  1.5 3.  2.5]
+    """
+    parallel.Plan(1 if devices is None else devices, spmd)  # Checks both arguments.
+
+    @functools.cache
+    def compile_for(agents: int) -> tuple[parallel.Plan, Step]:
+        count = parallel.usable_devices(agents) if devices is None else devices
+        if agents % count:
+            raise ValueError(
+                f"{agents} agents cannot be divided evenly among {count} devices. Pass a number of "
+                f"devices that divides {agents}."
+            )
+        plan = parallel.Plan(count, spmd)
+        return plan, jax.jit(plan.wrap(step))
+
+    def sharded_step(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
+        plan, compiled_step = compile_for(_count_agents(state, batch))
+        leaves = jax.tree.leaves(state)
+        if plan.devices > 1 and not any(isinstance(x, jax.core.Tracer) for x in leaves):
+            if not any(map(_is_distributed, leaves)):
+                # Otherwise the step would be compiled again for the sharded state that it returns.
+                state = plan.put(jax.tree.map(jax.numpy.asarray, state))
+            if plan.platform == "cpu":
+                jax.block_until_ready(state)
+        return compiled_step(state, batch)
+
+    return sharded_step
+
+
+def _is_distributed(x: Any) -> bool:
+    return isinstance(x, jax.Array) and len(x.sharding.device_set) > 1
+
+
+def _count_agents(state: PyTree, batch: PyTree) -> int:
+    """The common length of the leading axis of all leaves that are not scalars."""
+    sizes = {size for x in jax.tree.leaves((state, batch)) for size in np.shape(x)[:1]}
+    if len(sizes) != 1:
+        raise ValueError(
+            f"The leaves of the state and the batch have leading axes of lengths {sorted(sizes)}. "
+            "Every leaf must be a scalar or have a leading agents axis; stack shared arrays with "
+            "ccl_jax.replicate, and create random keys with jax.random.key."
+        )
+    return sizes.pop()
