@@ -68,7 +68,7 @@ def _run(trace: Trace, config: Config, method: Variant) -> np.ndarray:
     # A recorded schedule counts the mixes that end steps, which open the next ones here.
     later = lambda rate: lambda step: rate(step - 1)
     hyper = {key: later(x) if callable(x) else x for key, x in method.hyper.items()}
-    algorithm, graph = algorithms.make(method.name, **hyper), _graphs(trace, config, method)
+    algorithm, graph = algorithms.create(method.name, **hyper), _graphs(trace, config, method)
     whole_gradient, data = _problem(trace, config)
     lr = jnp.asarray(np.repeat(trace["lr"], method.local_steps), float)
     agents, size = trace["x"].shape[1:]

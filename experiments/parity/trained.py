@@ -1,4 +1,4 @@
-"""Replays what was recorded of training, through the whole training step.
+"""Replays what was recorded of training, through the public `ccl_jax.make_train_step`.
 
 Trajectories of the authors' code are replayed in float32, SAM steps and rounds of DFedSAM in float64.
 These are of softmax regression with squashed logits, 3 tanh(W x + b): not a quadratic, and two tensors,
@@ -13,13 +13,12 @@ import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
 
+import ccl_jax
 from ccl_jax import algorithms, graphs, models, training, trees
 from ccl_jax.graphs import topology
 from ccl_jax.losses import Batch
 from ccl_jax.models import convert
-from ccl_jax.network import Network
 from ccl_jax.training import Objective, sam
-from ccl_jax.training.evaluation import consensus_distance
 from experiments.parity import traces
 from experiments.parity.functions import as_float, cases, check_labels, replayer
 from experiments.parity.traces import NUMBER, Comparison, Trace
@@ -74,25 +73,24 @@ def replay(trace: Trace) -> dict[str, Any]:
     norm: Any = config.get("norm")
     model = models.make(name, num_classes, norm=_NORMS.get(norm, norm))
     _check_fit("init", params, models.shapes(model, trace["images"].shape[3:])[0])
-    objective = Objective(
-        num_classes=num_classes,
-        lambda_m=config["lambda_m"],
-        lambda_d=config["lambda_d"],
-        distance=str(config.get("distance", "mse")),
-        measure=True,
-    )
+    loss_settings = {
+        "lambda_m": config["lambda_m"],
+        "lambda_d": config["lambda_d"],
+        "distance": str(config.get("distance", "mse")),
+        "measure_heterogeneity": True,
+    }
     algorithm = _method(config, gossip_rate=config["gossip_rate"])
     graph = topology.from_neighbors(str(config.get("topology", "recorded")), trace["neighbors"])
     recorded = zip(trace["images"], trace["labels"], strict=True)
     batches = [_batch(images, labels, num_classes) for images, labels in recorded]
 
     def compared() -> Iterator[Comparison]:
-        steps = _train(model, algorithm, Network(graph), objective, trace["lr"], batches, params)
+        steps = _train(model, graph, algorithm, trace["lr"], batches, params, **loss_settings)
         for t, (state, metrics) in enumerate(steps):
             parts = [metrics.losses[name] for name in ("model_variant", "data_variant")]
             losses = np.stack([metrics.cross_entropy, *parts], axis=1)
             yield "max_loss_error", losses, trace["losses"][t]
-            norms, distance = _norms(state.params), consensus_distance(state.params)
+            norms, distance = _norms(state.params), ccl_jax.consensus_distance(state.params)
             yield "max_param_norm_error", _relative(norms, trace["param_norm"][t]), 0.0
             yield "max_consensus_error", _relative(distance, trace["consensus_distance"][t]), 0.0
         if momentum and config["momentum"]:
@@ -158,12 +156,13 @@ def replay_steps(trace: Trace) -> Iterator[Comparison]:
             arrays[f"{kind}weight"][t], arrays[f"{kind}bias"][t]
         )
         steps, w = len(arrays["loss"]), _params(arrays["weight0"], arrays["bias0"])
-        model, objective = _squashed(case, arrays["bias0"])
+        model = Squashed(len(arrays["bias0"]))
+        objective = Objective(model.num_classes, **_sam_settings(case))
         batch = _batch(
             arrays["inputs"][None, :, None, None], arrays["labels"][None], model.num_classes
         )
-        network, lr = Network(graphs.make("ring", 1)), np.full(steps, case["learning_rate"])
-        ends = _train(model, _method(case), network, objective, lr, [batch] * steps, w)
+        graph, lr = graphs.make("ring", 1), np.full(steps, case["learning_rate"])
+        ends = _train(model, graph, _method(case), lr, [batch] * steps, w, **_sam_settings(case))
         ascent = (objective.sam_rho, objective.sam_adaptive)
         plain = jax.grad(training.make_loss_fn(model, objective), has_aux=True)
         used = sam.sharpness_aware(plain, *ascent)
@@ -190,15 +189,16 @@ def replay_rounds(trace: Trace) -> Iterator[Comparison]:
         axes |= {f"{name}0": shape, name: f"rounds agents {shape}"}
     lengths = traces.check_arrays(trace, axes, ("labels",))
     k, size = config["local_steps"], config["batch_size"]
-    model, objective = _squashed(config, trace["bias0"])
+    model = Squashed(len(trace["bias0"]))
     images, labels = trace["inputs"][:, :, None, None], trace["labels"]
     parts = [slice(s * size, (s + 1) * size) for s in range(k)]
     batches = [_batch(images[:, part], labels[:, part], model.num_classes) for part in parts]
     graph = topology.from_matrix("recorded", trace["W"])
-    network, algorithm = Network(graph, local_steps=k), _method(config, restart_momentum=True)
+    algorithm = _method(config, restart_momentum=True)
+    settings = _sam_settings(config) | {"local_steps": k}
     start, lr = _params(trace["weight0"], trace["bias0"]), np.repeat(trace["lr"], k)
     batches *= lengths["rounds"]
-    ends = list(_train(model, algorithm, network, objective, lr, batches, start))
+    ends = list(_train(model, graph, algorithm, lr, batches, start, **settings))
     for (end, _), weight, bias in zip(
         ends[k - 1 :: k], trace["weight"], trace["bias"], strict=True
     ):
@@ -210,9 +210,8 @@ def _params(weight: np.ndarray, bias: np.ndarray) -> dict[str, Any]:
     return {"Dense_0": {"kernel": as_float(np.swapaxes(weight, -1, -2)), "bias": as_float(bias)}}
 
 
-def _squashed(config: Mapping[str, Any], bias: np.ndarray) -> tuple[Squashed, Objective]:
-    objective = Objective(len(bias), sam_rho=config["rho"], sam_adaptive=bool(config["adaptive"]))
-    return Squashed(len(bias)), objective
+def _sam_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {"sam_rho": config["rho"], "sam_adaptive": bool(config["adaptive"])}
 
 
 def _batch(images: np.ndarray, labels: np.ndarray, classes: int) -> Batch:
@@ -225,25 +224,27 @@ def _method(config: Mapping[str, Any], **more: Any) -> algorithms.Algorithm:
     """The optimizer of a recording."""
     name = ("qg-" if config.get("quasi_global") else "") + "dsgdm" + "-n" * bool(config["nesterov"])
     momentum, weight_decay = config["momentum"], config["weight_decay"]
-    return algorithms.make(name, momentum=momentum, weight_decay=weight_decay, **more)
+    return algorithms.create(name, momentum=momentum, weight_decay=weight_decay, **more)
 
 
 def _train(
-    model: Any,
+    module: nn.Module,
+    graph: ccl_jax.Topology,
     algorithm: algorithms.Algorithm,
-    network: Network,
-    objective: Objective,
     lr: np.ndarray,
     batches: Sequence[Batch],
     start: dict[str, Any],
-) -> Iterator[tuple[training.TrainState, training.StepMetrics]]:
-    """State and report after each step of training, in which all agents start from one model."""
-    rates, image_shape = as_float(lr), batches[0].images.shape[2:]
-    step = jax.jit(training.make_step(model, algorithm, network, objective, lambda t: rates[t]))
-    key = jax.random.key(0)
-    state = training.init_state(
-        model, algorithm, network, objective, image_shape, key, params=start
+    **settings: Any,
+) -> Iterator[tuple[ccl_jax.TrainState, ccl_jax.StepMetrics]]:
+    """Yields the state and the metrics after each step; all agents start from the same model."""
+    rates, example = as_float(lr), batches[0].images[0]
+    height, width, channels = example.shape[1:]
+    _, statistics = models.init(module, jax.random.key(0), (height, width, channels))
+    model, params, model_state = ccl_jax.from_linen(module, {"params": start, **statistics})
+    init, step = ccl_jax.make_train_step(
+        model, graph, algorithm, learning_rate=lambda t: rates[t], **settings
     )
+    state, step = jax.jit(init)(params, example, model_state), jax.jit(step)
     for batch in batches:
         state, metrics = step(state, batch)
         yield state, metrics
