@@ -49,11 +49,6 @@ class TrainingSettings:
         "linear warm-up of the weights of feature losses, in epochs",
         ranges.at_least(0),
     )
-    class_weights: str | None = of_method(
-        None,
-        "weights of the classes in the cross-entropy: balanced (inverse class frequencies), or a list "
-        "such as defective:3,cracked:2; default: equal weights",
-    )
 
     model: str = of_training(
         "digits-cnn",
@@ -125,6 +120,11 @@ class TrainingSettings:
         AUTO,
         "directory of compiled programs, or gs://; auto: JAX's own or ~/.cache/ccl_jax; none: no cache",
         may_differ=True,
+    )
+    class_weights: str | None = of_method(
+        None,
+        "weights of the classes in the cross-entropy: balanced (inverse class frequencies), or a list "
+        "such as defective:3,cracked:2; default: equal weights",
     )
 
     def hyperparameters(self, epoch_steps: int = 1) -> dict[str, Any]:
