@@ -1,4 +1,4 @@
-"""Certificates of sites: with them, only sites can join JAX's coordinator (mutual TLS, since JAX 0.12).
+"""Certificates of sites: only their holders can join JAX's coordinator (mutual TLS, since JAX 0.11.2).
 
 Sites connect to it through a port of their own host (`watch.relay`), so certificates are not
 checked against host names. They must be signed by the sites' own authority, and have a URI that begins
@@ -64,7 +64,7 @@ def read(folder: Path) -> Certificates:
     """
     if "mtls_cert_file" not in inspect.signature(jax.distributed.initialize).parameters:
         raise ValueError(
-            f"JAX {jax.__version__} does not support certificates; install JAX 0.12 or later at all "
+            f"JAX {jax.__version__} does not support certificates; install JAX 0.11.2 or later at all "
             "sites (Python 3.12 or later), or leave out --certificates"
         )
     found = Certificates(*(folder / f"{name}.pem" for name in Certificates._fields))

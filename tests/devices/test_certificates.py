@@ -50,7 +50,7 @@ def coordinator():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not SUPPORTED, reason="needs JAX 0.12, which has mutual TLS")
+@pytest.mark.skipif(not SUPPORTED, reason="needs JAX 0.11.2, which has mutual TLS")
 def test_only_sites_with_certificates_of_one_authority_join(folder):
     port = free_port()
     join = lambda me, own: start("-c", JOIN, str(port), str(me), own and str(folder / own))
@@ -62,7 +62,7 @@ def test_only_sites_with_certificates_of_one_authority_join(folder):
     assert all(out.endswith("[0, 1]\n") for out, _ in ends), ends
 
 
-@pytest.mark.skipif(not SUPPORTED, reason="needs JAX 0.12, which has mutual TLS")
+@pytest.mark.skipif(not SUPPORTED, reason="needs JAX 0.11.2, which has mutual TLS")
 def test_files_that_others_would_refuse_are_said_at_once(folder, coordinator, capsys):
     key = folder / "c/key.pem"
     key.write_text((folder / "a/key.pem").read_text())
@@ -77,6 +77,6 @@ def test_files_that_others_would_refuse_are_said_at_once(folder, coordinator, ca
 def test_jax_without_certificates_is_refused_in_one_line(coordinator, capsys):
     assert site.main(["site", coordinator, "--certificates=."]) == 2
     assert capsys.readouterr().err == (
-        f"error: JAX {jax.__version__} does not support certificates; install JAX 0.12 or later at all "
-        "sites (Python 3.12 or later), or leave out --certificates\n"
+        f"error: JAX {jax.__version__} does not support certificates; install JAX 0.11.2 or later at "
+        "all sites (Python 3.12 or later), or leave out --certificates\n"
     )
