@@ -28,6 +28,8 @@ _FIXED = {
     "dinov2": {"hidden_act": "gelu", "qkv_bias": True, "use_swiglu_ffn": False},
 }
 _ARCHITECTURES = {"resnet": "ResNet", "vit": "ViT", "dinov2": "Dinov2"}
+MODEL_TYPES = tuple(_ARCHITECTURES)
+"""The supported values of `model_type` in transformers' config.json."""
 
 # The values that transformers uses for settings that a config.json omits.
 _TRANSFORMER_DEFAULTS = {"hidden_size": 768, "num_hidden_layers": 12, "num_attention_heads": 12}

@@ -50,7 +50,7 @@ class Pixels(NamedTuple):
         wanted = len(self.mean)
         if channels == 1:
             images = jnp.broadcast_to(images, (batch, *size, wanted))
-        else:
+        elif channels != wanted:
             images = images[..., :3]
             images = images if wanted == 3 else images.mean(axis=-1, keepdims=True)
         if size != [self.side] * 2:

@@ -1,10 +1,9 @@
 """Pretrained networks of the Hugging Face Hub or a folder, and back into such a folder.
 
-The files are those of the packages transformers and timm: config.json, model.safetensors and, of
+The files are those of the packages transformers and timm: config.json, the weights and, for
 transformers, preprocessor_config.json.
 """
 
-import hashlib
 import json
 import math
 from collections.abc import Mapping, Sequence
@@ -13,41 +12,83 @@ from typing import Any
 
 import numpy as np
 
-from ccl_jax.data import fetch
-from ccl_jax.models import configurations, pretrained
+from ccl_jax.models import _checkpoint_files, _checkpoint_weights, configurations, pretrained
+from ccl_jax.models._checkpoint_files import Location, MissingFile, locate
+from ccl_jax.models._checkpoint_weights import WEIGHTS
 from ccl_jax.models.configurations import Description, parameter_names
-from ccl_jax.models.convert import from_torch, to_torch
+from ccl_jax.models.convert import to_torch
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.models.pretrained import Checkpoint
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT, merge_lora
 
-_WEIGHTS = "model.safetensors"
-_INSTALL = "pip install huggingface_hub safetensors"
-# What pretraining put in place of hidden patches, and a layer that no classifier reads.
-_UNUSED = ("embeddings.mask_token", "pooler.dense.weight", "pooler.dense.bias")
 
-
-@pretrained.register("hub", image_size=lambda name: _describe(name).image_size)
+@pretrained.register("hub", image_size=lambda name: _describe(locate(name)).image_size)
 def read(name: str) -> Checkpoint:
-    """Reads a network, given its name on the Hub, e.g. "timm/resnet18.a1_in1k", or a folder.
+    """Reads a checkpoint from a folder or from the Hub.
+
+    Args:
+        name: FOLDER, OWNER/NAME (for example "timm/resnet18.a1_in1k") or OWNER/NAME@REVISION, where
+            REVISION is a branch, a tag or a commit.
 
     Raises:
-        ValueError: it cannot be had, is damaged or of another kind.
+        ValueError: the checkpoint is unavailable, damaged or of an unsupported architecture.
     """
-    found, path = _describe(name), _file(name, _WEIGHTS)
-    variables = _read_weights(path, parameter_names(found.module, found.library))
+    location = locate(name)
+    found = _describe(location)
+    family = parameter_names(found.module, found.library)
+    variables, checksum = _checkpoint_weights.read(location, family)
     head = variables["params"].get("head")
+    num_classes = len(head["bias"]) if head else 0
     return Checkpoint(
-        found.module.clone(num_classes=len(head["bias"]) if head else 0),
+        found.module.clone(num_classes=num_classes),
         variables,
         found.image_size,
         found.mean,
         found.std,
-        found.class_names,
-        _sha256(path),
+        found.class_names if len(found.class_names) == num_classes else (),
+        checksum,
         found.library,
     )
+
+
+def pin(name: str) -> str:
+    """The name of a checkpoint as an absolute folder or as OWNER/NAME@COMMIT; see `read`."""
+    return str(locate(name))
+
+
+def version(name: str) -> tuple[object, ...]:
+    """A value that changes whenever the files of a checkpoint change. No weights are read."""
+    return locate(name).version()
+
+
+def search(name: str, checksum: str, near: Path) -> str | None:
+    """Finds the checkpoint on this machine that an unpinned name once referred to.
+
+    Args:
+        name: a relative folder or a repository.
+        checksum: the beginning of the SHA-256 of its model.safetensors.
+        near: a relative folder is searched in the working directory and in the parents of this path.
+
+    Returns:
+        The pinned name; None if there is no checkpoint with these weights.
+    """
+    folders = [(parent / name).resolve() for parent in (Path.cwd(), *near.resolve().parents)]
+    names = {folder: str(folder) for folder in folders}
+    for folder in _checkpoint_files.downloaded_commits(name):
+        names[folder] = f"{name}@{folder.name}"
+    for folder, pinned in names.items():
+        weights = folder / WEIGHTS
+        if weights.is_file() and _checkpoint_files.sha256(weights).startswith(checksum):
+            return pinned
+    return None
+
+
+def stated_normalisation(name: str) -> tuple[tuple[float, ...], tuple[float, ...]] | None:
+    """A checkpoint's `image_mean` and `image_std`, even if its image processor ignores them."""
+    _, preprocessor = _read_configurations(locate(name))
+    mean, std = ((preprocessor or {}).get(key) for key in ("image_mean", "image_std"))
+    return (tuple(mean), tuple(std)) if isinstance(mean, list) and isinstance(std, list) else None
 
 
 def save(
@@ -121,118 +162,72 @@ def save(
     # In the order of rows: safetensors writes the memory as it lies.
     arrays = {name: np.asarray(array, order="C") for name, array in arrays.items()}
     # `save_file` ignores the umask and makes the file readable only by its owner.
-    (folder / _WEIGHTS).write_bytes(_safetensors().save(arrays, metadata={"format": "pt"}))
+    weights = _checkpoint_weights.safetensors().save(arrays, metadata={"format": "pt"})
+    (folder / WEIGHTS).write_bytes(weights)
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content, indent=2) + "\n")
 
 
-def _describe(name: str) -> Description:
-    """What a checkpoint's configurations say."""
-    config = _read_json(_file(name, "config.json"))
-    preprocessor = None
-    if "architecture" not in config:  # Which timm writes.
-        preprocessor = _read_json(_file(name, "preprocessor_config.json"))
+def _describe(location: Location) -> Description:
+    """The model and the preprocessing that a checkpoint's configuration files describe."""
+    config, preprocessor = _read_configurations(location)
     try:
         return configurations.read(config, preprocessor)
     except ValueError as error:
-        raise ValueError(f"{name} cannot be loaded: its {error}") from error
-    except (KeyError, TypeError, AttributeError) as error:
+        raise ValueError(f"{location} cannot be loaded: its {error}") from error
+    except (KeyError, TypeError, AttributeError, IndexError) as error:
         raise ValueError(
-            f"{name} cannot be loaded: a setting is missing or wrong in its configuration "
+            f"{location} cannot be loaded: a setting is missing or wrong in its configuration "
             f"({type(error).__name__}: {error}); supported are {configurations.SUPPORTED}"
         ) from error
 
 
-def _file(name: str, file: str) -> Path:
-    """The path of a checkpoint's file, which is downloaded unless it was before."""
-    folder = Path(name).expanduser()
-    if not folder.is_dir():
-        return _download(name, file)
-    if not (folder / file).is_file():
+def _read_configurations(location: Location) -> tuple[dict[str, Any], dict[str, Any] | None]:
+    """The model's settings and the image processor's; timm has no image processor."""
+    try:
+        config = _read_json(location.file("config.json"))
+    except MissingFile as error:
+        raise ValueError(f"{error}; {_advice_without_config(location)}") from error
+    if "architecture" in config:  # Only timm writes it.
+        return config, None
+    if config.get("model_type") not in configurations.MODEL_TYPES:
+        return config, {}  # The architecture is the problem to report.
+    try:
+        file = location.first_file("preprocessor_config.json", "processor_config.json")
+    except MissingFile as error:
         raise ValueError(
-            f"{folder} has no {file}; give a folder with config.json, {_WEIGHTS} and, unless timm "
-            "wrote it, preprocessor_config.json"
+            f"{error}, so the normalisation of its images is unknown. Add the file of the model that it "
+            'was trained from: python -c "import transformers; transformers.AutoImageProcessor'
+            ".from_pretrained('BASE_MODEL').save_pretrained('FOLDER')\""
+        ) from error
+    preprocessor = _read_json(file)
+    return config, preprocessor.get("image_processor", preprocessor)
+
+
+def _advice_without_config(location: Location) -> str:
+    """What to do about a checkpoint without config.json, depending on the files that it does have."""
+    folder = Path(location.place)
+    if (folder / "adapter_config.json").is_file():
+        return (
+            'it is a PEFT adapter. Merge it into its base model: python -c "import peft, transformers; '
+            "base = transformers.AutoModelForImageClassification.from_pretrained('BASE_MODEL'); "
+            f"peft.PeftModel.from_pretrained(base, '{folder}').merge_and_unload()"
+            ".save_pretrained('FOLDER')\""
         )
-    return folder / file
-
-
-def _download(name: str, file: str) -> Path:
-    try:
-        from huggingface_hub import errors, hf_hub_download  # An optional dependency.
-    except ImportError as error:
-        raise ValueError(
-            f"{name} is not a folder; to load it from the Hugging Face Hub, {_INSTALL}"
-        ) from error
-    allowed = fetch.is_allowed()
-    try:
-        return Path(hf_hub_download(name, file, local_files_only=not allowed))
-    except errors.HFValidationError as error:
-        raise ValueError(
-            f"{name} is neither a folder nor a name on the Hugging Face Hub, OWNER/NAME"
-        ) from error
-    except errors.GatedRepoError as error:
-        raise ValueError(
-            f"{name} is only for users whom its owner accepts: ask on its page on the Hugging Face Hub, "
-            "then run `hf auth login`"
-        ) from error
-    except errors.RepositoryNotFoundError as error:
-        raise ValueError(
-            f"{name} is neither a folder nor a public network on the Hugging Face Hub; check the name"
-        ) from error
-    except errors.LocalEntryNotFoundError as error:
-        why = "the Hugging Face Hub cannot be reached" if allowed else f"{fetch.SWITCH}=0"
-        raise ValueError(
-            f"{name} was not downloaded before, and {why}; give a folder with its files, or allow the "
-            "connection"
-        ) from error
-    except errors.EntryNotFoundError as error:
-        raise ValueError(
-            f"{name} has no {file} on the Hugging Face Hub; supported are {configurations.SUPPORTED}"
-        ) from error
-    except Exception as error:  # Of the package's HTTP client, which depends on its version.
-        if getattr(error, "errno", None) is not None:  # Of this machine's disk.
-            raise
-        reason = str(error).partition("\n")[0]
-        raise ValueError(
-            f"{file} of {name} could not be downloaded ({reason}); run the same command again"
-        ) from error
+    # The output folder of transformers' Trainer, or a repository in the download cache.
+    if inside := sorted([*folder.glob("*/config.json"), *folder.glob("snapshots/*/config.json")]):
+        return f"pass one of its subfolders, for example {inside[-1].parent}"
+    return (
+        f"give a folder with config.json, {WEIGHTS} and, unless timm wrote it, "
+        "preprocessor_config.json"
+    )
 
 
 def _read_json(path: Path) -> dict[str, Any]:
     try:
-        content = json.loads(path.read_text())
+        content = json.loads(path.read_bytes())  # Bytes: JSON's encodings, not the locale's.
     except ValueError as error:
         raise ValueError(f"{path} is damaged: {error}") from error
     if not isinstance(content, dict):
         raise ValueError(f"{path} is damaged: it contains no settings")
     return content
-
-
-def _read_weights(path: Path, names: str) -> dict[str, Any]:
-    """The variables in a file, whose parameters are called as in a table of `convert`."""
-    safetensors = _safetensors()
-    try:
-        arrays = safetensors.load_file(path)
-    except Exception as error:
-        raise ValueError(f"{path} cannot be read: {error}") from error
-    # A network with a classifier has its type before the other names.
-    arrays = {name.removeprefix(f"{names}."): array for name, array in arrays.items()}
-    arrays = {name: array for name, array in arrays.items() if name not in _UNUSED}
-    try:
-        params, statistics = from_torch(names, arrays, norm="batch", batch_stats=True)
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from error
-    return {"params": params} | ({"batch_stats": statistics} if statistics else {})
-
-
-def _safetensors() -> Any:
-    try:
-        import safetensors.numpy  # An optional dependency.
-    except ImportError as error:
-        raise ValueError(f"pretrained networks need the package safetensors: {_INSTALL}") from error
-    return safetensors.numpy
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

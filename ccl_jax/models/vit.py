@@ -239,7 +239,7 @@ def class_attention(
     weights = nn.softmax(scores.astype(jnp.float32)).astype(tokens.dtype)
     mean = jnp.einsum("bht,btc->bhc", weights, tokens)
     values = jnp.einsum("bhc,chd->bhd", mean, split(value)) + split(bias)[None]
-    return values.reshape(len(query), 1, -1)
+    return values.reshape(query.shape[0], 1, -1)
 
 
 def gelu(x: jax.Array) -> jax.Array:
