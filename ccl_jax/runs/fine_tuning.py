@@ -14,8 +14,8 @@ from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
-from ccl_jax.models import finetuning, pretrained
-from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.models import finetuning, hub, pretrained
+from ccl_jax.models.finetuning import FineTuned, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
 from ccl_jax.runs import activations
 from ccl_jax.runs.config import Config
@@ -29,6 +29,9 @@ MOST_BYTES = 4 << 30
 
 # How many views of an image training sees, where these are few.
 _VIEWS = {"none": 1, augment.FLIP_TURN: 8}
+
+# Fields of a module that a run sets, or that Flax adds. They do not describe the checkpoint.
+_SET_BY_RUN = ("num_classes", "dtype", "lora", "class_only", "first", "stop", "name", "parent")
 
 
 class Seen(NamedTuple):
@@ -77,6 +80,8 @@ def make_model(config: Config, num_classes: int) -> FineTuned:
     """The pretrained network of a run with a new classifier; the settings say what is trained of it."""
     if config.norm is not None:
         raise ValueError(f"norm is {config.norm}; {config.model} has its own: leave norm out")
+    if pretrained.source_of(config.model) != "hub":
+        _load_once.cache_clear()  # There is no way to know whether a user's source has changed.
     found = _load(config, num_classes, finetuning.rank(config.train))
     return finetuning.fine_tune(found.module, found.variables, config.train, found.pixels)
 
@@ -84,6 +89,39 @@ def make_model(config: Config, num_classes: int) -> FineTuned:
 def checksum(config: Config, num_classes: int) -> str | None:
     """SHA-256 of the weights of the pretrained network; None where there is none."""
     return _load(config, num_classes).checksum if pretrained.source_of(config.model) else None
+
+
+def identity(config: Config, num_classes: int = 2) -> dict[str, str]:
+    """Everything that determines what the pretrained model computes, but not where its files are.
+
+    Returns:
+      By name: a checksum of the weights, the preprocessing and the architecture's settings. Empty if the
+      model is not pretrained. The result does not depend on `num_classes`; pass the run's number to
+      reuse the model that it has loaded.
+    """
+    if not pretrained.source_of(config.model):
+        return {}
+    checkpoint = _load(config, num_classes)
+    values: dict[str, Any] = {
+        field.name: value
+        for field in dataclasses.fields(checkpoint.module)
+        if field.name not in _SET_BY_RUN
+        and _is_plain(value := getattr(checkpoint.module, field.name))
+    }
+    values |= {
+        "weights": checkpoint.checksum[:12],
+        "image_size": checkpoint.image_size,
+        "image_mean": [float(value) for value in checkpoint.mean],
+        "image_std": [float(value) for value in checkpoint.std],
+    }
+    return {name: str(value) for name, value in values.items()}
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether a value is printed the same way in every process."""
+    if isinstance(value, tuple):
+        return all(map(_is_plain, value))
+    return isinstance(value, (int, float, str))
 
 
 def library(config: Config, num_classes: int) -> str:
@@ -113,7 +151,7 @@ def start(config: Config, seen: Seen, data: Data) -> PyTree | None:
     held = np.concatenate(data.partition.indices)
     held = held[held < len(dataset.train_labels)]  # Of sites, those that are here.
     if not isinstance(dataset, Activations) and model.has_layers:
-        made = _compute(config, dataset, layers=-1)
+        made = _compute(config, model.pixels, dataset, layers=-1)
         features = made.train_images.reshape(
             len(made.train_labels), -1, made.train_images.shape[-1]
         )
@@ -155,7 +193,7 @@ def see(config: Config, model: nn.Module | FineTuned, data: Data) -> Seen:
     number = views * len(dataset.train_images) + len(dataset.test_images)
     if not layers or 4 * number * math.prod(activations.trace(network, layers)[1]) > MOST_BYTES:
         return Seen(model, dataset)
-    return Seen(model.above(), _compute(config, dataset, layers))
+    return Seen(model.above(), _compute(config, model.pixels, dataset, layers))
 
 
 def computed(config: Config, dataset: DatasetInfo) -> tuple[tuple[int, ...], FineTuned | None]:
@@ -169,9 +207,11 @@ def computed(config: Config, dataset: DatasetInfo) -> tuple[tuple[int, ...], Fin
     return shape, model.above()
 
 
-def _compute(config: Config, dataset: Dataset, layers: int) -> Activations:
+def _compute(config: Config, pixels: Pixels | None, dataset: Dataset, layers: int) -> Activations:
     """What so many layers make of the test images, and of the views of the training images."""
     train, network = dataset.train_images, _load(config, dataset.num_classes)
+    if pixels is not None:  # A resumed run keeps the normalisation that it started with.
+        network = network._replace(mean=pixels.mean, std=pixels.std)
     if _VIEWS.get(config.augment, 1) > 1:
         train = np.asarray(augment.orientations(jnp.asarray(train))).reshape(-1, *train.shape[1:])
     images = np.concatenate([train, dataset.test_images])
@@ -183,15 +223,17 @@ def _compute(config: Config, dataset: Dataset, layers: int) -> Activations:
 
 
 def _load(config: Config, num_classes: int, rank: int = 0) -> pretrained.Checkpoint:
-    source = pretrained.REGISTRY[config.model.partition(":")[0]]
+    source, _, name = config.model.partition(":")
+    version = hub.version(name) if source == "hub" else None
+    model = f"hub:{hub.pin(name)}" if source == "hub" else config.model
     # Where blocks are trained, features of more than the class token would cost far more than they gain.
     class_only = config.train != finetuning.HEAD
     settings = (num_classes, rank, jnp.dtype(config.dtype), class_only)
-    return _load_once(source, config.model, config.image_size, *settings)
+    return _load_once((pretrained.REGISTRY[source], version), model, config.image_size, *settings)
 
 
-@functools.lru_cache(maxsize=2)
-def _load_once(source: Any, *settings: Any) -> pretrained.Checkpoint:
-    """The runs of a comparison share it, unless a cell has defined the source anew."""
-    del source
+@functools.lru_cache(maxsize=4)
+def _load_once(version: Any, *settings: Any) -> pretrained.Checkpoint:
+    """Runs share a loaded model until its files change or a notebook cell redefines its source."""
+    del version  # Part of the cache key.
     return pretrained.load(*settings)

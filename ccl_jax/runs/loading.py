@@ -28,7 +28,7 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
-from ccl_jax.runs import console, fine_tuning, preparation, run_data, sites, trainer
+from ccl_jax.runs import _pinning, console, fine_tuning, preparation, run_data, sites, trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -212,15 +212,11 @@ def load_run(directory: str | os.PathLike, checkpoint: str | int = "last") -> Lo
     saved = Checkpoints(files.checkpoints)
     step = saved.choose(checkpoint)
     info = _info(files, config)
+    config = config.replace(model=_pinning.recorded_model(files))
+    _pinning.check_folder_exists(config, files)
     model = preparation.make_model(config, info.num_classes)
-    # What agents have trained fits only the pretrained network that they started from.
-    then = files.made_with().get("data", {}).get("weights")
-    now = fine_tuning.checksum(config, info.num_classes)
-    if then and now and not now.startswith(then):
-        raise ValueError(
-            f"{files.path} has fine-tuned a pretrained network whose weights have changed since; bring "
-            "back those of then, or train another run"
-        )
+    _pinning.check_unchanged(files, fine_tuning.identity(config, info.num_classes))
+    model = _pinning.with_recorded_normalisation(model, config, files)
     evaluation.forget_own(model)
     held = sites.agents_in(files.path)  # A site has the models of its own agents.
     own = config if held is None else config.replace(agents=len(held))

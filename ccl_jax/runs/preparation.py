@@ -20,7 +20,7 @@ from ccl_jax.models import finetuning, pretrained
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, compression
 from ccl_jax.network.setup import TalkSettings
-from ccl_jax.runs import fine_tuning, formats, provenance, run_data, trackers
+from ccl_jax.runs import _pinning, fine_tuning, formats, provenance, run_data, trackers
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
@@ -53,7 +53,7 @@ class Run:
       steps: Those of all epochs.
       class_counts: `[agents, classes]` training samples.
       checksums: Of what it trains on, `data`, and of the user's own files and cells, `own_code` and
-        `own_cells`.
+        `own_cells`. `pretrained` is the `fine_tuning.identity` of a pretrained model.
     """
 
     config: Config
@@ -137,6 +137,8 @@ def build(
             f"{(2**31 - 1) // steps}"
         )
     model = make_model(config, dataset.num_classes)
+    if config.resume:
+        model = _pinning.with_recorded_normalisation(model, config, directory)
     data = fine_tuning.keep_pixels(model, data)
     # Before JAX starts. Raises where images are too small for the model.
     prepare_memory(model, dataset.image_shape, config.batch_size)
@@ -152,6 +154,9 @@ def build(
     if config.final_merge:
         make_merge(network.topology, plan)  # Raises where models cannot be merged.
     weights = fine_tuning.checksum(config, dataset.num_classes)
+    checksums = provenance.checksums(config, data, network.topology, weights)
+    if identity := fine_tuning.identity(config, dataset.num_classes):
+        checksums["pretrained"] = identity
     return Run(
         config,
         directory,
@@ -165,7 +170,7 @@ def build(
         augment.make(config.augment, dataset.image_shape[:2]),
         steps * config.epochs,
         data.report["samples_by_agent_and_class"],
-        provenance.checksums(config, data, network.topology, weights),
+        checksums,
     )
 
 
@@ -181,11 +186,14 @@ def new_workdir(config: Config) -> str:
 
 
 def check_directory(config: Config, directory: RunDirectory) -> Config:
-    """Makes sure that a run can start here, or go on; then with what was chosen when it began."""
+    """Makes sure that a run can start here, or go on; then with what was chosen when it began.
+
+    In the result, a checkpoint of the source `hub` is pinned to a commit or an absolute folder.
+    """
     check_utf8(directory.path)
     if not config.resume:
         directory.check_free()
-        return config
+        return _pinning.pin(config)
     chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
     config = as_begun(config, directory, chosen)
     more = more_epochs(directory, config)
@@ -196,6 +204,9 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
     defaults = {field.name: field.default for field in dataclasses.fields(config)}
+    if _pinning.is_compared_by_content(config, directory):
+        directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
+        return _pinning.pin_for_resume(config, directory)
     directory.check_same(dataclasses.asdict(config), may_differ, defaults)
     return config
 
@@ -312,6 +323,9 @@ def check_settings(config: Config) -> None:
     """
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
     run_data.check_data_settings(config)
+    directory = RunDirectory(config.workdir or "")
+    if config.resume and _pinning.is_compared_by_content(config, directory):
+        config = _pinning.pin_for_resume(config, directory)
     make_model(config, num_classes=2)
     augment.make(config.augment)
     if config.agents <= _MANY_AGENTS:

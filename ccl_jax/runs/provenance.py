@@ -22,14 +22,14 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import algorithms, graphs, losses, models
+from ccl_jax import _plain_layers, algorithms, graphs, losses, models
 from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import formats
+from ccl_jax.runs import _pinning, fine_tuning, formats
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.run_data import Data
@@ -70,7 +70,6 @@ _INSTRUCTION_SETS = {
 _FIXED = {
     "split": "split (labels, or who holds which image)",
     "graph": "graph (or other weights)",
-    "weights": "pretrained network",
 }
 
 # Settings of which each of several processes may have its own.
@@ -81,7 +80,7 @@ _OF_A_PROCESS = (
 )
 
 # The same for sites, whose images lie in other forms.
-_OF_A_SITE = ("dataset", "labels", "label_column", "image_size")
+_OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
 
 
 def made_with() -> dict[str, Any]:
@@ -96,6 +95,7 @@ def made_with() -> dict[str, Any]:
         "instruction_set": instruction_set(),
         "jax_settings": jax_settings(),
         "xla_flags": os.environ.get("XLA_FLAGS", ""),
+        **({"plain_layers": True} if _plain_layers.is_enabled() else {}),  # They round differently.
         "command": list(sys.argv),
         "git_commit": git_commit(Path(__file__).parents[2]),
     }
@@ -164,14 +164,32 @@ def agree(config: Config, checksums: dict[str, dict[str, str]]) -> None:
     """Makes sure that all processes are about to train the same run; a ValueError if they are not."""
     data = checksums["data"]
     if hosts.are_sites():  # Images are their own.
-        data = {name: data[name] for name in ("graph", "weights") if name in data}
-    hosts.agree(shared_settings(config) | data | checksums["own_code"])
+        data = {"graph": data["graph"]}
+    model = _named_for_messages(checksums.get("pretrained", {}))
+    hosts.agree(shared_settings(config) | data | model | checksums["own_code"])
+
+
+def shared_model(config: Config, num_classes: int = 2) -> dict[str, str]:
+    """What all sites must have in common of a pretrained model, by the names that messages use.
+
+    These are its weights, architecture and preprocessing, but not its path. Empty for other models.
+    """
+    return _named_for_messages(fine_tuning.identity(config, num_classes))
+
+
+def _named_for_messages(identity: Mapping[str, str]) -> dict[str, str]:
+    return {f"the pretrained model's {name}": value for name, value in identity.items()}
 
 
 def shared_settings(config: Config) -> dict[str, Any]:
-    """The settings that must be equal in several processes; without those of a site's own data."""
+    """The settings that must be equal in several processes; without those of a site's own data.
+
+    Of a pretrained model only the source is included, because each process may have the checkpoint at
+    another path. `shared_model` describes its content.
+    """
     own = _OF_A_PROCESS + (_OF_A_SITE if hosts.are_sites() else ())
-    return plain({name: value for name, value in vars(config).items() if name not in own})
+    shared = {name: value for name, value in vars(config).items() if name not in own}
+    return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 
 def check_unchanged(
@@ -184,6 +202,7 @@ def check_unchanged(
     """
     before, path = directory.made_with(), directory.path
     now, then = checksums["data"], before.get("data", {})
+    _pinning.check_unchanged(directory, checksums.get("pretrained", {}))
     if "split" not in then and (path / "partition.json").exists():  # Format 1 has no checksums.
         then = {"split": directory.read_json("partition.json").get("samples_by_agent_and_class")}
         now = {"split": plain(counts)}

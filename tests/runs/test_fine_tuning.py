@@ -111,9 +111,9 @@ def test_what_frozen_layers_have_made_is_kept_for_a_part_of_the_images(config, t
         prepare(settings.replace(workdir=str(tmp_path / name), **changes)).seen.dataset
     )
     whole = seen("whole")
-    assert "images pass the frozen layers once" in capsys.readouterr().err
+    assert "Computing the frozen backbone's features" in capsys.readouterr().err
     part = seen("part", validation=0.2)
-    assert "frozen layers" not in capsys.readouterr().err
+    assert "frozen backbone" not in capsys.readouterr().err
     both = np.concatenate([part.train_images, part.test_images])
     assert sorted(both.sum((1, 2, 3))) == sorted(whole.train_images.sum((1, 2, 3)))
 
