@@ -15,6 +15,25 @@ import numpy as np
 from ccl_jax.randomness import Stream, generator
 
 
+class Origins(NamedTuple):
+    """Where the images of a split come from.
+
+    Attributes:
+      files: `[n]` the path of each image file.
+      groups: `[n]` the group of each image, for example the patient; None if there are no groups.
+      drawn: Whether these test images were held out at random because the data had no test split.
+    """
+
+    files: np.ndarray
+    groups: np.ndarray | None = None
+    drawn: bool = False
+
+    def select(self, positions: np.ndarray) -> "Origins":
+        """Returns the origins of the images at some positions."""
+        groups = None if self.groups is None else self.groups[positions]
+        return Origins(self.files[positions], groups, self.drawn)
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class Dataset:
     """A labelled image set, which checks itself. Normalised pixels are (pixel / scale - mean) / std.
@@ -32,6 +51,8 @@ class Dataset:
       class_names: What each class shows.
       notes: What a user should know of its files, one line each.
       users: `[n]` the user of each training image, integers or strings; None if unknown.
+      train_origins: Files and groups of the training images; None if they are not read from files.
+      test_origins: The same for the test images.
     """
 
     name: str
@@ -46,6 +67,8 @@ class Dataset:
     class_names: tuple[str, ...]
     notes: tuple[str, ...] = ()
     users: np.ndarray | None = None
+    train_origins: Origins | None = None
+    test_origins: Origins | None = None
 
     def __post_init__(self) -> None:
         train, test = self.train_images, self.test_images
@@ -54,6 +77,10 @@ class Dataset:
             labels = getattr(self, f"{split}_labels")
             if labels.dtype.kind in "iu" and np.array_equal(labels, labels.astype(np.int32)):
                 object.__setattr__(self, f"{split}_labels", labels.astype(np.int32, copy=False))
+            origins = getattr(self, f"{split}_origins")
+            if origins is not None and len(origins.files) != len(images):
+                # `dataclasses.replace` has put other images in their place.
+                object.__setattr__(self, f"{split}_origins", None)
         _check(self, len(train), len(test))
         if train.shape[1:] != test.shape[1:]:
             raise ValueError(
@@ -77,14 +104,20 @@ class Dataset:
         images, labels = self.train_images, self.train_labels
         users = None if self.users is None else self.users[train]
         kept = {"train_images": images[train], "train_labels": labels[train], "users": users}
+        origins = self.train_origins
+        kept["train_origins"] = origins and origins.select(train)
         if test is not None:
             kept |= {"test_images": images[test], "test_labels": labels[test]}
+            kept["test_origins"] = origins and origins.select(test)
         return dataclasses.replace(self, **kept)
 
     def select_test(self, test: np.ndarray) -> Self:
         """Keeps the test images at some positions."""
         images, labels = self.test_images[test], self.test_labels[test]
-        return dataclasses.replace(self, test_images=images, test_labels=labels)
+        origins = self.test_origins and self.test_origins.select(test)
+        return dataclasses.replace(
+            self, test_images=images, test_labels=labels, test_origins=origins
+        )
 
     def with_labels(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
         """The same images with other labels, `[n]` and `[m]` int32; None keeps the test labels."""
@@ -226,16 +259,21 @@ def hold_out(dataset: AnyDataset, fraction: float, seed: int) -> AnyDataset:
     """Holds out a fraction of the training images at random, which takes the place of the test images.
 
     For choosing settings: what is chosen on the part that was held out has not seen the test set.
+    If the images have groups, the fraction is one of whole groups.
     """
-    size = len(dataset.train_labels)
+    origins = dataset.train_origins if isinstance(dataset, Dataset) else None
+    unit, unit_of_image = "training images", np.arange(len(dataset.train_labels))
+    if origins is not None and origins.groups is not None:
+        unit, unit_of_image = "groups", np.unique(origins.groups, return_inverse=True)[1]
+    size = int(unit_of_image.max()) + 1
     held = round(fraction * size)
     if not 0 < held < size:
         raise ValueError(
-            f"{dataset.name}: holding out {fraction} of {size} training images leaves {size - held} "
+            f"{dataset.name}: holding out {fraction} of {size} {unit} leaves {size - held} "
             f"to train and {held} to evaluate on; both must be at least 1."
         )
-    order = generator(Stream.HOLD_OUT, seed).permutation(size)
-    return dataset.select(np.sort(order[held:]), np.sort(order[:held]))
+    is_held = np.isin(unit_of_image, generator(Stream.HOLD_OUT, seed).permutation(size)[:held])
+    return dataset.select(np.flatnonzero(~is_held), np.flatnonzero(is_held))
 
 
 TEST_PART = 0.2

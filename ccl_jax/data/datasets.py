@@ -43,6 +43,8 @@ class Request:
     labels: str | None = None
     label_column: str | None = None
     download: bool = False
+    group_column: str | None = None
+    site_column: str | None = None
 
 
 class TfdsName(NamedTuple):
@@ -138,6 +140,8 @@ def load(
     image_size: int | None = None,
     labels: str | None = None,
     label_column: str | None = None,
+    group_column: str | None = None,
+    site_column: str | None = None,
     verify_checksums: bool = False,
     download: bool = True,
     mirror: str | None = None,
@@ -154,6 +158,10 @@ def load(
       labels: Of a user's own images, where their labels stand: a label file, "folders", or what each
         level of folders is, as "site/class"; default: it is found.
       label_column: The column of a label file that has them; default: it is found.
+      group_column: The column of a label file whose groups stay on one side of the split into
+        training and test images, or "none"; default: a column such as patient_id.
+      site_column: The column of a label file that names sites, or "none"; default: a column such
+        as site.
       verify_checksums: Compare the files with the published checksums.
       download: Whether published files that are missing are downloaded.
       mirror: The server to download from, in place of the published one; see `fetch.fetch`.
@@ -165,12 +173,13 @@ def load(
         ("image_size", image_size, sized()),
         ("labels", labels, ("folder", "folder-full")),
         ("label_column", label_column, ("folder", "folder-full", "table", "hub")),
+        ("group_column", group_column, ("folder", "folder-full")),
+        ("site_column", site_column, ("folder", "folder-full")),
         ("verify_checksums", verify_checksums or None, checked),
     ):
         if value is not None and kind not in takers:
             raise ValueError(f"{name}: {option} is for {', '.join(takers)}; leave it out.")
-    if image_size is not None and not 1 <= image_size <= 4096:
-        raise ValueError(f"image_size must be 1 to 4096 pixels, got {image_size}.")
+    check_image_size(image_size)
     place = None if data_dir is None else pathlib.Path(os.path.expanduser(data_dir))
     allowed = download and fetch.is_allowed()
     if place is not None and not place.exists():
@@ -183,6 +192,8 @@ def load(
         labels=labels,
         label_column=label_column,
         download=allowed,
+        group_column=group_column,
+        site_column=site_column,
     )
     found: Any = None
     try:
@@ -205,6 +216,12 @@ def load(
             "StreamedDataset."
         )
     return found
+
+
+def check_image_size(image_size: int | None) -> None:
+    """Raises ValueError unless the size is None or a plausible number of pixels."""
+    if image_size is not None and not 1 <= image_size <= 4096:
+        raise ValueError(f"image_size must be 1 to 4096 pixels, got {image_size}.")
 
 
 def _search(source: Source, request: Request) -> Dataset | StreamedDataset:

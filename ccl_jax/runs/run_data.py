@@ -11,11 +11,13 @@ from ccl_jax import randomness
 from ccl_jax.data import datasets, feature_shift, feeds, heterogeneity, images, partition
 from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
-from ccl_jax.data.sets import reading
+from ccl_jax.data.sets import _annotations, reading
+from ccl_jax.data.sets._sites import Layout
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import formats
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
 
 if TYPE_CHECKING:
     from ccl_jax.runs.sites import Sites
@@ -56,6 +58,8 @@ class Data:
     @property
     def class_totals(self) -> np.ndarray:
         """`[classes]` numbers of training images, summed over all agents."""
+        if self.sites is not None and self.sites.class_totals is not None:
+            return self.sites.class_totals
         return self.report["samples_by_agent_and_class"].sum(axis=0)
 
 
@@ -181,11 +185,17 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
         # What has a size of its own, a pretrained network resizes.
         size = (size or pretrained.image_size(config.model)) if sized else None
     by_site = config.partition == "sites" and name.startswith("folder")
+    columns = layout(config)
     of_first: dict[str, Any] = {
-        "labels": config.labels or (reading.SITES if by_site else None),
+        "labels": config.labels or (reading.SITES if by_site and not config.site_column else None),
         "label_column": config.label_column,
+        "group_column": columns.group_column,
+        "site_column": columns.site_column,
         "verify_checksums": config.verify_checksums,
     }
+    of_others: dict[str, Any] = {}
+    if name.startswith("folder") and columns.group_column == _annotations.NONE:
+        of_others["group_column"] = columns.group_column
     try:
         dataset = datasets.load(
             name,
@@ -194,7 +204,7 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,
-            **({} if beside else of_first),
+            **(of_others if beside else of_first),
         )
     except reading.NothingSaid as error:
         if not by_site or config.labels:
@@ -206,6 +216,21 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
     if config.domain and isinstance(dataset, StreamedDataset):
         raise ValueError(f"{_call(*source)} is streamed; domains must fit in memory.")
     return dataset
+
+
+def layout(config: Config) -> Layout:
+    """Returns how a run reads a folder of images.
+
+    A stored run from before `group_column` was a setting was split without groups. It keeps that
+    split, because otherwise it would be tested on images that it was trained on.
+    """
+    group_column, site_column = config.group_column, config.site_column
+    if config.workdir is not None and config.dataset.startswith("folder"):
+        workdir = RunDirectory(config.workdir)
+        stored = RunDirectory(workdir.path / next(iter(workdir.below()), ""))
+        if (stored.path / "config.json").exists() and "group_column" not in stored.settings():
+            group_column = site_column = _annotations.NONE
+    return Layout(config.labels, config.label_column, group_column, site_column)
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

@@ -284,7 +284,7 @@ _first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
 def _dataset(config: Config) -> Any:
     """A dataset is read once for many runs."""
     read_by = ("dataset", "data_dir", "image_size", "domain")
-    read_by += ("verify_checksums", "download", "mirror")
+    read_by += ("group_column", "site_column", "verify_checksums", "download", "mirror")
     return _first_set(Config(**{name: getattr(config, name) for name in read_by}))
 
 

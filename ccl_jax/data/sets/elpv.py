@@ -8,6 +8,7 @@ CC BY-NC-SA 4.0. Each module is a user: `--partition=users` gives each agent who
 
 import importlib.resources
 import pathlib
+import shutil
 
 import numpy as np
 
@@ -20,6 +21,8 @@ from ccl_jax.randomness import Stream, generator
 # side by side, the images show the borders: 60 cells each, but for four modules.
 _CELLS = np.full(44, 60)
 _CELLS[[20, 29, 36, 40]] = 54, 50, 72, 48
+
+_CLASS_NAMES = ("functional", "defective")
 
 
 @register("elpv", sized=True, packaged=True)
@@ -49,17 +52,34 @@ def load_elpv_random(request: Request) -> Dataset:
 
 def _load(request: Request, modules: np.ndarray, is_test: np.ndarray) -> Dataset:
     """Reads the cells; `modules [n]` and `is_test [n]` are of all."""
+    cells = _list_cells(request.name)
+    labels = cells.labels
+    images, _ = in_memory(cells, request.image_size or 32)
+    split = (images[~is_test], labels[~is_test], images[is_test], labels[is_test])
+    half, names = (0.5,) * 3, _CLASS_NAMES
+    dataset = Dataset(request.name, *split, 2, half, half, 255.0, names, users=modules[~is_test])
+    return with_own_constants(dataset)
+
+
+def _list_cells(name: str) -> FolderImages:
+    """Lists the files of the package, with the module of each cell as its group."""
     try:
         folder = pathlib.Path(str(importlib.resources.files("elpv_dataset"))) / "data"
     except ImportError as error:
         raise ValueError(
-            f"{request.name} comes with elpv-dataset (91 MB): run `pip install elpv-dataset`."
+            f"{name} comes with elpv-dataset (91 MB): run `pip install elpv-dataset`."
         ) from error
     files, probabilities, _ = np.loadtxt(folder / "labels.csv", str, unpack=True)
     labels = (probabilities.astype(float) > 0.5).astype(np.int32)
-    cells = FolderImages(tuple(folder / file for file in files), labels)
-    images, _ = in_memory(cells, request.image_size or 32)
-    split = (images[~is_test], labels[~is_test], images[is_test], labels[is_test])
-    half, names = (0.5,) * 3, ("functional", "defective")
-    dataset = Dataset(request.name, *split, 2, half, half, 255.0, names, users=modules[~is_test])
-    return with_own_constants(dataset)
+    modules = np.repeat(np.arange(len(_CELLS)), _CELLS)
+    return FolderImages(tuple(folder / file for file in files), labels, groups=modules)
+
+
+def _write_site_folders(root: pathlib.Path, modules_per_site: int = 4) -> None:
+    """Copies the cells into `root/<site>/<class>/`; each site gets consecutive modules."""
+    cells = _list_cells("The solar example")
+    assert cells.groups is not None
+    for file, label, module in zip(cells.paths, cells.labels, cells.groups, strict=True):
+        folder = root / f"plant-{module // modules_per_site + 1:02}" / _CLASS_NAMES[label]
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, folder / file.name)

@@ -2,18 +2,18 @@
 
 import contextlib
 import dataclasses
-import itertools
 import pathlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data.dataset import TEST_PART, drawn_for_test
-from ccl_jax.data.sets import arrays, imagenet, reading
+from ccl_jax.data import _splits
+from ccl_jax.data.dataset import TEST_PART, Origins, drawn_for_test
+from ccl_jax.data.sets import _annotations, arrays, imagenet, reading
 from ccl_jax.data.sets.stock import File, Stock, composed, take_stock
 
-_SHOWN = 6  # Classes whose numbers of images are said.
+_SHOWN = 20  # Classes whose numbers of images are said.
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -26,6 +26,7 @@ class FolderImages:
       unused: What else lies there.
       drawn: Whether these are test images that were drawn from the others, as there were none.
       sites: `[n]` where each is from; None if that is not known.
+      groups: `[n]` the group of each, for example the patient; None if there are no groups.
     """
 
     paths: tuple[pathlib.Path, ...]
@@ -33,6 +34,7 @@ class FolderImages:
     unused: tuple[pathlib.Path, ...] = ()
     drawn: bool = False
     sites: np.ndarray | None = None
+    groups: np.ndarray | None = None
 
     def read(self, index: int) -> bytes:
         """The file's content."""
@@ -44,9 +46,36 @@ class FolderImages:
 
     def select(self, chosen: np.ndarray, drawn: bool = False) -> "FolderImages":
         """The images for which `chosen [n]` is true."""
-        paths = tuple(itertools.compress(self.paths, chosen))
-        sites = None if self.sites is None else self.sites[chosen]
-        return FolderImages(paths, self.labels[chosen], drawn=drawn, sites=sites)
+        return self.take(np.flatnonzero(chosen), drawn)
+
+    def take(self, positions: np.ndarray, drawn: bool = False) -> "FolderImages":
+        """The images at some positions, in that order."""
+        return FolderImages(
+            tuple(self.paths[position] for position in positions),
+            self.labels[positions],
+            drawn=drawn,
+            sites=None if self.sites is None else self.sites[positions],
+            groups=None if self.groups is None else self.groups[positions],
+        )
+
+    @property
+    def origins(self) -> Origins:
+        """The files and groups, as a `Dataset` keeps them."""
+        return Origins(np.array([str(path) for path in self.paths]), self.groups, self.drawn)
+
+
+def concatenate(first: FolderImages, second: FolderImages) -> FolderImages:
+    """The images of two splits, one after the other."""
+
+    def both(one: np.ndarray | None, other: np.ndarray | None) -> np.ndarray | None:
+        return None if one is None or other is None else np.concatenate([one, other])
+
+    return FolderImages(
+        first.paths + second.paths,
+        np.concatenate([first.labels, second.labels]),
+        sites=both(first.sites, second.sites),
+        groups=both(first.groups, second.groups),
+    )
 
 
 class Found(NamedTuple):
@@ -63,12 +92,23 @@ def find(
     labels: str | None = None,
     column: str | None = None,
     names: Sequence[str] | None = None,
+    *,
+    group_column: str | None = _annotations.NONE,
+    site_column: str | None = _annotations.NONE,
+    all_classes: bool = True,
 ) -> Found:
     """Lists the images of a folder, where labels and their column are as in `reading.read`.
 
     With the names of the classes of a published set, images are in the order of the label file.
+    `group_column` and `site_column` are the settings of these names. Without `all_classes` the folder
+    is one site of several: it may have a single class, or a class only among its test images.
     """
-    stock, found = reading.read(root, labels, column)
+    stock, found = reading.read(root, labels, column, fewest_classes=2 if all_classes else 1)
+    annotated = (group_column, site_column) != (_annotations.NONE, _annotations.NONE)
+    tables = list(reading.read_tables(stock, labels).values()) if annotated else []
+    groups = _annotations.find_groups(tables, group_column, found.column)
+    site_cells = _annotations.find_sites(tables, site_column, found.column)
+    site_of = site_cells.values if site_cells else found.sites
     unknown = [image for image in stock.images if image not in found.labels]
     shown = found.labels | imagenet.find_labels(root, unknown)
     part = lambda image: found.parts.get(image, "train")
@@ -79,8 +119,8 @@ def find(
     texts = [np.array([shown[image] for image in split]) for split in splits if split]
     texts[1:] = [_in_case_of(texts[0], each) for each in texts[1:]]
     if not found.images:  # Names of folders are classes, also 0 and 7.
-        class_names = (*sorted({*texts[0].tolist()}),)
-        if odd := {text for each in texts for text in each.tolist()} - {*class_names}:
+        class_names = (*sorted({text for each in texts for text in each.tolist()}),)
+        if all_classes and (odd := {*class_names} - {*texts[0].tolist()}):
             raise ValueError(
                 f"{root}: class {min(odd)!r} has no training images, but is in {testing}/: add some, or "
                 "remove it."
@@ -99,16 +139,25 @@ def find(
             key=lambda k: (numbers[k], composed(images[k].name)) if names is None else k,
         )
         chosen = [images[k] for k in order]
-        known = all(image in found.sites for image in chosen)
-        sites = np.array([found.sites[image] for image in chosen]) if known else None
-        stores += [FolderImages(_to_paths(root, chosen), numbers[order], sites=sites)]
-    if len(stores) == 1:
-        is_test = drawn_for_test(stores[0].labels)
-        stores = [stores[0].select(~is_test), stores[0].select(is_test, drawn=True)]
-    train, test = stores
+        known = all(image in site_of for image in chosen)
+        if site_cells and not known and not all_classes:
+            missing = next(image for image in chosen if image not in site_of)
+            raise ValueError(
+                f"{root}: {missing} has no value in the column {site_cells.column}. Fill in its site, "
+                "or pass --site_column=none to ignore the column."
+            )
+        store = FolderImages(
+            _to_paths(root, chosen),
+            numbers[order],
+            sites=np.array([site_of[image] for image in chosen]) if known else None,
+            groups=_group_names(groups, chosen),
+        )
+        stores.append(store)
+    train, test = stores if len(stores) > 1 else _hold_out(root, stores[0], group_column)
     counts = np.bincount(np.concatenate([train.labels, test.labels]), minlength=len(class_names))
     held = [f"{name} {count:,}" for name, count in zip(class_names, counts, strict=True) if count]
-    drawn = f", {TEST_PART:.0%} of each class, the same in every run" if test.drawn else ""
+    share = "each class" if test.groups is None else "the groups of each class"
+    drawn = f", {TEST_PART:.0%} of {share}, the same in every run" if test.drawn else ""
     summary = (
         f"{root}: {len(train.paths):,} training and {len(test.paths):,} test images{drawn}; "
         f"{len(held)} classes from {found.source} ({', '.join(held[:_SHOWN])}"
@@ -121,8 +170,59 @@ def find(
         "test images without a label": [image for image in others if part(image) != "train"],
         f"images without a label from {found.source}": [i for i in others if part(i) == "train"],
     }
-    notes = (summary, *found.notes, *_not_used(stock, unused))
-    return Found(train, test, class_names, notes)
+    on_groups = [f"{root}: {_describe_groups(groups.column, train, test)}"] if groups else []
+    if not all_classes:  # The commands for sites print the numbers of all sites in one table.
+        summary = f"{root}: the labels are read from {found.source}." if found.images else ""
+    notes = (summary, *on_groups, *found.notes, *_not_used(stock, unused))
+    return Found(train, test, class_names, tuple(filter(None, notes)))
+
+
+def _group_names(
+    groups: _annotations.Annotation | None, images: Sequence[File]
+) -> np.ndarray | None:
+    """`[n]` the group of each image. An image with an empty cell is a group of its own."""
+    if groups is None:
+        return None
+    return np.array([groups.values.get(image, f"file:{image}") for image in images])
+
+
+def _hold_out(
+    root: pathlib.Path, images: FolderImages, group_column: str | None
+) -> tuple[FolderImages, FolderImages]:
+    """Splits images into training and test images, by groups if there are enough of them."""
+    is_test = None
+    if images.groups is not None:
+        with contextlib.suppress(ValueError):
+            is_test = _splits.draw_test_groups(images.labels, images.groups)
+        if is_test is None and group_column is not None:
+            raise ValueError(
+                f"{root}: no class has two groups in the column {group_column}, so none can be held out "
+                "for testing. Add images of other groups, or pass --group_column=none."
+            )
+    if is_test is None:
+        images = dataclasses.replace(images, groups=None)
+        try:
+            is_test = drawn_for_test(images.labels)
+        except ValueError as error:
+            raise ValueError(f"{root}: {error}") from None
+    return images.select(~is_test), images.select(is_test, drawn=True)
+
+
+def _describe_groups(column: str, train: FolderImages, test: FolderImages) -> str:
+    """Says whether the split keeps the groups of a column together."""
+    if train.groups is None or test.groups is None:
+        return (
+            f"no class has two groups in the column {column}, so images of one group are used for both "
+            "training and testing. The test accuracy may be too optimistic."
+        )
+    if shared := np.intersect1d(train.groups, test.groups).tolist():
+        return (
+            f"{len(shared):,} groups of the column {column}, for example {shared[0]}, have both "
+            "training and test images. The test accuracy may be too optimistic: move each group to "
+            "one side."
+        )
+    count = len(np.union1d(train.groups, test.groups))
+    return f"each of the {count:,} groups of the column {column} stays on one side of the split."
 
 
 def find_all(

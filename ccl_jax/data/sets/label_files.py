@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ccl_jax.data.sets import csv_files
+from ccl_jax.data.sets import _annotations, csv_files
 from ccl_jax.data.sets.stock import File, composed, part_of, suffixes, words
 
 LABEL_WORDS = (
@@ -45,6 +45,7 @@ class Reading(NamedTuple):
       images: Those that a file lists; () for the names of folders.
       columns: Those of a file that may have the labels, where it is not clear.
       notes: What else a user should know, one line each.
+      column: The column that has the labels; "" for the names of folders.
     """
 
     labels: Labels
@@ -56,6 +57,7 @@ class Reading(NamedTuple):
     images: tuple[File, ...] = ()
     columns: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    column: str = ""
 
     @property
     def classes(self) -> set[str]:
@@ -77,8 +79,7 @@ def read(
         return None
     place, images = found
     has_header = 0 not in images
-    header = [(has_header and name) or str(k) for k, name in enumerate(rows[0], 1)]
-    columns = {name: [rows[n][k] for n in images] for k, name in enumerate(header) if k != place}
+    columns = _columns(rows, place, images)
     parts = dict(zip(images.values(), _take_parts(columns), strict=False))
     chosen, certain = _choose(path, columns, column)
     cells = columns[chosen[0]] if len(chosen) == 1 else [""] * len(images)
@@ -115,7 +116,28 @@ def read(
         images=(*labels,),
         columns=() if len(chosen) == 1 else (*chosen,),
         notes=(*notes,),
+        column=chosen[0] if len(chosen) == 1 else "",
     )
+
+
+def read_table(root: pathlib.Path, file: File, names: "Names") -> _annotations.Table | None:
+    """Reads all columns of a file that lists images; None if it names none of them."""
+    rows = _read_rows(root / str(file))
+    found = _name_images(rows, names, file)
+    if found is None:
+        return None
+    place, images = found
+    columns = _columns(rows, place, images)
+    return {name: dict(zip(images.values(), cells, strict=True)) for name, cells in columns.items()}
+
+
+def _columns(
+    rows: Sequence[Sequence[str]], place: int, images: Mapping[int, File]
+) -> dict[str, list[str]]:
+    """The cells of the rows that name images, by column, without the column of names at `place`."""
+    has_header = 0 not in images
+    header = [(has_header and name) or str(k) for k, name in enumerate(rows[0], 1)]
+    return {name: [rows[n][k] for n in images] for k, name in enumerate(header) if k != place}
 
 
 def _choose(
@@ -140,9 +162,13 @@ def _choose(
         return [_ONE_HOT], True
     named = named or [name for name in varied if name.lower() in LABEL_WORDS]
     named = named or [name for name in varied if words(name) & {*LABEL_WORDS}]
+    # A column that is named as the labels has them, even if it is empty or has a single class.
+    if not named and (constant := [name for name in columns if name.lower() in csv_files.LABELS]):
+        return constant[:1], True
     # Names, numbers and such of rows are no classes.
     classes = lambda cells: len({*cells}) <= max(2, len(cells) // 2)
     names = named or [name for name, cells in varied.items() if classes(cells)]
+    names = [name for name in names if not _annotations.describes_origin(name)] or names
     first = varied[names[0]] if names else []
     pairs = {name: {*zip(first, varied[name], strict=True)} for name in names}
     if names and all(len(pairs[n]) == len({*first}) == len({*varied[n]}) for n in names):

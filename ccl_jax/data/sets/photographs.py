@@ -116,15 +116,33 @@ def load_folder(request: Request) -> AnyKind:
         raise ValueError(
             f"{request.name}: {missing}: give the folder with your images as data_dir."
         )
-    train, test, names, notes = folders.find(place, request.labels, request.label_column)
+    found = folders.find(
+        place,
+        request.labels,
+        request.label_column,
+        group_column=request.group_column,
+        site_column=request.site_column,
+    )
+    dataset = decode_folder(request, found)
+    if isinstance(dataset, Dataset):
+        return with_own_constants(dataset, place)
+    train, test = found.train.paths, found.test.paths
+    overlap = overlap_note(place, shared_files(train, test), test)
+    return dataclasses.replace(dataset, notes=(*dataset.notes, *overlap))
+
+
+def decode_folder(request: Request, found: folders.Found) -> AnyKind:
+    """Builds the dataset of a folder that has been listed, with ImageNet's normalisation."""
+    train, test, names, notes = found
     dataset, brightest = _make(request, train, test, names), 255
     if isinstance(dataset, Dataset):
-        dataset = with_own_constants(dataset, place)
-        brightest, more = int(dataset.train_images.max()), dataset.notes
-    else:
-        more = overlap_note(place, shared_files(train.paths, test.paths), test.paths)
-    read = (f"{place}: {note}." for note in reading_notes(train.paths + test.paths, brightest))
-    return dataclasses.replace(dataset, notes=(*notes, *read, *more), users=train.sites)
+        dataset = dataclasses.replace(
+            dataset, train_origins=train.origins, test_origins=test.origins
+        )
+        brightest = int(dataset.train_images.max())
+    on_files = reading_notes(train.paths + test.paths, brightest)
+    notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
+    return dataclasses.replace(dataset, notes=notes, users=train.sites)
 
 
 load_folder_full = register("folder-full", sized=True)(load_folder)

@@ -5,12 +5,13 @@ looked for; where several fit and differ, the user is asked, with the flags that
 """
 
 import collections
+import contextlib
 import os
 import pathlib
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from ccl_jax.data.sets import label_files
+from ccl_jax.data.sets import _annotations, label_files
 from ccl_jax.data.sets.label_files import Labels, Reading
 from ccl_jax.data.sets.stock import PARTS, File, Stock, composed, part_of, take_stock, words
 
@@ -53,12 +54,17 @@ Levels = dict[str, tuple[str, ...]]
 
 
 def read(
-    root: pathlib.Path, labels: str | None = None, column: str | None = None
+    root: pathlib.Path,
+    labels: str | None = None,
+    column: str | None = None,
+    *,
+    fewest_classes: int = 2,
 ) -> tuple[Stock, Reading]:
     """Lists a folder, and reads what its images show and which are for testing.
 
     Labels stand in a file, in `FOLDERS`, in `NAMES`, or where each level of folders is named, as in
     `SITES` or "class/part"; `column` is the one of a file that has them. By default both are found.
+    Folders are taken for classes only if there are at least `fewest_classes` of them.
     """
     stock = take_stock(root)
     if not stock.images:
@@ -69,9 +75,13 @@ def read(
     parts = {image: divided[image.folder] for image in stock.images if image.folder in divided}
     if labels == NAMES:
         return stock, Reading(_beginnings(stock), NAMES, "the names of images", parts=parts)
-    by_name = labels is not None and {*labels.split("/")} <= {FOLDERS, "class", "site", "part"}
+    by_name = _names_levels(labels)
     named = _by_folders(stock, levels, divided, labels) if labels is None or by_name else []
-    clear = [each for each in named if len(each.classes) > 1 and not _are_groups(each.classes)]
+    clear = [
+        each
+        for each in named
+        if len(each.classes) >= fewest_classes and not _are_groups(each.classes)
+    ]
     listed, problems = [], []
     files = [] if by_name else _find_files(labels, stock)
     names = label_files.Names(stock.images if files else ())
@@ -97,9 +107,36 @@ def read(
     if divided:  # What lies beside train and test is neither.
         inside = lambda labels: {i: y for i, y in labels.items() if i.folder in divided}
         listed = [each._replace(labels=inside(each.labels)) for each in listed]
-    if not clear and not any(each.labels for each in listed):
+    if any(each.labels for each in listed):  # Then a single folder only holds the images.
+        clear = [each for each in clear if len(each.classes) > 1]
+    elif not clear:
         raise NothingSaid(_without_labels(stock, named, listed))
     return stock, _decide(root, clear, listed)._replace(parts=parts)
+
+
+def read_tables(stock: Stock, labels: str | None = None) -> dict[File, _annotations.Table]:
+    """Reads all columns of the files that list images; `labels` is as in `read`."""
+    is_file = labels not in (None, NAMES) and not _names_levels(labels)
+    files = _find_files(labels if is_file else None, stock)
+    names = label_files.Names(stock.images if files else ())
+    tables = {}
+    for file in files:
+        # `read` reports a file that cannot be read, if the labels depend on it.
+        with contextlib.suppress(ValueError):
+            if (table := label_files.read_table(stock.root, file, names)) is not None:
+                tables[file] = table
+    return tables
+
+
+def has_site_folders(stock: Stock) -> bool:
+    """Whether the images can be read as `<site>/<class>/`, even if the sites share no class."""
+    named = _by_folders(stock, *_take_levels(stock), None) if stock.images else []
+    return len(named) > 1 or any(each.flag == SITES for each in named)
+
+
+def _names_levels(labels: str | None) -> bool:
+    """Whether the setting `labels` describes levels of folders."""
+    return labels is not None and {*labels.split("/")} <= {FOLDERS, "class", "site", "part"}
 
 
 def _find_files(name: str | None, stock: Stock) -> list[File]:
@@ -321,6 +358,11 @@ def _without_labels(stock: Stock, named: Sequence[Reading], listed: Sequence[Rea
         return (
             f"{stock.root}: which column of {unclear.flag} has the labels? Name it by "
             f"--label_column=NAME: {', '.join(unclear.columns)}."
+        )
+    if empty := next((file for file in listed if file.column), None):
+        return (
+            f"{stock.root}: the column {empty.column} of {empty.flag} is empty. Fill in the labels, or "
+            "name another column with --label_column=NAME."
         )
     classes = set().union(*(each.classes for each in named))
     if {name.lower() for name in classes} & _OTHER_TASKS:
