@@ -1,15 +1,19 @@
-"""Trains with other sites, each on images of its own that no other site reads.
+"""Trains together with other sites, each on its own images, which never leave it.
 
-Start it at every site, with the same settings and its own --process_id and --data_dir:
+Start this command at every site, with the same settings and its own --process_id and --data_dir:
 
     python -m experiments.site --data_dir=OWN_IMAGES --coordinator=HOST:PORT --num_processes=3 \\
-        --process_id=1 --algorithm=qg-dsgdm-n --lambda_m=0.1 --lambda_d=0.1 --workdir=OWN_RUN
+        --process_id=1 --workdir=OWN_RUN
 
---simulate trains the same run on one machine, with a folder for each site in DIR:
+--simulate trains the same run on one machine, from folders DIR/<site>/<class>/ or a label file with
+a site column:
 
-    python -m experiments.site --simulate=DIR --algorithm=qg-dsgdm-n --lambda_m=0.1 --lambda_d=0.1
+    python -m experiments.site --simulate=DIR
 
---agents is the number of agents of a site. docs/sites.md has an example and what others can learn.
+The default model is a linear classifier on a pretrained DINOv2 backbone. With --model=resnet8, or
+with CCL's weights, a model is trained from scratch. --agents is the number of agents per site.
+experiments.site_report tells whether training together pays off, with the same defaults and split.
+docs/sites.md has an example, and lists what other sites can learn.
 """
 
 import contextlib
@@ -18,38 +22,33 @@ import ipaddress
 import socket
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
 from absl import flags
 
-from ccl_jax.data import feeds
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import certificates, hosts, parallel, watch
-from ccl_jax.runs import own_images, preparation, sites, sweep, trainer
+from ccl_jax.models import pretrained
+from ccl_jax.runs import _site_images, _site_runs, preparation, sites, sweep, trainer
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.summary import seeds_table
 from ccl_jax.training.divergence import Diverged
-from experiments import cli, commands
+from experiments import _site_flags, cli, commands
 
 # Settings where no flag is given.
-USUAL = Config(
-    dataset="folder",
-    agents=1,
-    partition="iid",  # Of a site's images among its agents.
-    model="resnet8",
-    lr=0.05,
-    batch_size=0,
-    checkpoint_minutes=1.0,  # What all lose when one is lost.
-)
+USUAL = _site_runs.DEFAULTS
 
 # Settings of simulated heterogeneity and of several runs or devices, which sites do not have.
 _WITHOUT = (
     *("partition", "alpha", "classes_per_agent", "shards_per_agent", "quantity_alpha"),
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
-    *("devices", "batch_devices", "spmd", "distributed", "seeds", "pack_seeds"),
+    *("devices", "batch_devices", "spmd", "distributed", "pack_seeds"),
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
 
@@ -66,20 +65,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     text = "allow a coordinator with a public address; what sites send is not encrypted"
     flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
-    cli.define_settings(values, USUAL, SETTINGS)
+    _site_flags.define_settings(values, SETTINGS)
 
     def body() -> None:
         given = cli.given_settings(values, SETTINGS)
         config = dataclasses.replace(USUAL, **given)
-        free = _CHOSEN - given.keys()
         if values.simulate is not None:
             if config.coordinator or config.data_dir:
                 raise ValueError("--simulate reads all sites, without --coordinator and --data_dir")
-            config = config.replace(data_dir=values.simulate)
-            places = sites.places(config)
-            names = [f"site {k} ({place.name})" for k, place in enumerate(places)]
-            train(config, places, names, free)
+            _simulate(config.replace(data_dir=values.simulate), given.keys())
             return
+        if config.seeds > 1:
+            raise ValueError(
+                "--seeds requires --simulate. At real sites, start one run per --seed."
+            )
         if config.coordinator is None:
             raise ValueError(
                 "no coordinator is given; give the address of process 0 as --coordinator=HOST:PORT to "
@@ -87,9 +86,53 @@ def main(argv: Sequence[str] | None = None) -> int:
             )
         if not values.unencrypted:
             check_private(config.coordinator)
+        config, free = _with_defaults(config, given.keys()), _CHOSEN - given.keys()
         join(config, free, values.certificates and certificates.read(Path(values.certificates)))
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _with_defaults(config: Config, given: Collection[str]) -> Config:
+    """Chooses the defaults; without access to the default backbone, trains from scratch."""
+    chosen = _site_runs.with_defaults(config, given)
+    if config.resume or chosen.model == config.model or "train" in given:
+        return chosen
+    try:
+        pretrained.image_size(chosen.model)
+    except (OSError, ValueError) as error:
+        hosts.note(
+            f"warning: The default backbone is not available ({error}). Training {config.model} from "
+            "scratch instead, which is much less accurate on photographs. Pass --model=hub:FOLDER "
+            "to use a local copy of a backbone."
+        )
+        return config
+    return chosen
+
+
+def _simulate(config: Config, given: Collection[str]) -> None:
+    """Trains all sites in this process, once for each seed."""
+    if config.seeds == 1:
+        _simulate_seed(config, given)
+        return
+    workdir = Path(config.workdir or preparation.new_workdir(config))
+    summaries = []
+    for place, run in sweep.by_seed(config).items():
+        started = (workdir / place / "config.json").exists()
+        run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
+        summaries.append(_simulate_seed(run, given, suggest_commands=False))
+    hosts.tell(seeds_table([summaries]))
+    hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
+    hosts.tell(f"run directory: {workdir}")
+
+
+def _simulate_seed(
+    config: Config, given: Collection[str], suggest_commands: bool = True
+) -> dict[str, Any]:
+    config = _with_defaults(config, given)
+    images = _site_images.read_several(config)
+    names = [f"site {number} ({name})" for number, name in enumerate(images)]
+    own = list(images.values())
+    return _train(config, own, names, "epochs" not in given, suggest_commands)
 
 
 def is_private(address: str) -> bool:
@@ -169,20 +212,29 @@ def train(config: Config, places: Sequence[Path], names: Sequence[str], free: se
             directory.settings()  # Raises where there is none.
             config = preparation.as_begun(config, directory, sorted(free))
         own = sites.read(config, places)
-    known = sites.agree(config, own, names)
-    config = config.replace(agents=len(known.of_agents))
-    with hosts.together():
-        data = sites.share(config, own, known)
-        if "epochs" in free and not config.resume:
-            steps = feeds.steps_per_epoch(data.partition, data.batch_size)
-            epochs = max(own_images.FEWEST_EPOCHS, -(-own_images.STEPS // steps))
-            config = config.replace(epochs=epochs)
-        if config.eval_every == "auto":
-            config = config.replace(eval_every=sites.epochs_between_evaluations(data))
-        run = preparation.build(config, plan=sites.make_plan(known), data=data)
+    _train(config, own, names, "epochs" in free)
+
+
+def _train(
+    config: Config,
+    own: Sequence[Dataset],
+    names: Sequence[str],
+    choose_epochs: bool,
+    suggest_commands: bool = True,
+) -> dict[str, Any]:
+    """Trains on images that have been read, prints the results, and returns the summary."""
+    run = _site_runs.build(config, own, names, choose_epochs)
+    for note in _site_images.overlap_notes(own, names):
+        print(f"warning: {note}", file=sys.stderr)  # At every site, not only at the first.
+    known = run.data.sites
+    assert known is not None
+    if not run.config.quiet:
+        hosts.note(sites.classes(known))
     summary = trainer.execute(run)
     hosts.tell(sites.results(summary, known))
-    sweep.tell_next(config, run.directory)
+    if suggest_commands:
+        sweep.tell_next(run.config, run.directory)
+    return summary
 
 
 if __name__ == "__main__":

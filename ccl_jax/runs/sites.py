@@ -21,13 +21,13 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from ccl_jax import randomness
 from ccl_jax.data import feeds, partition
-from ccl_jax.data.dataset import Dataset, DatasetInfo, hold_out
-from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
+from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
-from ccl_jax.runs import fine_tuning, provenance, run_data
-from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs import _site_classes, _site_images, fine_tuning, provenance, run_data
+from ccl_jax.runs.config import Config
 from ccl_jax.runs.summary import text_table
 from ccl_jax.training import evaluation, metrics
 from ccl_jax.version import __version__
@@ -55,10 +55,13 @@ class Sites:
     Attributes:
       all: Each of them.
       here: The numbers of those whose images this process has.
+      class_totals: `[classes]` training images of all sites. None unless balanced class weights need
+        them, because sites otherwise keep these numbers to themselves.
     """
 
     all: tuple[Site, ...]
     here: tuple[int, ...]
+    class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
 
     @property
     def class_names(self) -> tuple[str, ...]:
@@ -74,35 +77,10 @@ class Sites:
 
 def read(config: Config, found_at: Sequence[Path]) -> list[Dataset]:
     """Reads the images of sites, each by itself, from their folders or files."""
-    found = []
-    for place in found_at:
-        dataset = run_data.first_set(config.replace(data_dir=str(place)))
-        if not isinstance(dataset, Dataset):
-            raise ValueError(
-                f"{config.dataset} is streamed, and images of sites must fit in memory; take folder, "
-                "with an --image_size that does"
-            )
-        if config.validation:
-            dataset = hold_out(dataset, config.validation, config.seed)
-        if config.dataset in OWN:
-            # As ImageNet, or by the means of its channels: a site's own mean would tell others about its
-            # images, and have them see other colours.
-            channels = dataset.image_shape[2]
-            alike = lambda x, n=channels: x if n == 3 else (float(np.mean(x)),) * n
-            constants = {"mean": alike(IMAGENET_MEAN), "std": alike(IMAGENET_STD)}
-            dataset = dataclasses.replace(dataset, **constants)
-        found.append(dataset)
-    return found
+    return [_site_images.read_site(config, place) for place in found_at]
 
 
-def places(config: Config) -> list[Path]:
-    """What lies in `data_dir` for each site, by name: a folder, or a file where the dataset is one."""
-    folder = Path(config.data_dir or "")
-    what, kind = ("folder", Path.is_dir) if config.dataset == "folder" else ("file", Path.is_file)
-    found = sorted(each for each in folder.glob("[!.]*") if kind(each))
-    if len(found) < 2:
-        raise ValueError(f"{folder} has {len(found)} {what}s; give one with a {what} for each site")
-    return found
+places = _site_images.places
 
 
 def agents_in(directory: Path) -> list[int] | None:
@@ -113,7 +91,12 @@ def agents_in(directory: Path) -> list[int] | None:
 
 def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
     """The images of which a run directory of sites tells, with the classes of all sites."""
-    own = read(config, [Path(config.data_dir or "")] if config.coordinator else places(config))
+    if config.coordinator:
+        own = read(config, [Path(config.data_dir or "")])
+    elif config.agents == 1:  # The report on images without sites.
+        own = list(_site_images.read_folder(config).values())
+    else:
+        own = list(_site_images.read_several(config).values())
     if other := sorted({name for each in own for name in each.class_names} - {*class_names}):
         raise ValueError(
             f"{config.data_dir} has the class {other[0]!r}, which the run does not know; give the data "
@@ -135,13 +118,18 @@ def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites
     every = [each for process in hosts.exchange(told) for each in process]
     sites = tuple(Site(name, tuple(classes), *rest) for (name, classes, *rest), _ in every)
     hosts.check_equal({site.name: common for site, (_, common) in zip(sites, every, strict=True)})
-    # Names that differ in upper and lower case only are meant to be one.
-    known: dict[str, tuple[str, str]] = {}
-    for name, here in ((name, site.name) for site in sites for name in site.classes):
-        before, there = known.setdefault(name.casefold(), (name, here))
-        if before != name and there != here:
-            raise ValueError(f"class {name!r} at {here} is {before!r} at {there}; give it one name")
-    return Sites(sites, (jax.process_index(),) if hosts.are_sites() else tuple(range(len(own))))
+    _site_classes.check_spellings({site.name: site.classes for site in sites})
+    known = Sites(sites, (jax.process_index(),) if hosts.are_sites() else tuple(range(len(own))))
+    if len(known.class_names) < 2:
+        raise ValueError(
+            f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
+            "classes: put the images of each class into a folder of their own."
+        )
+    if config.class_weights != BALANCED:
+        return known
+    labels = _join(own, known.class_names).train_labels
+    counts = np.bincount(labels, minlength=len(known.class_names)).tolist()
+    return dataclasses.replace(known, class_totals=np.sum(hosts.exchange(counts), axis=0))
 
 
 def make_plan(sites: Sites) -> Plan | None:
@@ -189,8 +177,7 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     starts = dict(zip(order, [0, *ends[:-1]], strict=True))
     held = []
     for number, site in enumerate(sites.all):
-        seed = randomness.seed_of(config.seed, number)
-        parts = partition.iid(np.zeros(site.images, np.int32), site.agents, seed).indices
+        parts = divide_site(site.images, site.agents, config.seed, number)
         held += [part + starts[number] for part in parts]
     every = partition.Partition("sites", tuple(held))
     batch_size, notes = run_data.choose_batch_size(config.batch_size, every)
@@ -200,8 +187,17 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
     report = run_data.describe(known, dataset, domains, np.zeros(len(domains), bool))
     report |= {"agents": agents, "domains": [site.name for site in sites.all]}
-    notes = [*(note for each in own for note in each.notes), *notes]
+    notes = [
+        *(note for each in own for note in each.notes),
+        *_site_classes.notes({site.name: site.classes for site in sites.all}),
+        *notes,
+    ]
     return run_data.Data(dataset, every, (), (), report, tuple(notes), batch_size, sites)
+
+
+def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndarray, ...]:
+    """Returns the positions of the training images of each agent of the site with this number."""
+    return partition.iid(np.zeros(images, np.int32), agents, randomness.seed_of(seed, site)).indices
 
 
 def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
@@ -223,7 +219,22 @@ def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
         num_classes=len(names),
         class_names=names,
         users=None,
+        train_origins=_join_origins([each.train_origins for each in own]),
+        test_origins=_join_origins([each.test_origins for each in own]),
     )
+
+
+def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
+    """The origins of several sites. At a site without groups, each file is a group of its own."""
+    known = [each for each in origins if each is not None]
+    if len(known) < len(origins):
+        return None
+    files = np.concatenate([each.files for each in known])
+    drawn = all(each.drawn for each in known)
+    if all(each.groups is None for each in known):
+        return Origins(files, None, drawn)
+    groups = [each.files if each.groups is None else each.groups for each in known]
+    return Origins(files, np.concatenate(groups), drawn)
 
 
 def epochs_between_evaluations(data: run_data.Data) -> int:
@@ -259,7 +270,7 @@ class Evaluator:
         # Of each agent's model, and then of the mean one at each site: what `_show` gives, and the
         # squared distance to the mean.
         count = len(of_agents)
-        found = np.zeros((count + len(self._sites.all), 3 + len(metrics.REGISTRY)))
+        found = np.zeros((count + len(self._sites.all), 4 + len(metrics.REGISTRY)))
         for k, agent in enumerate(np.flatnonzero(np.isin(of_agents, self._sites.here))):
             variables = jax.tree.map(lambda x, k=k: np.asarray(x[k]), own)
             square = lambda x, y: np.square(x - y).sum()
@@ -270,25 +281,29 @@ class Evaluator:
         agents, sites = np.split(hosts.gather(found).sum(axis=0), [count])
         accuracy, loss = map(float, sites.mean(axis=0)[:2])
         distance = float(np.sqrt(agents[:, -1].mean()))
-        own_metrics = metrics.summary(agents[:, 2:-1], sites[:, 2:-1])
+        own_metrics = metrics.summary(agents[:, 3:-1], sites[:, 3:-1])
+        own_metrics["local_balanced_accuracy_mean"] = float(agents[:, 2].mean())
         local = np.bincount(of_agents, agents[:, 0]) / np.bincount(of_agents)
-        for name, by_site in {"local": local, "consensus": sites[:, 0]}.items():
+        balanced = np.bincount(of_agents, agents[:, 2]) / np.bincount(of_agents)
+        accuracies = {"local": local, "local_balanced": balanced, "consensus": sites[:, 0]}
+        for name, by_site in accuracies.items():
             own_metrics |= {f"{name}_accuracy_site_{k}": float(x) for k, x in enumerate(by_site)}
         return evaluation.Evaluation(
             agents[:, 0], agents[:, 1], accuracy, loss, distance, metrics=own_metrics
         )
 
     def _show(self, variables: PyTree, site: int) -> tuple[float, ...]:
-        """Accuracy, mean loss and registered metrics of a model on the test images of a site."""
+        """Accuracy, loss, balanced accuracy and registered metrics on the test images of a site."""
         info, chosen = DatasetInfo.of(self._dataset), self._tests[site]
         images = jnp.asarray(self._dataset.test_images[chosen])
         labels = self._dataset.test_labels[chosen]
         found = evaluation.features_and_logits(self._model, info, variables, images)[1]
         losses = optax.losses.softmax_cross_entropy_with_integer_labels(found, labels)
         logits = np.asarray(found)
-        right = int((logits.argmax(axis=-1) == labels).sum())
+        correct = logits.argmax(axis=-1) == labels
+        balanced = float(np.mean([correct[labels == label].mean() for label in np.unique(labels)]))
         loss = float(np.asarray(losses, np.float64).sum())
-        return right / len(labels), loss / len(labels), *metrics.measure(logits, labels)
+        return float(correct.mean()), loss / len(labels), balanced, *metrics.measure(logits, labels)
 
 
 def exchanged(run: "Run") -> str:
@@ -299,6 +314,8 @@ def exchanged(run: "Run") -> str:
         f"each step sends every neighbour: {', '.join(sizes) or 'nothing'}; all sites get {seen}, and "
         "for evaluations the mean of all models"
     )
+    if run.config.class_weights == BALANCED:
+        said += "; they got the numbers of images by class for the class weights"
     if fine_tuning.start_bytes(run.config, run.seen.model, run.data):
         said += (
             "; they got sums of features and numbers of images by class for the first classifier"
@@ -308,10 +325,27 @@ def exchanged(run: "Run") -> str:
 
 def results(summary: Mapping[str, Any], sites: Sites) -> str:
     """A table of accuracies at each site, for a terminal."""
-    percent = lambda name: f"{100 * summary[name]:.2f}%"
+
+    def percentages(ending: str, consensus: str) -> list[str]:
+        names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
+        # Runs of earlier releases have no balanced accuracy.
+        return [f"{100 * summary[name]:.2f}%" if name in summary else "" for name in names]
+
     rows = [
-        (site.name, percent(f"local_accuracy_site_{k}"), percent(f"consensus_accuracy_site_{k}"))
+        (site.name, f"{site.tests:,}", *percentages(f"site_{k}", f"consensus_accuracy_site_{k}"))
         for k, site in enumerate(sites.all)
     ]
-    rows += [("mean", percent("local_accuracy_mean"), percent("consensus_accuracy"))]
-    return text_table(("accuracy on own test images", "own model", "mean of all models"), rows)
+    rows += [("mean", "", *percentages("mean", "consensus_accuracy"))]
+    header = (
+        "accuracy on the site's own test images",
+        "images",
+        "own model",
+        "own model, balanced",
+    )
+    return text_table((*header, "consensus model"), rows)
+
+
+def classes(sites: Sites) -> str:
+    """A table of the classes that each site has, for a terminal."""
+    rows = [(site.name, ", ".join(site.classes)) for site in sites.all]
+    return text_table(("site", "classes"), rows, texts=2)

@@ -114,9 +114,7 @@ def test_a_site_that_would_train_something_else_is_named(config):
         "all with the same settings, files and versions"
     )
     shouting = dataclasses.replace(own[2], class_names=("digit 0", "DIGIT 3"))
-    with pytest.raises(
-        ValueError, match="class 'DIGIT 3' at site 2 is 'digit 3' at site 1; give it"
-    ):
+    with pytest.raises(ValueError, match="'digit 3' at site 1 and 'DIGIT 3' at site 2"):
         sites.agree(config, [*own[:2], shouting], ["site 0", "site 1", "site 2"])
 
 

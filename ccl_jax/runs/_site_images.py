@@ -1,0 +1,120 @@
+"""Reads the images of sites, for a real site or for a simulation of all of them."""
+
+import contextlib
+import dataclasses
+import hashlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from ccl_jax.data import datasets
+from ccl_jax.data.dataset import Dataset, hold_out
+from ccl_jax.data.sets import _sites, photographs
+from ccl_jax.data.sets.folders import Found
+from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
+from ccl_jax.models import pretrained
+from ccl_jax.runs import run_data
+from ccl_jax.runs.config import OWN, Config
+
+
+def read_site(config: Config, place: Path) -> Dataset:
+    """Reads the folder or file of one site."""
+    if config.dataset == "folder" and place.is_dir():
+        return _decode(config, place, run_data.layout(config).find(place))
+    dataset = run_data.first_set(config.replace(data_dir=str(place)))
+    if not isinstance(dataset, Dataset):
+        raise ValueError(
+            f"--dataset={config.dataset} streams its images, but the images of a site must fit in "
+            "memory. Use --dataset=folder, with a smaller --image_size if necessary."
+        )
+    return _for_training(config, dataset)
+
+
+def read_folder(config: Config) -> dict[str, Dataset]:
+    """Reads all sites in `config.data_dir`, by name. Images without sites form a single site."""
+    found = _sites.find_sites(Path(config.data_dir or ""), run_data.layout(config))
+    return _decode_all(config, found)
+
+
+def read_several(config: Config) -> dict[str, Dataset]:
+    """Reads the sites of a simulation, by name. Raises ValueError if there are fewer than two."""
+    root, layout = Path(config.data_dir or ""), run_data.layout(config)
+    if config.dataset != "folder" or not any(root.glob("[!.]*")):
+        return {place.name: read_site(config, place) for place in places(config)}
+    try:
+        found = _sites.find_sites(root, layout)
+    except ValueError as error:
+        # The caller knows that there are sites, so try each folder even if the layout is unusual.
+        with contextlib.suppress(ValueError):
+            return _decode_all(config, _sites.find_in_folders(places(config), layout))
+        raise error
+    if len(found) < 2:
+        found = _sites.find_in_folders(places(config), layout)
+    return _decode_all(config, found)
+
+
+def places(config: Config) -> list[Path]:
+    """Lists the folder of each site in `config.data_dir`, or its file if the dataset is a file."""
+    folder = Path(config.data_dir or "")
+    what, kind = ("folder", Path.is_dir) if config.dataset == "folder" else ("file", Path.is_file)
+    found = sorted(each for each in folder.glob("[!.]*") if kind(each))
+    if len(found) < 2:
+        raise ValueError(f"{folder} has {len(found)} {what}s; give one with a {what} for each site")
+    return found
+
+
+def _decode_all(config: Config, found: Mapping[str, Found]) -> dict[str, Dataset]:
+    root = Path(config.data_dir or "")
+    if len(found) == 1:
+        return {name: _decode(config, root, site) for name, site in found.items()}
+    return {name: _decode(config, root / name, site) for name, site in found.items()}
+
+
+def _decode(config: Config, place: Path, found: Found) -> Dataset:
+    size = config.image_size
+    if size is None and pretrained.source_of(config.model):
+        size = pretrained.image_size(config.model)
+    datasets.check_image_size(size)
+    dataset = photographs.decode_folder(datasets.Request("folder", place, size), found)
+    assert isinstance(dataset, Dataset)
+    return _for_training(config, dataset)
+
+
+def _for_training(config: Config, dataset: Dataset) -> Dataset:
+    if config.validation:
+        dataset = hold_out(dataset, config.validation, config.seed)
+    if config.dataset not in OWN:
+        return dataset
+    # All sites normalise with ImageNet's constants. A site's own mean would reveal something about its
+    # images, and the sites' models would see different colours.
+    channels = dataset.image_shape[2]
+    if channels == 3:
+        return dataclasses.replace(dataset, mean=IMAGENET_MEAN, std=IMAGENET_STD)
+    mean, std = float(np.mean(IMAGENET_MEAN)), float(np.mean(IMAGENET_STD))
+    return dataclasses.replace(dataset, mean=(mean,) * channels, std=(std,) * channels)
+
+
+def fingerprints(images: np.ndarray) -> list[bytes | None]:
+    """Returns a digest of the pixels of each image, or None for an image of a single colour."""
+    return [
+        hashlib.sha256(image.tobytes()).digest() if (image != image[0, 0]).any() else None
+        for image in images
+    ]
+
+
+def overlap_notes(own: Sequence[Dataset], names: Sequence[str]) -> list[str]:
+    """Returns warnings about test images that are also training images, at any of these sites."""
+    training = [set(fingerprints(dataset.train_images)) - {None} for dataset in own]
+    notes = []
+    for name, dataset in zip(names, own, strict=True):
+        tests = fingerprints(dataset.test_images)
+        for other, known in zip(names, training, strict=True):
+            if other == name and dataset.test_origins is None:
+                continue  # The readers of arrays and tables report this themselves.
+            if shared := sum(image in known for image in tests):
+                notes.append(
+                    f"{shared:,} of the {len(tests):,} test images of {name} are also training images "
+                    f"of {other}, so the accuracy on them is too optimistic. Remove the copies."
+                )
+    return notes

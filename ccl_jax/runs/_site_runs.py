@@ -1,0 +1,124 @@
+"""Defaults and preparation of runs on the images of sites.
+
+`experiments.site` and `experiments.site_report` both use this module, so they train the same model
+on the same split.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from ccl_jax import algorithms
+from ccl_jax.data import feeds
+from ccl_jax.data.dataset import Dataset
+from ccl_jax.data.partition import Partition
+from ccl_jax.devices import hosts
+from ccl_jax.models import finetuning, pretrained
+from ccl_jax.runs import own_images, preparation, sites
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.settings import AUTO
+
+DEFAULTS = Config(
+    dataset="folder",
+    agents=1,
+    partition="iid",  # Of a site's images among its agents.
+    model="resnet8",
+    lr=0.05,
+    batch_size=0,
+    checkpoint_minutes=1.0,  # What all lose when one is lost.
+)
+"""The settings for training from scratch. `with_defaults` changes them for a pretrained backbone."""
+
+BACKBONE = "hub:facebook/dinov2-small"
+_PATCH_SIZE = 14
+# A quarter of the pixels of the checkpoint's 224 x 224, and so a quarter of the time.
+_IMAGE_SIZE = 112
+# A linear classifier on hundreds of features overfits a small site without it.
+_LINEAR_WEIGHT_DECAY = 0.1
+
+# The settings that are chosen unless they are given. A resumed run keeps its own.
+_CHOSEN = (
+    "model",
+    "train",
+    "image_size",
+    "lr",
+    "weight_decay",
+    "epochs",
+    "batch_size",
+    "eval_every",
+)
+
+
+def with_defaults(config: Config, given: Collection[str]) -> Config:
+    """Chooses the model and its hyperparameters, except for the settings named in `given`.
+
+    The default is a linear classifier on a pretrained backbone. Settings that only make sense for
+    training from scratch select ResNet-8 instead.
+    """
+    if config.resume and config.workdir:
+        directory = RunDirectory(config.workdir)
+        directory.settings()  # Raises if there is no run.
+        free = [name for name in _CHOSEN if name not in given]
+        return preparation.as_begun(config, directory, free)
+
+    def choose(config: Config, **settings: Any) -> Config:
+        return config.replace(**{name: settings[name] for name in settings if name not in given})
+
+    if "model" not in given and _suits_backbone(config, given):
+        config = config.replace(model=BACKBONE)
+    if not pretrained.source_of(config.model):
+        return config
+    if config.model == BACKBONE and config.dataset in ("folder", "table"):
+        config = choose(config, image_size=_IMAGE_SIZE)
+    if not _has_feature_loss(config):
+        config = choose(config, train=finetuning.HEAD)
+    config = choose(config, lr=finetuning.learning_rate(config.train))
+    if config.train == finetuning.HEAD and _has_weight_decay(config):
+        config = choose(config, weight_decay=_LINEAR_WEIGHT_DECAY)
+    return config
+
+
+def _suits_backbone(config: Config, given: Collection[str]) -> bool:
+    if "train" in given:
+        return config.train != finetuning.ALL
+    fits_patches = (config.image_size or _IMAGE_SIZE) % _PATCH_SIZE == 0
+    from_scratch = config.norm is not None or _has_feature_loss(config) or not fits_patches
+    return config.dataset == "folder" and not from_scratch
+
+
+def _has_feature_loss(config: Config) -> bool:
+    """Feature losses such as CCL have no effect on a frozen backbone."""
+    return bool(config.lambda_m or config.lambda_d or config.feature_loss)
+
+
+def _has_weight_decay(config: Config) -> bool:
+    method = algorithms.get(config.algorithm)
+    return "weight_decay" in method.hyperparameters
+
+
+def default_epochs(partition: Partition, batch_size: int) -> int:
+    """Returns the number of epochs of a run for which none is given."""
+    steps = feeds.steps_per_epoch(partition, batch_size)
+    return max(own_images.FEWEST_EPOCHS, -(-own_images.STEPS // steps))
+
+
+def build(
+    config: Config, own: Sequence[Dataset], names: Sequence[str], choose_epochs: bool
+) -> preparation.Run:
+    """Agrees with the other sites and prepares the run.
+
+    Args:
+      config: The settings; `agents` is the number of agents of one site.
+      own: The images of the sites in this process.
+      names: The names of these sites.
+      choose_epochs: Whether to replace `config.epochs` by `default_epochs`.
+    """
+    known = sites.agree(config, own, names)
+    config = config.replace(agents=len(known.of_agents))
+    with hosts.together():
+        data = sites.share(config, own, known)
+        if choose_epochs and not config.resume:
+            config = config.replace(epochs=default_epochs(data.partition, data.batch_size))
+        if config.eval_every == AUTO:
+            config = config.replace(eval_every=sites.epochs_between_evaluations(data))
+        return preparation.build(config, plan=sites.make_plan(known), data=data)

@@ -1,0 +1,1 @@
+"""The report on whether training together is worth it for each site."""

@@ -1,0 +1,109 @@
+"""The report as CSV files. Accuracies are percentages."""
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from experiments import commands, csv_files
+from experiments.site_report import _results
+from experiments.site_report._images import Duplicate, Images
+from experiments.site_report._predictions import NO_PREDICTION, Predictions
+from experiments.site_report._results import Comparison, Scores, SiteRow
+
+Record = dict[str, object]
+
+
+def write_sites(file: Path, rows: Sequence[SiteRow]) -> None:
+    """Writes the main table."""
+    records: list[Record] = [
+        {
+            "site": row.name,
+            "test_images": row.test_images,
+            **_comparison("own_images", row.own),
+            **_comparison("other_sites_images", row.others),
+            "own_images_left_out": _percent(row.left_out),
+            "own_images_pooled": _percent(row.pooled),
+        }
+        for row in rows
+    ]
+    _write(file, records)
+
+
+def _comparison(prefix: str, comparison: Comparison) -> Record:
+    values = {
+        "alone": _percent(comparison.alone),
+        "together": _percent(comparison.together),
+        "difference": _percent(comparison.difference.mean),
+        "difference_low": _percent(comparison.difference.low),
+        "difference_high": _percent(comparison.difference.high),
+        "verdict": comparison.verdict,
+    }
+    return {f"{prefix}_{name}": value for name, value in values.items()}
+
+
+def write_classes(file: Path, scores: Mapping[str, Scores]) -> None:
+    """Writes recall and precision for each way of training and each class."""
+    records: list[Record] = [
+        {
+            "training": training,
+            "class": row.name,
+            "test_images": row.test_images,
+            "recall": _percent(row.recall),
+            "recall_low": _percent(row.recall_interval[0]),
+            "recall_high": _percent(row.recall_interval[1]),
+            "precision": _percent(row.precision),
+            "accuracy_all_classes": _percent(result.accuracy),
+            "balanced_accuracy_all_classes": _percent(result.balanced_accuracy),
+        }
+        for training, result in scores.items()
+        for row in result.classes
+    ]
+    _write(file, records)
+
+
+def write_predictions(
+    file: Path,
+    images: Images,
+    predictions: Predictions,
+    seeds: Sequence[int],
+    duplicates: Sequence[Duplicate],
+) -> None:
+    """Writes a row for each image and seed. Images that are only trained on have no fold."""
+    together = _results.at_own_site(images, predictions.together)
+    columns = {"predicted": together}
+    if len(images.site_names) > 1:
+        columns = {
+            "alone": _results.at_own_site(images, predictions.alone),
+            "together": together,
+            "left_out": predictions.left_out,
+            "pooled": predictions.pooled,
+        }
+    names = {NO_PREDICTION: "", **dict(enumerate(images.class_names))}
+    copies = {image: images.files[copy] for image, copy in duplicates}
+    tested = images.tested
+    records: list[Record] = [
+        {
+            "file": images.files[image],
+            "site": images.site_names[images.sites[image]],
+            "group": "" if images.groups is None else images.groups[image],
+            "fold": images.folds[image] if tested[image] else "",
+            "seed": seed,
+            "label": names[images.labels[image]],
+            **{column: names[classes[index, image]] for column, classes in columns.items()},
+            "duplicate_of": copies.get(image, ""),
+        }
+        for index, seed in enumerate(seeds)
+        for image in np.lexsort((images.files, images.sites)).tolist()
+    ]
+    _write(file, records)
+
+
+def _percent(fraction: float) -> str:
+    return "" if math.isnan(fraction) else f"{100 * fraction:.2f}"
+
+
+def _write(file: Path, records: Sequence[Record]) -> None:
+    with commands.new_text(file) as target:
+        csv_files.write_rows(target, [records[0], *(record.values() for record in records)])

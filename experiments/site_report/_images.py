@@ -1,0 +1,139 @@
+"""The images of all sites in one table, and their assignment to cross-validation folds."""
+
+import collections
+import dataclasses
+from typing import NamedTuple
+
+import numpy as np
+
+from ccl_jax.data import _splits
+from ccl_jax.data.dataset import Dataset
+from ccl_jax.runs import _site_images
+from ccl_jax.runs.sites import Sites
+
+FOLDS = 5
+NEVER_TESTED = -1
+
+
+class Duplicate(NamedTuple):
+    """A test image whose pixels also occur in the training data of its fold.
+
+    Attributes:
+      image: The index of the test image.
+      copy: The index of a training image with the same pixels, at the same site if there is one.
+    """
+
+    image: int
+    copy: int
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Images:
+    """The images of all sites: first the training images of `experiments.site`, then its test images.
+
+    Attributes:
+      site_names: The name of each site.
+      class_names: The name of each class, over all sites.
+      pixels: `[n, H, W, C]` uint8.
+      files: `[n]` the path of each image.
+      labels: `[n]` the class of each image.
+      sites: `[n]` the site of each image.
+      groups: `[n]` the group of each image; None if there are no groups.
+      folds: `[n]` the fold in which each image is tested, or `NEVER_TESTED`. Fold 0 holds the test
+        images of `experiments.site`.
+    """
+
+    site_names: tuple[str, ...]
+    class_names: tuple[str, ...]
+    pixels: np.ndarray
+    files: np.ndarray
+    labels: np.ndarray
+    sites: np.ndarray
+    groups: np.ndarray | None
+    folds: np.ndarray
+
+    @classmethod
+    def collect(
+        cls, dataset: Dataset, sites: Sites, names: tuple[str, ...], cross_validate: bool
+    ) -> "Images":
+        """Builds the table from the dataset of a simulation of these sites."""
+        train, test = dataset.train_origins, dataset.test_origins
+        assert train is not None and test is not None
+        numbers = np.arange(len(names))
+        train_sites = np.repeat(numbers, [site.images for site in sites.all])
+        test_sites = np.repeat(numbers, [site.tests for site in sites.all])
+        groups = None
+        if train.groups is not None and test.groups is not None:
+            groups = np.concatenate([train.groups, test.groups])
+        folds = np.full(len(train_sites), NEVER_TESTED)
+        if cross_validate:
+            strata = train_sites * dataset.num_classes + dataset.train_labels
+            units = np.arange(len(strata)) if train.groups is None else train.groups
+            folds = 1 + _splits.assign_folds(strata, units, FOLDS - 1)
+        return cls(
+            site_names=names,
+            class_names=dataset.class_names,
+            pixels=np.concatenate([dataset.train_images, dataset.test_images]),
+            files=np.concatenate([train.files, test.files]),
+            labels=np.concatenate([dataset.train_labels, dataset.test_labels]),
+            sites=np.concatenate([train_sites, test_sites]),
+            groups=groups,
+            folds=np.concatenate([folds, np.zeros(len(test_sites), int)]),
+        )
+
+    @property
+    def tested(self) -> np.ndarray:
+        """`[n]` bool, True for the images that are tested in some fold."""
+        return self.folds != NEVER_TESTED
+
+    @property
+    def fold_numbers(self) -> list[int]:
+        """The folds that have test images."""
+        return np.unique(self.folds[self.tested]).tolist()
+
+    def groups_of(self, chosen: np.ndarray) -> np.ndarray | None:
+        """Returns the groups of the chosen images, or None if there are no groups."""
+        return None if self.groups is None else self.groups[chosen]
+
+    def training_shards(self, fold: int) -> list[np.ndarray]:
+        """Returns, for each site, the indices of the images that it trains on in a fold."""
+        shards = [
+            np.flatnonzero((self.sites == site) & (self.folds != fold))
+            for site in range(len(self.site_names))
+        ]
+        for name, shard in zip(self.site_names, shards, strict=True):
+            if not len(shard):
+                raise ValueError(
+                    f"Site {name} has no training images in fold {fold}, because it has too few images "
+                    "or groups. Add images, or remove the site."
+                )
+        return shards
+
+    def shards_without(self, site: int) -> list[np.ndarray]:
+        """Returns the other sites' training images of fold 0, without the groups of this site."""
+        shards = [shard for other, shard in enumerate(self.training_shards(0)) if other != site]
+        if self.groups is not None:
+            excluded = self.groups[self.sites == site]
+            shards = [shard[~np.isin(self.groups[shard], excluded)] for shard in shards]
+        return [shard for shard in shards if len(shard)]
+
+    def duplicates(self) -> list[Duplicate]:
+        """Finds the test images that also occur in training data, within a site or across sites."""
+        copies = collections.defaultdict(list)
+        for index, fingerprint in enumerate(_site_images.fingerprints(self.pixels)):
+            if fingerprint is not None:
+                copies[fingerprint].append(index)
+        duplicates = []
+        for indices in copies.values():
+            for image in (index for index in indices if self.folds[index] != NEVER_TESTED):
+                trained = [index for index in indices if self.folds[index] != self.folds[image]]
+                at_site = [index for index in trained if self.sites[index] == self.sites[image]]
+                # The model that leaves this site out trains on the other sites' images of any fold.
+                elsewhere = [
+                    index
+                    for index in indices
+                    if self.sites[index] != self.sites[image] and self.folds[index] != 0
+                ]
+                if found := at_site or trained or elsewhere:
+                    duplicates.append(Duplicate(image, found[0]))
+        return sorted(duplicates)

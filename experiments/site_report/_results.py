@@ -1,0 +1,147 @@
+"""The numbers of a report, computed from the predictions. Accuracies are fractions."""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from ccl_jax.runs import _intervals
+from ccl_jax.runs.statistics import Difference
+from experiments.site_report._images import Images
+from experiments.site_report._predictions import NO_PREDICTION, Predictions
+
+ALL_SITES = "all sites"
+BETTER_TOGETHER, BETTER_ALONE = "better together", "better alone"
+
+
+class Comparison(NamedTuple):
+    """The accuracies of training alone and together on the same test images."""
+
+    alone: float
+    together: float
+    difference: Difference
+
+    @property
+    def verdict(self) -> str:
+        """What the interval of the difference allows one to say."""
+        verdict = self.difference.verdict_on_accuracy
+        return {"higher": BETTER_TOGETHER, "lower": BETTER_ALONE}.get(verdict, verdict)
+
+
+class SiteRow(NamedTuple):
+    """The results of one site, or of all sites.
+
+    Attributes:
+      name: The site, or `ALL_SITES`.
+      test_images: The number of its own test images.
+      own: Its models on its own test images.
+      others: Its models on the test images of all other sites.
+      left_out: On its own test images, the model that the other sites train without it.
+      pooled: On its own test images, the model that is trained on all images in one place.
+    """
+
+    name: str
+    test_images: int
+    own: Comparison
+    others: Comparison
+    left_out: float
+    pooled: float
+
+
+class ClassRow(NamedTuple):
+    """The results of one class, with each image classified by the model of its own site.
+
+    Attributes:
+      name: The class.
+      test_images: The number of its test images.
+      recall: The fraction of its images that are recognised.
+      recall_interval: The 95% interval of the recall.
+      precision: The fraction of predictions of this class that are correct; NaN without any.
+    """
+
+    name: str
+    test_images: int
+    recall: float
+    recall_interval: tuple[float, float]
+    precision: float
+
+
+class Scores(NamedTuple):
+    """The results of one way of training, with each image classified by the model of its own site."""
+
+    accuracy: float
+    interval: tuple[float, float]
+    balanced_accuracy: float
+    classes: list[ClassRow]
+
+
+def at_own_site(images: Images, predictions: np.ndarray) -> np.ndarray:
+    """Selects from `[seeds, sites, n]` the prediction of each image's own site, `[seeds, n]`."""
+    return predictions[:, images.sites, np.arange(len(images.sites))]
+
+
+def site_rows(images: Images, predictions: Predictions) -> list[SiteRow]:
+    """Returns a row for each site, and a last one over the test images of all sites."""
+    numbers = np.arange(len(images.site_names))
+    rows = [
+        _site_row(name, numbers[[site]], images, predictions)
+        for site, name in enumerate(images.site_names)
+    ]
+    return [*rows, _site_row(ALL_SITES, numbers, images, predictions)]
+
+
+def _site_row(name: str, sites: np.ndarray, images: Images, predictions: Predictions) -> SiteRow:
+    is_own = images.sites[None] == sites[:, None]
+
+    def compare(pairs: np.ndarray) -> Comparison:
+        """Compares on the pairs of a site's model and a test image that `[sites, n]` marks."""
+        row, image = np.nonzero(pairs & images.tested)
+        alone = predictions.alone[:, sites[row], image] == images.labels[image]
+        together = predictions.together[:, sites[row], image] == images.labels[image]
+        # An image that several models classify still counts once.
+        groups = image if images.groups is None else images.groups[image]
+        difference = _intervals.paired_difference(together, alone, groups)
+        return Comparison(float(alone.mean()), float(together.mean()), difference)
+
+    tested = is_own.any(axis=0) & images.tested
+    return SiteRow(
+        name,
+        int(tested.sum()),
+        own=compare(is_own),
+        others=compare(~is_own),
+        left_out=_accuracy(predictions.left_out[:, tested], images.labels[tested]),
+        pooled=_accuracy(predictions.pooled[:, tested], images.labels[tested]),
+    )
+
+
+def _accuracy(predicted: np.ndarray, labels: np.ndarray) -> float:
+    return _mean((predicted == labels)[predicted != NO_PREDICTION])
+
+
+def _mean(values: np.ndarray) -> float:
+    return float(values.mean()) if values.size else math.nan
+
+
+def scores(images: Images, predictions: np.ndarray) -> Scores:
+    """Scores predictions `[seeds, sites, n]`, overall and for each class that has test images."""
+    predicted = at_own_site(images, predictions)
+    correct = predicted == images.labels
+
+    def interval(chosen: np.ndarray) -> tuple[float, float]:
+        return _intervals.accuracy_interval(
+            correct[:, chosen].mean(axis=0), images.groups_of(chosen)
+        )
+
+    classes = []
+    for label in np.unique(images.labels[images.tested]):
+        members = images.tested & (images.labels == label)
+        row = ClassRow(
+            images.class_names[label],
+            int(members.sum()),
+            recall=_mean(correct[:, members]),
+            recall_interval=interval(members),
+            precision=_mean(correct[predicted == label]),
+        )
+        classes.append(row)
+    balanced = float(np.mean([row.recall for row in classes]))
+    return Scores(_mean(correct[:, images.tested]), interval(images.tested), balanced, classes)

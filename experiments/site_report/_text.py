@@ -1,0 +1,220 @@
+"""The report as text."""
+
+import collections
+import math
+import textwrap
+from collections.abc import Sequence
+
+import numpy as np
+
+from ccl_jax.runs import statistics
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.summary import text_table
+from experiments.site_report._images import Duplicate, Images
+from experiments.site_report._results import BETTER_ALONE, BETTER_TOGETHER, Scores, SiteRow
+
+_WIDTH = 100
+# With more classes, a table with a column for each is too wide.
+_MOST_CLASS_COLUMNS = 8
+# A class is rare if it has less than this fraction of the average number of images.
+_RARE = 0.75
+# A class is poorly recognised if its recall is this far below the accuracy.
+_RECALL_GAP = 0.1
+
+
+def percent(fraction: float) -> str:
+    """Formats a fraction as a percentage without its unit, and NaN as a dash."""
+    return "-" if math.isnan(fraction) else f"{100 * fraction:.1f}"
+
+
+def points(difference: statistics.Difference) -> str:
+    """Formats a difference of accuracies and its interval in percentage points."""
+    mean, low, high = (f"{100 * value:+.1f}" for value in difference[1:])
+    return f"{mean} [{low}, {high}]"
+
+
+def _interval(bounds: tuple[float, float]) -> str:
+    return f"[{percent(bounds[0])}, {percent(bounds[1])}]"
+
+
+def paragraph(text: str) -> str:
+    """Wraps text for a terminal, without breaking flags or paths."""
+    return textwrap.fill(text, _WIDTH, break_on_hyphens=False, break_long_words=False)
+
+
+def inventory(images: Images) -> str:
+    """Returns a table of the classes of each site, with their numbers of images."""
+    counts = np.zeros((len(images.site_names), len(images.class_names)), int)
+    np.add.at(counts, (images.sites, images.labels), 1)
+    sites = zip(images.site_names, counts.tolist(), strict=True)
+    if len(images.class_names) <= _MOST_CLASS_COLUMNS:
+        rows = [
+            [site, f"{sum(row):,}", *(f"{n:,}" if n else "-" for n in row)] for site, row in sites
+        ]
+        return text_table(("images by class", "total", *images.class_names), rows)
+    lines = []
+    for site, row in sites:
+        listed = [f"{name} {n:,}" for name, n in zip(images.class_names, row, strict=True) if n]
+        lines.append(paragraph(f"{site} has {sum(row):,} images: {', '.join(listed)}."))
+    return "\n".join(lines)
+
+
+def method(config: Config, images: Images, seeds: int) -> str:
+    """Describes the model, the training and the test images."""
+    size = images.pixels.shape[1]
+    if ":" not in config.model:
+        model = f"{config.model}, trained from scratch"
+    elif config.train == "head":
+        model = f"a linear classifier on {config.model}"
+    else:
+        model = f"{config.model}, fine-tuned with --train={config.train}"
+    sentences = [f"Model: {model}, at {size} x {size} pixels."]
+    if config.class_weights:
+        sentences.append(f"Class weights: {config.class_weights}.")
+    if len(images.site_names) > 1:
+        sentences.append(f"Together: {config.label}, topology {config.topology}.")
+    sentences.append(f"Test images: {test_images(images)}.")
+    if seeds > 1:
+        sentences.append(f"Accuracies are means over {seeds} seeds.")
+    return paragraph(" ".join(sentences))
+
+
+def test_images(images: Images) -> str:
+    """Describes which images are tested."""
+    tested, total = int(images.tested.sum()), len(images.labels)
+    by_group = "" if images.groups is None else " by group"
+    if tested < total:
+        return f"{tested:,} of the {total:,} images, held out from training"
+    folds = len(images.fold_numbers)
+    return f"all {total:,} images, each tested once in {folds}-fold cross-validation{by_group}"
+
+
+def site_table(rows: Sequence[SiteRow]) -> str:
+    """Returns the main table, with its legend."""
+    header = ["site", "images", "alone", "together", "difference [95% CI]", "verdict"]
+    header += ["alone", "together", "left out"]
+    cells = [
+        [
+            row.name,
+            f"{row.test_images:,}",
+            *(percent(row.own.alone), percent(row.own.together)),
+            *(points(row.own.difference), row.own.verdict),
+            *(percent(row.others.alone), percent(row.others.together)),
+            percent(row.left_out),
+        ]
+        for row in rows
+    ]
+    titles = {
+        0: "accuracy (%)",
+        1: "on the site's own test images",
+        6: "on other sites'",
+        8: "own images",
+    }
+    legend = (
+        "left out: the model that the other sites train without this site, tested on this site's "
+        "images. For comparison, one model trained on all images in one place scores "
+        f"{percent(rows[-1].pooled)}% on the test images of all sites."
+    )
+    return f"{_with_titles(text_table(header, cells), titles)}\n\n{paragraph(legend)}"
+
+
+def _with_titles(table: str, titles: dict[int, str]) -> str:
+    """Adds a line above a table with titles that start at the given columns."""
+    widths = [len(rule) + 2 for rule in table.splitlines()[1].split()]
+    line = ""
+    for column, title in titles.items():
+        line = f"{line:{sum(widths[:column]) - 1}} {title}" if line else title
+    return f"{line}\n{table}"
+
+
+def class_table(alone: Scores, together: Scores) -> str:
+    """Returns recall and precision by class, and the balanced accuracy, alone and together."""
+    rows = [
+        [
+            one.name,
+            f"{one.test_images:,}",
+            *(f"{percent(row.recall)} {_interval(row.recall_interval)}" for row in (one, other)),
+            *(percent(one.precision), percent(other.precision)),
+        ]
+        for one, other in zip(alone.classes, together.classes, strict=True)
+    ]
+    header = ["class", "images", "recall alone [95% CI]", "recall together [95% CI]"]
+    header += ["precision alone", "precision together"]
+    balanced = (
+        f"Balanced accuracy on the sites' own test images: {percent(alone.balanced_accuracy)}% alone, "
+        f"{percent(together.balanced_accuracy)}% together."
+    )
+    return f"{balanced}\n\n{text_table(header, rows)}"
+
+
+def single_site(scores: Scores) -> str:
+    """Returns the results for images without sites."""
+    rows = [
+        [
+            row.name,
+            f"{row.test_images:,}",
+            f"{percent(row.recall)} {_interval(row.recall_interval)}",
+            percent(row.precision),
+        ]
+        for row in scores.classes
+    ]
+    table = text_table(("class", "test images", "recall (%) [95% CI]", "precision (%)"), rows)
+    return (
+        f"Accuracy on the test images: {percent(scores.accuracy)}%, 95% CI {_interval(scores.interval)}."
+        f" Balanced accuracy: {percent(scores.balanced_accuracy)}%.\n\n{table}"
+    )
+
+
+def conclusion(rows: Sequence[SiteRow]) -> tuple[str, str]:
+    """Returns one sentence about the sites' own images and one about other sites' images."""
+    *sites, _ = rows
+    own = _count_verdicts([row.own.verdict for row in sites])
+    others = _count_verdicts([row.others.verdict for row in sites])
+    return (
+        f"On a site's own images, training together is {own}.",
+        f"On other sites' images, it is {others}.",
+    )
+
+
+def _count_verdicts(verdicts: Sequence[str]) -> str:
+    counts = collections.Counter(verdicts)
+    phrases = {
+        BETTER_TOGETHER: "better",
+        BETTER_ALONE: "worse",
+        statistics.NO_DIFFERENCE: "not measurably different",
+        statistics.CANNOT_TELL: "inconclusive (too few images)",
+    }
+    parts = [
+        f"{phrase} for {counts[verdict]}" for verdict, phrase in phrases.items() if counts[verdict]
+    ]
+    parts[0] += f" of {len(verdicts)} sites"
+    return " and ".join(filter(None, [", ".join(parts[:-1]), parts[-1]]))
+
+
+def advice(config: Config, scores: Scores) -> list[str]:
+    """Suggests class weights if a rare class is poorly recognised."""
+    average_size = np.mean([row.test_images for row in scores.classes])
+    rare = [row for row in scores.classes if row.test_images < _RARE * average_size]
+    worst = min(rare, key=lambda row: row.recall, default=None)
+    if config.class_weights or worst is None or worst.recall > scores.accuracy - _RECALL_GAP:
+        return []
+    return [
+        f"The recall of the class {worst.name!r} is only {percent(worst.recall)}%. "
+        "--class_weights=balanced raises the recall of rare classes, at some cost in precision."
+    ]
+
+
+def leakage(images: Images, duplicates: Sequence[Duplicate]) -> list[str]:
+    """Warns about test images that also occur in training data."""
+    if not duplicates:
+        return []
+    within = sum(images.sites[image] == images.sites[copy] for image, copy in duplicates)
+    where = ""
+    if len(images.site_names) > 1:
+        where = f" ({within:,} within a site, {len(duplicates) - within:,} across sites)"
+    image, copy = duplicates[0]
+    return [
+        f"{len(duplicates):,} test images also occur in the training data{where}, so the accuracies are "
+        f"too optimistic. For example, {images.files[image]} is identical to {images.files[copy]}. "
+        "Remove the copies; the column duplicate_of in predictions.csv lists them."
+    ]

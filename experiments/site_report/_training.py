@@ -1,0 +1,214 @@
+"""Trains many small runs on subsets of the same images.
+
+A report needs dozens of runs. They use the trainer's own step, but share the backbone's features and
+the compiled step, and write no checkpoints or metrics.
+"""
+
+import dataclasses
+from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ccl_jax import algorithms
+from ccl_jax.data import feeds
+from ccl_jax.data._class_weights import class_weights
+from ccl_jax.data.dataset import Dataset, DatasetInfo
+from ccl_jax.data.partition import Partition
+from ccl_jax.models import finetuning
+from ccl_jax.runs import _site_runs, fine_tuning, preparation, run_data, sites, trainer
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import Run
+from ccl_jax.training import TrainState, evaluation
+from ccl_jax.training.divergence import Diverged
+from experiments.site_report._images import Images
+
+Variables = dict[str, Any]
+"""Flax variables of the agents' models, with leaves `[agents, ...]`."""
+
+# A site that trains alone sends no messages, so these settings go back to their defaults.
+_NETWORK_SETTINGS = (
+    *("topology", "weights", "compression", "drop", "drop_burst", "drop_one_way", "offline"),
+    *("straggle", "local_steps", "gossip_steps", "message_noise"),
+    *("lambda_m", "lambda_d", "feature_loss"),
+)
+
+
+class _Program(NamedTuple):
+    """What runs with the same number of agents and batch size share."""
+
+    step: Callable[..., TrainState]
+    first_state: TrainState
+
+
+class SubsetTrainer:
+    """Trains and evaluates models on subsets of the images of a run.
+
+    Args:
+      run: The simulation of all sites, whose settings all runs use.
+      images: Its images.
+      given: The names of the settings that the user passed. If `epochs` or `batch_size` is not among
+        them, each run gets the value that `experiments.site` would choose for its images.
+    """
+
+    def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
+        self._run, self._images, self._given = run, images, given
+        assert isinstance(run.dataset, Dataset)
+        # A dataset needs a test image, but the runs here are evaluated by `predict`.
+        self._dataset = dataclasses.replace(
+            run.dataset.select_test(np.arange(1)),
+            train_images=images.pixels,
+            train_labels=images.labels,
+        )
+        data = dataclasses.replace(run.data, dataset=self._dataset)
+        self._seen = fine_tuning.see(run.config, run.model, data)
+        assert isinstance(self._seen.dataset, Dataset)
+        self._features: Dataset = self._seen.dataset
+        self._programs: dict[Hashable, _Program] = {}
+
+    def share_features(self, run: Run) -> Run:
+        """Returns the simulation of all sites with the features that were computed here."""
+        is_test = self._images.folds == 0
+        dataset = dataclasses.replace(
+            self._features.select(np.flatnonzero(~is_test)),
+            test_images=self._inputs(np.flatnonzero(is_test)),
+            test_labels=self._images.labels[is_test],
+        )
+        return _with_features(run, fine_tuning.Seen(self._seen.model, dataset))
+
+    def train(self, shards: Sequence[np.ndarray], seed: int) -> Variables:
+        """Trains one agent on each shard of image indices, as `experiments.site` would.
+
+        Raises:
+          Diverged: A parameter is not finite at the end.
+        """
+        run = self._prepare(*self._settings_and_data(shards, seed))
+        config, program = run.config, self._program(run)
+        # A linear classifier starts at zero. Other fine-tuning starts from a fit to the training data.
+        fitted_start = (
+            isinstance(run.model, finetuning.FineTuned) and config.train != finetuning.HEAD
+        )
+        state = trainer.first_state(run) if fitted_start else program.first_state
+        feed = trainer.make_feed(run)
+        items = (item for epoch in range(1, config.epochs + 1) for item in feed.epoch(epoch))
+        for item, lr in zip(items, _learning_rates(run), strict=True):
+            state = program.step(state, feed.constants, item, lr, run.objective.class_weights)
+        params = run.algorithm.models(state.params, state.algorithm)
+        variables = jax.device_get({"params": params, **state.model_state})
+        if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(variables)):
+            raise Diverged(f"Training diverged with --lr={config.lr:g}. Pass a lower --lr.")
+        return variables
+
+    def predict(self, variables: Variables, indices: np.ndarray) -> np.ndarray:
+        """Returns `[agents, len(indices)]`, the class that each model predicts for each image."""
+        model, features = self._seen
+        # Few distinct lengths mean few compilations.
+        padded = np.resize(indices, _next_power_of_two(len(indices)))
+        inputs, info = jnp.asarray(self._inputs(padded)), DatasetInfo.of(features)
+        predictions = []
+        for agent in range(len(jax.tree.leaves(variables)[0])):
+            own = jax.tree.map(lambda leaf, agent=agent: leaf[agent], variables)
+            _, logits = evaluation.features_and_logits(model, info, own, inputs)
+            predictions.append(np.asarray(logits).argmax(axis=-1)[: len(indices)])
+        return np.stack(predictions)
+
+    def _inputs(self, indices: np.ndarray) -> np.ndarray:
+        """The model's inputs for some images; of several augmented views, the original one."""
+        stored = self._features.train_images[indices]
+        return stored.reshape(len(indices), -1, *self._features.image_shape)[:, 0]
+
+    def _settings_and_data(
+        self, shards: Sequence[np.ndarray], seed: int
+    ) -> tuple[Config, run_data.Data]:
+        config = self._run.config.replace(agents=len(shards), seed=seed)
+        if len(shards) == 1:
+            config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
+        shuffled = [
+            shard[sites.divide_site(len(shard), 1, seed, number)[0]]
+            for number, shard in enumerate(shards)
+        ]
+        partition = Partition("sites", tuple(shuffled))
+        requested = min(config.batch_size, *map(len, shards)) if "batch_size" in self._given else 0
+        batch_size, _ = run_data.choose_batch_size(requested, partition)
+        config = config.replace(batch_size=batch_size)
+        if "epochs" not in self._given:
+            config = config.replace(epochs=_site_runs.default_epochs(partition, batch_size))
+        nowhere = np.zeros(len(self._images.labels), int)
+        report = run_data.describe(partition, self._dataset, nowhere, nowhere)
+        return config, run_data.Data(self._dataset, partition, (), (), report, (), batch_size)
+
+    def _prepare(self, config: Config, data: run_data.Data) -> Run:
+        """Like `preparation.build`, but without tracing the backbone and hashing the images again."""
+        try:
+            preparation.make_topology(config)
+        except ValueError:  # Some graphs exist only for certain numbers of agents.
+            config = config.replace(topology="ring")
+        steps = feeds.steps_per_epoch(data.partition, config.batch_size)
+        names = self._images.class_names
+        network, objective, schedule = preparation._make_parts(
+            config, len(names), steps, sites=True
+        )
+        weights = class_weights(config.class_weights, names, data.class_totals)
+        run = dataclasses.replace(
+            self._run,
+            config=config,
+            data=data,
+            network=network,
+            algorithm=algorithms.get(config.algorithm).make(**config.hyperparameters(steps)),
+            objective=dataclasses.replace(objective, class_weights=weights),
+            schedule=schedule,
+            steps=steps * config.epochs,
+        )
+        return _with_features(run, self._seen)
+
+    def _program(self, run: Run) -> _Program:
+        config = run.config
+        key: tuple[Hashable, ...] = (config.agents, config.batch_size, config.seed)
+        if _has_schedules(config):
+            key += (run.steps, config.epochs)
+        if key not in self._programs:
+            self._programs[key] = _Program(_make_step(run), trainer.first_state(run))
+        return self._programs[key]
+
+
+def _has_schedules(config: Config) -> bool:
+    """Whether anything other than the learning rate depends on the length of the run."""
+    method = algorithms.get(config.algorithm)
+    scheduled_gossip = isinstance(config.gossip_rate, str)
+    warmup = config.lambda_warmup_epochs > 0
+    return "schedule_steps" in method.hyperparameters or scheduled_gossip or warmup
+
+
+def _learning_rates(run: Run) -> np.ndarray:
+    """The learning rate of every step of a run."""
+    # Few distinct lengths mean few compilations.
+    rates = jax.vmap(run.schedule)(np.arange(_next_power_of_two(run.steps)))
+    return np.asarray(rates, np.float32)[: run.steps]
+
+
+def _next_power_of_two(number: int) -> int:
+    return 1 << (number - 1).bit_length()
+
+
+def _make_step(run: Run) -> Callable[..., TrainState]:
+    """The trainer's step, with the learning rate and the class weights as arguments."""
+    feed = trainer.make_feed(run)
+
+    @jax.jit
+    def step(
+        state: TrainState, constants: Any, item: Any, lr: jax.Array, weights: tuple[float, ...]
+    ) -> TrainState:
+        objective = dataclasses.replace(run.objective, class_weights=weights)
+        changed = dataclasses.replace(run, objective=objective, schedule=lambda _: lr)
+        data_step = trainer.make_data_step(_with_features(changed, run.seen), feed)
+        return data_step(state, constants, item)[0]
+
+    return step
+
+
+def _with_features(run: Run, seen: fine_tuning.Seen) -> Run:
+    """Fills the cached property `Run.seen`, so that the run does not compute it again."""
+    vars(run)["seen"] = seen
+    return run

@@ -1,0 +1,285 @@
+"""The per-site report, checked against an independent computation from its stored models."""
+
+import contextlib
+import csv
+import io
+import json
+import shutil
+
+import jax
+import numpy as np
+import pytest
+from PIL import Image
+from sklearn import metrics
+
+from ccl_jax.models import load_pretrained
+from ccl_jax.runs import _site_images, _site_runs, activations
+from ccl_jax.runs.loading import load_run
+from experiments import cli, predict, site, solar
+from experiments.site_report import _images, _results, _text, _training, command
+from tests.support import digits_of_sites, site_photos
+
+COUNTS = {
+    **{"east/red": 30, "east/green": 30, "east/blue": 8},
+    **{"north/red": 25, "north/blue": 25},
+    "west/green": 45,
+}
+SITES, CLASSES = ("east", "north", "west"), ("blue", "green", "red")
+
+
+def read_csv(file):
+    return list(csv.DictReader(file.read_text().splitlines()))
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    root = tmp_path_factory.mktemp("report")
+    site_photos.folders(root / "data", COUNTS)
+    digits_of_sites.save_network(root / "network", seed=1)
+    return root
+
+
+def common(root):
+    return [
+        f"--model=hub:{root / 'network'}",
+        "--lr=0.05",
+        "--epochs=60",
+        "--weight_decay=0.001",
+        "--compile_cache=none",
+    ]
+
+
+def report(root, data, workdir, *flags):
+    return command.main(
+        ["report", f"--data_dir={data}", f"--workdir={workdir}", *common(root), *flags]
+    )
+
+
+@pytest.fixture(scope="module")
+def printed(root):
+    """Runs the report into root/report, and returns what it printed."""
+    output, passes, original = io.StringIO(), [], activations.compute
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
+        patch.setattr(activations, "compute", lambda *a: passes.append(1) or original(*a))
+        assert report(root, root / "data", root / "report") == 0
+    assert len(passes) == 1  # Even without a cache, the backbone runs once.
+    return output.getvalue()
+
+
+def test_the_table_equals_a_computation_from_the_stored_models(root, printed):
+    rows = read_csv(root / "report/predictions.csv")
+    assert sorted(row["file"] for row in rows) == sorted(map(str, root.glob("data/*/*/*")))
+    pixels = np.stack([np.asarray(Image.open(row["file"])) for row in rows]) / 255
+    module, variables = load_pretrained(str(root / "network"))
+    features = np.asarray(jax.jit(module.apply)(variables, (pixels - 0.3) / 0.4)[0])
+    labels = np.array([CLASSES.index(row["file"].split("/")[-2]) for row in rows])
+    sites = np.array([SITES.index(row["file"].split("/")[-3]) for row in rows])
+    folds = np.array([int(row["fold"]) for row in rows])
+    assert np.ptp(np.bincount(folds)) <= 2 and folds.max() == 4
+
+    def classify(name, agents):
+        arrays = np.load(root / f"report/models/seed-0/{name}.npz")
+        kernel, bias = (arrays[f"params/head/{x}"][agents].mean(axis=0) for x in ("kernel", "bias"))
+        return (features @ kernel + bias).argmax(axis=1)
+
+    def cross_validated(name, agent):
+        return np.choose(folds, [classify(f"{name}-fold-{k}", [agent]) for k in range(5)])
+
+    at_own_site = np.zeros_like(labels)
+    for number, row in enumerate(read_csv(root / "report/sites.csv")[:3]):
+        own = sites == number
+        alone, together = (
+            cross_validated(f"alone-site-{number}", 0),
+            cross_validated("together", number),
+        )
+        at_own_site[own] = together[own]
+        expected = {
+            "own_images_alone": (alone == labels)[own],
+            "own_images_together": (together == labels)[own],
+            "other_sites_images_alone": (alone == labels)[~own],
+            "other_sites_images_together": (together == labels)[~own],
+            "own_images_left_out": (classify(f"without-site-{number}", [0, 1]) == labels)[own],
+            "own_images_pooled": (cross_validated("pooled", 0) == labels)[own],
+        }
+        assert (row["site"], int(row["test_images"])) == (SITES[number], own.sum())
+        assert {k: row[k] for k in expected} == {
+            k: f"{100 * v.mean():.2f}" for k, v in expected.items()
+        }
+        (line,) = [line for line in printed.splitlines() if line.startswith(SITES[number])]
+        shown = line.split()[2:4] + line.split()[-3:]
+        assert shown == [f"{100 * v.mean():.1f}" for v in list(expected.values())[:5]]
+    classes = [
+        row for row in read_csv(root / "report/classes.csv") if row["training"] == "together"
+    ]
+    precision, recall, *_ = metrics.precision_recall_fscore_support(
+        labels, at_own_site, zero_division=np.nan
+    )
+    for name, values in (("precision", precision), ("recall", recall)):
+        found = [float(row[name] or "nan") for row in classes]
+        np.testing.assert_allclose(found, 100 * values, atol=0.006)
+    assert f"{100 * recall.mean():.1f}% together" in printed
+
+
+def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
+    west = read_csv(root / "report/sites.csv")[2]
+    assert west["own_images_alone"] == "100.00"
+    assert float(west["other_sites_images_alone"]) == pytest.approx(100 * 30 / 118, abs=0.01)
+    assert west["other_sites_images_verdict"] == "better together"
+    with Image.open(root / "report/report.png") as figure:
+        assert figure.width / figure.height == pytest.approx(16 / 9, abs=0.01)
+
+
+def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys):
+    flags = [f"--simulate={root / 'data'}", f"--workdir={tmp_path}", "--nofigures"]
+    assert site.main(["site", *flags, *common(root)]) == 0
+    output = capsys.readouterr()
+    assert "site 2 (west)   green\n" in output.err and "no class in common" in output.err
+    stored = np.load(root / "report/models/seed-0/together-fold-0.npz")["params/head/kernel"]
+    np.testing.assert_allclose(
+        load_run(tmp_path).agents["params"]["head"]["kernel"], stored, atol=1e-5
+    )
+    tested = [row for row in read_csv(root / "report/predictions.csv") if row["fold"] == "0"]
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    for number, name in enumerate(SITES):
+        correct = [row["together"] == row["label"] for row in tested if row["site"] == name]
+        assert summary[f"local_accuracy_site_{number}"] == pytest.approx(np.mean(correct))
+
+
+def test_runs_on_subsets_train_as_the_trainer_does(root, printed):
+    """The report's other models come from its own loop, which must equal the regular one."""
+    settings = {
+        "model": f"hub:{root / 'network'}",
+        "lr": 0.05,
+        "epochs": 60,
+        "weight_decay": 0.001,
+        "compile_cache": "none",
+    }
+    config = command._DEFAULTS.replace(data_dir=str(root / "data"), quiet=True, **settings)
+    run, names = command._prepare(config, settings)
+    images = command._collect_images(run, names, None)
+    models = _training.SubsetTrainer(run, images, settings).train(images.training_shards(0), 0)
+    stored = np.load(root / "report/models/seed-0/together-fold-0.npz")["params/head/kernel"]
+    assert np.abs(stored).max() > 0.05
+    np.testing.assert_allclose(models["params"]["head"]["kernel"], stored, atol=1e-5)
+
+
+def test_predict_names_the_files_of_the_held_out_images(root, printed, tmp_path, capsys):
+    flags = [f"--run={root / 'report/together'}", f"--output={tmp_path / 'classes.csv'}"]
+    assert predict.main(["predict", *flags]) == 0
+    assert "test images of all sites are classified correctly" in capsys.readouterr().out
+    held_out = {
+        row["file"] for row in read_csv(root / "report/predictions.csv") if row["fold"] == "0"
+    }
+    assert {row["file"] for row in read_csv(tmp_path / "classes.csv")} == held_out
+
+
+def test_images_without_sites_get_one_classifier(root, tmp_path, capsys):
+    shutil.copytree(root / "data/east", tmp_path / "data")
+    for number in range(10):
+        shutil.copy(tmp_path / f"data/red/{number:03}.png", tmp_path / f"data/red/copy{number}.png")
+    assert report(root, tmp_path / "data", tmp_path / "report", "--nofigures") == 0
+    output, rows = capsys.readouterr().out, read_csv(tmp_path / "report/predictions.csv")
+    accuracy = np.mean([row["predicted"] == row["label"] for row in rows])
+    assert len(rows) == 78 and f"Accuracy on the test images: {100 * accuracy:.1f}%" in output
+    assert "--class_weights=balanced" in output
+    copies = sum(bool(row["duplicate_of"]) for row in rows)
+    assert copies >= 10 and f"{copies} test images also occur in the training data" in output
+
+
+def test_duplicates_and_shared_groups_across_sites():
+    pixels = np.random.default_rng(0).integers(0, 255, (6, 2, 2, 3), np.uint8)
+    pixels[1], pixels[5] = pixels[0], pixels[2]
+    sites, folds = np.array([0, 0, 0, 1, 1, 1]), np.array([0, 1, 0, 0, 2, 2])
+    files, labels, groups = np.array([*"abcdef"]), np.zeros(6, int), np.array([*"pqrstq"])
+    images = _images.Images(("x", "y"), ("c",), pixels, files, labels, sites, groups, folds)
+    assert images.duplicates() == [(0, 1), (1, 0), (2, 5), (5, 2)]
+    assert "(2 within a site, 2 across sites)" in _text.leakage(images, images.duplicates())[0]
+    assert [shard.tolist() for shard in images.shards_without(0)] == [[4]]
+
+
+def test_the_site_command_warns_of_copies_at_other_sites(root, tmp_path):
+    for name in ("a", "b"):
+        shutil.copytree(root / "data/north", tmp_path / name)
+    (tmp_path / "b/red/000.png").unlink()  # So that the two sites hold out different images.
+    own = _site_images.read_several(site.USUAL.replace(data_dir=str(tmp_path)))
+    notes = _site_images.overlap_notes(list(own.values()), list(own))
+    assert len(notes) == 2 and "test images of a are also training images of b" in notes[0]
+
+
+def test_verdicts_follow_the_interval():
+    def verdict(low, high):
+        return _results.Comparison(
+            0, 0, _results.Difference(100, (low + high) / 2, low, high)
+        ).verdict
+
+    assert [verdict(0.01, 0.2), verdict(-0.2, -0.01)] == ["better together", "better alone"]
+    assert [verdict(-0.02, 0.03), verdict(-0.1, 0.1)] == ["no difference seen", "cannot tell"]
+
+
+DEFAULTS = {
+    "no flags": ({}, (_site_runs.BACKBONE, "head", 112, 0.002, 0.1)),
+    "last block": ({"train": "last:1"}, (_site_runs.BACKBONE, "last:1", 112, 0.0001, None)),
+    "other backbone": ({"model": "hub:a/b"}, ("hub:a/b", "head", None, 0.002, 0.1)),
+    "ccl": ({"lambda_m": 0.1}, ("resnet8", "all", None, 0.05, None)),
+    "small images": ({"image_size": 32}, ("resnet8", "all", 32, 0.05, None)),
+    "from scratch": ({"model": "lenet5", "lr": 0.01}, ("lenet5", "all", None, 0.01, None)),
+}
+
+
+@pytest.mark.parametrize("given, expected", DEFAULTS.values(), ids=DEFAULTS)
+def test_defaults(given, expected):
+    config = _site_runs.with_defaults(site.USUAL.replace(**given), given)
+    assert (
+        config.model,
+        config.train,
+        config.image_size,
+        config.lr,
+        config.weight_decay,
+    ) == expected
+
+
+def test_solar_is_the_report(root, monkeypatch):
+    calls = []
+    monkeypatch.setattr(command, "report", calls.append)
+    flags = ["solar", f"--data_dir={root}", "--class_weights=balanced"]
+    assert cli.run_main(solar.main, solar.DEFAULTS, None, flags) == 0
+    assert calls == [{"data_dir": str(root), "class_weights": "balanced"}]
+
+
+@pytest.mark.parametrize(
+    "flags, message",
+    [([], "--data_dir is required"), (["--data_dir=nowhere"], "nowhere is not a folder")],
+)
+def test_bad_input_writes_nothing(flags, message, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert command.main(["report", "--quiet", *flags]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line and not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ["--train=last:1", "--lambda_m=0.1", "--lambda_d=0.1", "--augment=flip-turn"],
+        ["--model=digits-cnn", "--image_size=8", "--seeds=2", "--class_weights=balanced"],
+        ["--algorithm=relaysgd", "--topology=chain", "--nocross_validate"],
+        ["--algorithm=dpa", "--nocross_validate"],
+        ["--algorithm=choco-sgd", "--compression=top-k:0.3", "--nocross_validate"],
+    ],
+    ids=lambda flags: flags[0],
+)
+def test_other_settings_and_resuming(flags, root, tmp_path):
+    assert report(root, root / "data", tmp_path, "--nofigures", "--epochs=3", *flags) == 0
+    table = (tmp_path / "sites.csv").read_text()
+    assert [row["test_images"] for row in read_csv(tmp_path / "sites.csv")] == [
+        "14",
+        "10",
+        "9",
+        "33",
+    ]
+    (tmp_path / "models/seed-0/pooled-fold-0.npz").unlink()
+    assert (
+        report(root, root / "data", tmp_path, "--nofigures", "--resume", "--epochs=3", *flags) == 0
+    )
+    assert (tmp_path / "sites.csv").read_text() == table
