@@ -140,6 +140,8 @@ COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#00
 _DASHES = ("-", "--", ":", "-.")
 # Evaluations that are shown as dots: between so few of them nothing is known of a curve.
 _FEW = 12
+# Up to this many curves get different line widths.
+_MOST_WIDTHS = 4
 
 
 def text(name: object, most: int = 48) -> str:
@@ -173,8 +175,9 @@ def attempt(what: object) -> Iterator[None]:
 
 
 def step_unit(local_steps: int) -> str:
-    """What steps are called: each is a round of communication unless some are local."""
-    return "rounds" if local_steps == 1 else "steps"
+    """The unit of the horizontal axis of learning curves, as in progress bars and checkpoints."""
+    del local_steps  # A step is a step whether or not agents communicate in it.
+    return "steps"
 
 
 def look(index: int) -> dict[str, Any]:
@@ -196,8 +199,10 @@ def curve(
 
     Few evaluations are shown as dots, as nothing is known between them.
     """
-    dots: dict[str, Any] = {"marker": "o", "markersize": 3.5} if len(at) <= _FEW else {}
-    axes.plot(at, values, label=label, **look(index), **dots)
+    # Earlier curves are wider, so that a later one with the same values does not hide them.
+    width = 1.5 if among > _MOST_WIDTHS else 1.2 + 1.1 * max(0, among - 1 - index)
+    dots: dict[str, Any] = {"marker": "o", "markersize": 2 + 1.3 * width} if len(at) <= _FEW else {}
+    axes.plot(at, values, label=label, linewidth=width, **look(index), **dots)
     if band is not None:
         faint = 0.6 / max(4, among)  # So that many bands do not hide the curves.
         axes.fill_between(at, *band, color=look(index)["color"], alpha=faint, linewidth=0)
@@ -212,7 +217,7 @@ def accuracy_curves(
     title: str = "",
     local_steps: int = 1,
 ) -> None:
-    """Draws test accuracy against communication rounds, or against steps where some are local.
+    """Draws test accuracy against training steps.
 
     Args:
       runs: Label -> rows of metrics with `step`, `local_accuracy_mean`, `_min`, `_max` and
@@ -300,13 +305,15 @@ MOST_CLASSES = 20
 class Mistake(NamedTuple):
     """An image that the model classifies wrongly: `[H, W, C]` pixels of 0 to 1, and its class.
 
-    `taken_for` is the class that the model predicts, with this `probability`.
+    `taken_for` is the class that the model predicts, with this `probability`. `name` is its file or its
+    number in the test set.
     """
 
     image: np.ndarray
     true: str
     taken_for: str
     probability: float
+    name: str = ""
 
 
 def matrix(axes: "Axes", values: np.ndarray, texts: np.ndarray, **options: Any) -> "AxesImage":
@@ -361,6 +368,8 @@ def mistakes(found: Sequence[Mistake], path: str | os.PathLike, title: str = "")
         axes.imshow(np.clip(shown, 0, 1), cmap="gray", vmin=0, vmax=1)
         said = f"{text(mistake.taken_for, 22)} ({100 * mistake.probability:.1f}%)"
         axes.set_title(f"true: {text(mistake.true, 22)}\npredicted: {said}", fontsize=8)
+        name = text("/".join(Path(mistake.name).parts[-3:]), 34)
+        axes.text(0.5, -0.03, name, transform=axes.transAxes, ha="center", va="top", fontsize=7)
     figure.suptitle(text(title, 120), fontsize=11)
     save(figure, path)
 
@@ -401,7 +410,7 @@ def features(
     _legend(axes, (text(of[0]), text(of[1]) + far), labels, class_names)
     axes.set_xlabel("first principal component")
     axes.set_ylabel("second principal component")
-    axes.set_title(text(title, 120))
+    figure.suptitle(text(title, 120), fontsize=10, wrap=True)
     save(figure, path)
 
 

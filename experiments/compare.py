@@ -11,7 +11,10 @@ Seeds that diverged or are still training are left out of them, unless all are. 
 groups are paired by seed, with 95% intervals.
 """
 
+import contextlib
+import csv
 import dataclasses
+import itertools
 import json
 import os
 import re
@@ -24,10 +27,11 @@ from absl import flags
 
 from ccl_jax import plots
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import curves, summary
+from ccl_jax.runs import curves, sites, summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
+from ccl_jax.runs.sweep import METHODS_FILE
 from ccl_jax.settings import OUTPUT
 from experiments import commands, csv_files
 from experiments.commands import FlagValues
@@ -60,6 +64,7 @@ class Compared(NamedTuple):
     settings: dict[str, Any]
     rows: list[dict[str, Any]]
     status: str
+    tested_on: str = "all test images"
 
     def last(self, metric: str) -> float | None:
         """The last value of a metric; None where there is none.
@@ -78,7 +83,7 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
         # One run, or those of a comparison, of seeds, or of both.
         places = ["."] if (given / "config.json").exists() else ["*", "*/*"]
         below = [file.parent for place in places for file in given.glob(f"{place}/config.json")]
-        for path in sorted(below) or [given]:
+        for path in _in_order(given, below) or [given]:
             if path.resolve() in found:
                 raise ValueError(f"{path} is given twice; give each run once")
             found[path.resolve()] = path
@@ -90,11 +95,25 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
     return runs
 
 
+def _in_order(workdir: Path, runs: Sequence[Path]) -> list[Path]:
+    """Sorts the runs in a directory as the command that trained them did, otherwise by name."""
+    folders = []
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        folders = RunDirectory(workdir).read_json(METHODS_FILE)["folders"]
+
+    def position(run: Path) -> int:
+        known = (k for k, folder in enumerate(folders) if run.is_relative_to(workdir / folder))
+        return next(known, len(folders))
+
+    return sorted(sorted(runs), key=position)
+
+
 def _read(directory: RunDirectory, name: str) -> Compared:
     # Of before there was a setting: its default.
     defaults = plain({field.name: field.default for field in _FIELDS})
     settings = defaults | directory.settings()
     settings.pop("made_with", None)
+    tested_on = _tested_on(directory, settings)
     if settings["dataset"] in OWN and settings["data_dir"]:  # As --domain has it.
         settings["dataset"] += f":{Path(settings['data_dir']).absolute().name}"
     try:
@@ -108,7 +127,16 @@ def _read(directory: RunDirectory, name: str) -> Compared:
         status = "done"
     if rows and "diverged" in rows[-1]:
         status = "diverged"
-    return Compared(name, settings, rows, status)
+    return Compared(name, settings, rows, status, tested_on)
+
+
+def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
+    """Which images each agent's model of a run is evaluated on."""
+    with contextlib.suppress(ValueError):  # The file that tells may be damaged.
+        if sites.agents_in(directory.path) is not None:
+            return "the test images of its own site"
+    names = ("dataset", "data_dir", "partition", "domain", "validation", "test_samples")
+    return summary.describe_test_set(Config(**{name: settings[name] for name in names}))
 
 
 def by_seed(runs: Sequence[Compared]) -> list[list[Compared]]:
@@ -181,7 +209,18 @@ def table(runs: Sequence[Compared]) -> str:
         }
         parts += filter(None, [summary.differences_table(accuracies)])
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
-    return "\n\n".join(parts)
+        parts[-1] += f"\n{summary.SEED_INTERVALS}"
+    return "\n\n".join([*parts, _accuracy_legend(runs)])
+
+
+def _accuracy_legend(runs: Sequence[Compared]) -> str:
+    """States whose images the accuracies are measured on, for each run if they differ."""
+    if len({run.tested_on for run in runs}) == 1:
+        return f"Accuracy: each agent's model is tested on {runs[0].tested_on}."
+    lines = [f"  {run.name}: {run.tested_on}" for run in runs]
+    return "\n".join(
+        ["The runs use different test images. Each agent's model is tested on:", *lines]
+    )
 
 
 def _results(groups: Sequence[Sequence[Compared]], columns: Sequence[Column]) -> list[list[str]]:
@@ -207,7 +246,7 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
 
 
 def draw(runs: Sequence[Compared], path: Path) -> str:
-    """Accuracy against rounds, a curve a group; returns what they are called, "rounds" or "steps"."""
+    """Draws accuracy against steps, with one curve per group; returns the unit of the axis."""
     groups = by_seed(runs)
     shown, rows = averages(groups), [[run.rows for run in _lasting(group)] for group in groups]
     settings = differing(shown)
@@ -225,6 +264,24 @@ def _text(value: object) -> str:
     if isinstance(value, (list, tuple)):
         return " ".join(map(str, value))
     return "" if value is None else str(value)
+
+
+def _keep_other_comparison(runs: Sequence[Compared], table: Path, files: Sequence[Path]) -> None:
+    """Renames the files of an earlier comparison of other runs, so that they are not overwritten."""
+    if not table.exists():
+        return
+    with table.open(encoding="utf-8", errors="replace", newline="") as file:
+        earlier = {row["run"] for row in csv.DictReader(file)}
+    if earlier <= {run.name for run in runs}:
+        return
+    for number in itertools.count(1):
+        renamed = {file: file.with_stem(f"{file.stem}-{number}") for file in files}
+        if not any(target.exists() for target in renamed.values()):
+            break
+    for source, target in renamed.items():
+        if source.exists():
+            source.rename(target)
+    print(f"note: The previous comparison was renamed to {renamed[table]}.", file=sys.stderr)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -250,6 +307,8 @@ def main(argv: Sequence[str] | None = None) -> int:
                 raise ValueError(
                     f"{file} is there, and no comparison made it; give another name by --output=FILE.csv"
                 )
+        if not values["output"].present:
+            _keep_other_comparison(runs, output, (output, means, figure))
         write_csv(runs, output)
         print(table(runs))
         with plots.attempt(figure):

@@ -52,7 +52,7 @@ class Cost(NamedTuple):
 
 def measure(method: Method, topology: Topology) -> Cost:
     """Takes the second step of a method (starts can cost more) on a graph, and reads what was sent."""
-    algorithm, network = algorithms.make(method.name), Network(topology)
+    algorithm, network = algorithms.create(method.name), Network(topology)
     part = lambda size: jnp.zeros((topology.agents, size), jnp.float32)
     # Of all models, as some methods share all layers but the head.
     params = {"body": part(_SIZE - 32), "head": {"kernel": part(31), "bias": part(1)}}

@@ -3,11 +3,12 @@
     python -m experiments.predict --run=DIR
     python -m experiments.predict --run=DIR --images=FOLDER --output=classes.csv
 
-The first prints accuracies by agent and class and the confusion matrix, and draws the matrix and the
-twelve most confident mistakes. The second writes file, class and probability of each image; without
---output they are printed, but on a terminal only the classes of more than a hundred images. Images are
-resized, cropped to their centre and converted to the colours of the training images; conversions are
-reported. The default model is the consensus model, the mean of all agents' models.
+The first command prints the accuracy of each agent, recall and precision by class, and the confusion
+matrix. It also draws the matrix and the twelve most confident mistakes. The second writes the file
+name, class and probability of each image. Without --output they are printed; for more than 100 images,
+a terminal shows only the count per class. Images are resized, cropped to their centre and converted to
+the colours of the training images, and each conversion is reported. The default model is the consensus
+model, the mean of all agents' models.
 """
 
 import sys
@@ -20,9 +21,11 @@ import numpy as np
 from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots
+from ccl_jax.models import finetuning
 from ccl_jax.runs import run_data, sites
+from ccl_jax.runs._intervals import accuracy_interval
 from ccl_jax.runs.loading import LoadedRun
-from ccl_jax.runs.summary import text_table
+from ccl_jax.runs.summary import describe_test_images, text_table
 from experiments import commands, csv_files, shown, trained
 from experiments.shown import Shown
 
@@ -53,40 +56,59 @@ def predict(run: LoadedRun, images: Shown, agent: int | None, everybody: bool) -
     number, agents = len(images.names), run.config.agents if everybody else 0
     classes, probabilities = np.zeros(number, int), np.zeros(number)
     by_agent, inverted = np.zeros((agents, number), int), 0
+    # With a frozen backbone the other models cost almost nothing, and this way shows progress.
+    needs_all_models = everybody or run.config.train == finetuning.HEAD
     for indices, pixels in images.chunks():
         inverted += int(shown.inverted(pixels, run.dataset).sum())
+        if needs_all_models:
+            consensus, of_agents = run.logits_of_all_agents(pixels)
+            logits = consensus if agent is None else of_agents[agent]
+            by_agent[:, indices] = of_agents[:agents].argmax(axis=-1)
+        else:
+            logits = np.asarray(run.logits(pixels, agent))
         # From the logits, as in training: probabilities of 1 may be equal where those are not.
-        logits = run.logits(pixels, agent)
-        classes[indices] = np.asarray(logits).argmax(axis=-1)
+        classes[indices] = logits.argmax(axis=-1)
         said = np.asarray(jax.nn.softmax(logits))
         probabilities[indices] = said[np.arange(len(said)), classes[indices]]
-        for each in range(agents):
-            by_agent[each, indices] = np.asarray(run.logits(pixels, each)).argmax(axis=-1)
     seen = ~np.isin(np.arange(number), list(images.left_out))
     return Predictions(classes, probabilities, seen, by_agent, inverted)
 
 
 def report(run: LoadedRun, images: Shown, found: Predictions, whose: str) -> str:
-    """Accuracy in total, by agent and by class, and the confusion matrix, as text."""
+    """Accuracy in total and by agent, recall and precision by class, and the confusion matrix."""
     names, labels = run.dataset.class_names, images.labels[found.seen]
     counts = confusion(run, images, found)
-    right = int(counts.trace())
+    correct = found.classes[found.seen] == labels
+    groups = None if images.groups is None else images.groups[found.seen]
+
+    def interval(chosen: np.ndarray) -> str:
+        low, high = accuracy_interval(correct[chosen], None if groups is None else groups[chosen])
+        return f"[{100 * low:.1f}, {100 * high:.1f}]"
+
+    tested = np.flatnonzero(counts.sum(axis=1))
+    balanced = np.mean(counts.diagonal()[tested] / counts.sum(axis=1)[tested])
     when = "" if run.row is None else f" (epoch {run.row['epoch']})"
     parts = [
-        f"{run.config.label}, {whose}, step {run.step}{when}: {right} of {len(labels)} "
-        f"{run.dataset.name} images right, {_percent(right, len(labels))}"
+        f"{run.config.label}, {whose}, step {run.step}{when}: {correct.sum()} of {len(labels)} "
+        f"{images.description} are classified correctly, {_percent(correct.sum(), len(labels))}\n"
+        f"95% interval: {interval(np.full(len(labels), True))}; balanced accuracy: {balanced:.2%}"
     ]
     if len(found.by_agent):
         hits = (found.by_agent[:, found.seen] == labels).sum(axis=1)
         rows = [[str(k), str(n), _percent(n, len(labels))] for k, n in enumerate(hits)]
-        parts.append(text_table(("agent", "right", "accuracy"), rows))
+        parts.append(text_table(("agent", "correct", "accuracy on the same images"), rows))
     rows = []
-    for k in np.flatnonzero(counts.sum(axis=1)):
+    for k in tested:
         wrong = np.where(np.arange(len(names)) == k, 0, counts[k])
         most = f"{names[wrong.argmax()]} ({wrong.max()})" if wrong.any() else ""
         total = counts[k].sum()
-        rows.append([names[k], str(total), _percent(counts[k, k], total), most])
-    parts.append(text_table(("class", "images", "accuracy", "most often predicted as"), rows))
+        recall, precision = (
+            _percent(counts[k, k], total),
+            _percent(counts[k, k], counts[:, k].sum()),
+        )
+        rows.append([names[k], str(total), recall, interval(labels == k), precision, most])
+    header = ("class", "images", "recall", "95% interval", "precision", "most often mistaken for")
+    parts.append(text_table(header, rows))
     if len(names) <= plots.MOST_CLASSES:
         rows = [[name, *map(str, row)] for name, row in zip(names, counts.tolist(), strict=True)]
         parts.append(text_table(("true class / predicted", *names), rows))
@@ -110,6 +132,7 @@ def surest_mistakes(run: LoadedRun, images: Shown, found: Predictions) -> list[p
             names[images.labels[k]],
             names[found.classes[k]],
             float(found.probabilities[k]),
+            str(images.names[k]),
         )
         for k, image in zip(chosen, images.read(chosen) if len(chosen) else (), strict=True)
     ]
@@ -179,7 +202,11 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
         dataset = run_data.load(config).dataset
     else:
         dataset = sites.load(config, run.dataset.class_names)
-    return shown.test_set(dataset, run.dataset, config.max_unreadable)
+    images = shown.test_set(dataset, run.dataset, config.max_unreadable)
+    images.description = describe_test_images(config)
+    if sites.agents_in(run.directory) is not None and config.agents > 1 and not config.coordinator:
+        images.description = "test images of all sites"
+    return images
 
 
 def _show(
@@ -191,8 +218,9 @@ def _show(
     number, notes = int(found.seen.sum()), images.notes()
     if are_own and 2 * found.inverted > number:
         notes.append(
-            f"{found.inverted} of {number} images look like negatives of the run's: invert them "
-            "(PIL.ImageOps.invert), or the predictions mean little"
+            f"{found.inverted} of {number} images are dark on a light background, but "
+            f"{run.dataset.name} is light on dark. Invert them first, for example with "
+            "PIL.ImageOps.invert."
         )
     if in_detail:
         whose = "consensus model" if agent is None else f"agent {agent}"
@@ -207,8 +235,8 @@ def _show(
     elif images.labels is not None:
         right = int((found.classes == images.labels)[found.seen].sum())
         notes.append(
-            f"accuracy {_percent(right, number)} ({right} of {number} images); --output=FILE.csv "
-            "adds tables and figures"
+            f"accuracy {_percent(right, number)} ({right} of {number} {images.description}); "
+            "--output=FILE.csv adds tables and figures"
         )
     if output is not None:
         with commands.new_text(output) as file:

@@ -9,13 +9,13 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from ccl_jax.data import augment, datasets, images
+from ccl_jax.data import augment, images
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.sets import arrays, folders, npz, published, tables
 from ccl_jax.data.sets.stock import suffixes
+from ccl_jax.models.preprocessing import Preprocessing
 
-# What the brightness of red, green and blue is in grey (ITU-R BT.601), as Pillow has it.
-_GREY = np.array([0.299, 0.587, 0.114])
+_LIGHT_ON_DARK = ("digits", "mnist", "mnist1800", "fmnist")
 
 CHUNK = 500  # Images that are in memory at a time.
 
@@ -27,6 +27,8 @@ class Shown:
       names: `[n]` what the images are called.
       labels: `[n]` int32 classes of the run; None where they are not known.
       left_out: Why images could not be read, by number; they are black.
+      description: Which images these are, for example "images in photos/".
+      groups: `[n]` the group of each image, for example the patient; None if there are none.
 
     Args:
       pixels: `pixels(k)` is an image `[H, W, C]`; OSError or ValueError where it cannot be read.
@@ -47,6 +49,8 @@ class Shown:
         unreadable: int | None = None,
     ) -> None:
         self.names, self.labels = names, labels
+        self.description = "images"
+        self.groups: np.ndarray | None = None
         self.left_out: dict[int, str] = {}
         self._pixels, self._facts, self._white, self._known = pixels, facts, white, known
         self._are_own = unreadable is None
@@ -86,8 +90,7 @@ class Shown:
         if (pixels == pixels[..., :1]).all() != (channels == 1):
             self._changed["were made grey" if channels == 1 else "have no colour"].add(index)
         if channels == 1 < pixels.shape[2]:
-            # Several domains have been made alike (`heterogeneity.join`).
-            grey = (pixels @ (np.full(3, 1 / 3) if " + " in facts.name else _GREY))[..., None]
+            grey = (pixels @ np.array(Preprocessing.of(facts).grey_weights))[..., None]
             whole = pixels.dtype == np.uint8
             pixels = grey.round().astype(np.uint8) if whole else grey.astype(np.float32)
         if channels > pixels.shape[2]:
@@ -123,8 +126,13 @@ def test_set(dataset: Dataset | StreamedDataset, facts: DatasetInfo, max_unreada
         pixels = lambda k: images.decode(store.read(k), facts.side)  # As in the evaluation.
     else:
         names, pixels = range(len(dataset.test_images)), dataset.test_images.__getitem__
+    origins = dataset.test_origins if isinstance(dataset, Dataset) else None
+    if origins is not None:
+        names = origins.files.tolist()
     about = (facts, facts.scale, (), max_unreadable)
-    return Shown(names, dataset.test_labels, pixels, *about)
+    shown = Shown(names, dataset.test_labels, pixels, *about)
+    shown.groups = None if origins is None else origins.groups
+    return shown
 
 
 def given(path: Path, facts: DatasetInfo, label_column: str | None = None) -> Shown:
@@ -133,6 +141,12 @@ def given(path: Path, facts: DatasetInfo, label_column: str | None = None) -> Sh
     They are a folder of images, a folder with a folder of images for each class, an image, a .npz, or a
     table, whose labels are in `label_column` if it has them.
     """
+    shown = _read_given(path, facts, label_column)
+    shown.description = f"images in {path}"
+    return shown
+
+
+def _read_given(path: Path, facts: DatasetInfo, label_column: str | None) -> Shown:
     if not path.exists():
         raise ValueError(
             f"{path}: does not exist; give a folder of images, an image, a .npz or a table"
@@ -195,18 +209,16 @@ def _as_classes(
 
 
 def inverted(images: np.ndarray, facts: DatasetInfo) -> np.ndarray:
-    """Which `[n, H, W, C]` drawings are dark on light where the run's are light on dark, or the reverse.
+    """Which images `[n, H, W, C]` are dark on light although the run's dataset is light on dark.
 
-    The corners of a drawing show its background. Most pixels of a drawing are black, or white, and few
-    are not, so that their standard deviation is above their mean; photographs have no negatives.
+    Only datasets with one known polarity are checked. A user's own data can have both, and inverting
+    such images made the predictions worse.
     """
-    mean, std = np.mean(facts.mean), np.mean(facts.std)
-    if std <= min(mean, 1 - mean):  # MNIST has 0.13 and 0.31, CIFAR-10 0.47 and 0.20.
+    if facts.name not in _LIGHT_ON_DARK:
         return np.zeros(len(images), bool)
     grey = images.mean(axis=-1)
     corners = grey[:, [0, 0, -1, -1], [0, -1, 0, -1]].mean(axis=1)
-    lighter = corners - grey.mean(axis=(1, 2))
-    return lighter > 0 if mean < 0.5 else lighter < 0
+    return corners > grey.mean(axis=(1, 2))
 
 
 def _listed(names: Sequence[object]) -> str:
@@ -218,7 +230,7 @@ def _square(image: np.ndarray, facts: DatasetInfo) -> np.ndarray:
 
     Photographs, and images of other domains, are made smaller bilinearly in training.
     """
-    by_area = " + " not in facts.name and facts.name.partition(":")[0] not in datasets.sized()
+    by_area = Preprocessing.of(facts).interpolation == "box"
     square = lambda image: np.asarray(images.square(Image.fromarray(image), facts.side, by_area))
     if image.dtype == np.uint8 and image.shape[2] == 3:
         return square(image)

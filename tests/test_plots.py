@@ -35,14 +35,14 @@ def row(step, mean, low, high, consensus):
     }
 
 
-def test_steps_are_rounds_unless_some_are_local(tmp_path, drawn):
-    for local_steps, unit in ((1, "rounds"), (5, "steps")):
-        rows = [row(10, 0.5, 0.25, 0.75, 0.6)]
-        plots.accuracy_curves({"ours": rows}, tmp_path / "a.png", local_steps=local_steps)
-        assert {axes.get_xlabel() for axes in drawn[-1].axes} == {unit}
+def test_equal_curves_do_not_hide_each_other(tmp_path, drawn):
+    rows = [row(10, 0.5, 0.25, 0.75, 0.6)]
+    plots.accuracy_curves({"first": rows, "second": rows}, tmp_path / "a.png")
+    below, above = drawn[-1].axes[1].get_lines()
+    assert below.get_linewidth() > above.get_linewidth() + 1
 
 
-def test_accuracy_curves_show_percent_against_rounds(tmp_path, drawn):
+def test_accuracy_curves_show_percent_against_steps(tmp_path, drawn):
     rows = [
         {"step": 5, "cross_entropy": 2.0},  # An epoch without an evaluation.
         row(10, 0.5, 0.25, 0.75, 0.6),
@@ -57,7 +57,7 @@ def test_accuracy_curves_show_percent_against_rounds(tmp_path, drawn):
         assert [line.get_label() for line in axes.lines] == ["ours", "theirs"]
         np.testing.assert_allclose(axes.lines[0].get_xdata(), [10, 20])
         np.testing.assert_allclose(axes.lines[0].get_ydata(), expected)
-        assert axes.get_xlabel() == "rounds"
+        assert axes.get_xlabel() == "steps"
     assert local.get_ylabel() == "test accuracy (%)"
     assert len({line.get_color() for line in local.lines}) == 2
     band = local.collections[0].get_paths()[0].vertices

@@ -18,7 +18,7 @@ from typing import Any, TextIO
 import jax
 from tqdm import tqdm
 
-from ccl_jax import launcher
+from ccl_jax import algorithms, launcher
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
@@ -217,8 +217,11 @@ def opening(run: Run, parameters: int) -> str:
     # A CPU stands for several, with a thread each.
     device = "virtual device" if devices > 1 and jax.default_backend() == "cpu" else "device"
     count = lambda number, what: f"{number:,} {what}{'' if number == 1 else 's'}"
+    capabilities = algorithms.get(config.algorithm).capabilities
+    uses_graph = capabilities is None or capabilities.how not in ("average", "none")
+    graph = f" on {run.network.topology.name}" if uses_graph else ""
     return (
-        f"{config.label} on {run.network.topology.name}, {count(config.agents, 'agent')}; "
+        f"{config.label}{graph}, {count(config.agents, 'agent')}; "
         f"{config.model}, {count(parameters, 'parameter')}; {config.dataset}; "
         f"{count(devices, device)} ({kind}); {count(run.steps, 'step')} in {count(epochs, 'epoch')}"
     )

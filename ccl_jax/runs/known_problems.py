@@ -61,7 +61,10 @@ def _of_settings(config: Config) -> Iterator[str]:
     usual = finetuning.learning_rate(config.train)
     adaptive = "adam" in config.algorithm or "muon" in config.algorithm
     if pretrained.source_of(config.model) and not adaptive and config.lr >= 10 * usual:
-        yield f"lr is {config.lr:g}: pretrained networks forget at {10 * usual:g}; take {usual:g}."
+        risk = "a linear classifier trains unstably"
+        if config.train != finetuning.HEAD:
+            risk = "fine-tuning destroys the pretrained features"
+        yield f"lr is {config.lr:g}: at {10 * usual:g} or more, {risk}. Use --lr={usual:g}."
     if (shrunk := config.lr * (config.weight_decay or 0)) >= 1:
         yield (
             f"weight_decay {config.weight_decay:g} times lr {config.lr:g} is {shrunk:.2g}, at which "

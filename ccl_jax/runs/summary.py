@@ -18,7 +18,7 @@ from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.runs import drawing, run_data, statistics
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.provenance import made_with
 from ccl_jax.training import evaluation
@@ -27,6 +27,11 @@ from ccl_jax.training.progress import Row
 
 # Images in the picture of features: so few that each can be told from the others.
 IMAGES_A_CLASS, MOST_CLASSES = 15, 8
+
+SEED_INTERVALS = (
+    "The intervals cover the variation over seeds on these test images, not the sampling error of the "
+    "test images."
+)
 
 # Methods of which each is compared with each; of more of them, each with the first.
 _MOST_PAIRED = 4
@@ -49,11 +54,39 @@ def write_data(run: Run) -> None:
     config, counts = run.config, run.class_counts
     run.directory.write_json("dataset.json", DatasetInfo.of(run.dataset)._asdict())
     run.directory.write_json("partition.json", run.data.report)
-    title = f"{config.data_name}, {config.partition} split, alpha {config.alpha:g}"
+    title = f"{config.data_name}, {describe_partition(config)}"
     if run.data.sites is not None:
         title = f"{config.data_name}, images of each site"
     of_split = tuple(map(tuple, counts.tolist())), title, run.dataset.class_names
     _draw(run, "partition.png", lambda: functools.partial(_draw_split, *of_split))
+
+
+def describe_partition(config: Config) -> str:
+    """How the training images are divided among the agents, for the title of a figure."""
+    if config.partition.startswith("dirichlet"):
+        return f"{config.partition} split, alpha {config.alpha:g}"
+    return f"split by {config.partition}" if config.partition != "iid" else "iid split"
+
+
+def describe_test_images(config: Config) -> str:
+    """Which images a run is evaluated on, for example "test images of cifar10"."""
+    kind = "held-out validation images" if config.validation else "test images"
+    if config.domain:
+        return f"{kind} of all domains"
+    if config.partition == "sites":
+        return f"{kind} of all sites in {config.data_name}"
+    return f"{kind} of {config.data_name}"
+
+
+def describe_test_set(config: Config) -> str:
+    """Like `describe_test_images`, but also says whether a run uses all of them."""
+    subset = f"the same {config.test_samples:,}" if config.test_samples else "all"
+    return f"{subset} {describe_test_images(config)}"
+
+
+def accuracy_legend(config: Config) -> str:
+    """States whose images the accuracies in a table of runs are measured on."""
+    return f"Accuracy: each agent's model is tested on {describe_test_set(config)}."
 
 
 def _draw_split(*of_split: Any, path: Path) -> None:
@@ -224,20 +257,27 @@ ACCURACIES = (
     Column("max", "local_accuracy_max"),
     Column("consensus", "consensus_accuracy"),
 )
+BALANCED = Column("local balanced", "local_balanced_accuracy_mean")
 DISAGREEMENT = Column("disagreement", "consensus_distance", 1, ".4f", "")
 MEGABYTES = Column("MB sent", "bytes_sent_per_agent", 1e-6, ".2f", "")
 
 
+def _accuracy_columns(summaries: Sequence[Mapping[str, Any]]) -> tuple[Column, ...]:
+    """Adds the balanced accuracy for a user's own data, in which classes are often rare."""
+    own_data = all(each.get("dataset") in OWN and BALANCED.metric in each for each in summaries)
+    return (*ACCURACIES, BALANCED) if own_data else ACCURACIES
+
+
 def results_table(summaries: list[dict[str, Any]]) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
-    columns = (*ACCURACIES, DISAGREEMENT, MEGABYTES)
+    columns = (*_accuracy_columns(summaries), DISAGREEMENT, MEGABYTES)
     rows = [[s["label"], *(c.cell([s[c.metric]]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
 
 
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
-    columns = (*ACCURACIES, MEGABYTES)
+    columns = (*_accuracy_columns([each for own in methods for each in own]), MEGABYTES)
     rows = [
         [own[0]["label"], str(len(own)), *(c.cell([s[c.metric] for s in own]) for c in columns)]
         for own in methods

@@ -27,11 +27,20 @@ from ccl_jax.runs.preparation import (
     prepare,
     request_devices,
 )
-from ccl_jax.runs.summary import differences_table, results_table, seeds_table
+from ccl_jax.runs.summary import (
+    SEED_INTERVALS,
+    accuracy_legend,
+    describe_partition,
+    differences_table,
+    results_table,
+    seeds_table,
+)
 from ccl_jax.runs.trainer import Result
 from ccl_jax.settings import as_given
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Row
+
+METHODS_FILE = "methods.json"
 
 
 class Ended(NamedTuple):
@@ -188,6 +197,7 @@ def main(
         run = prepare(config, dataset)
         summary = trainer.execute(run)
         hosts.tell(results_table([summary]))
+        hosts.tell(accuracy_legend(config))
         tell_next(config, run.directory)
         return
     finish(config, *compare(config, {"": config}, dataset))
@@ -218,6 +228,9 @@ def compare(
     with drawing.in_background() if can_wait else contextlib.nullcontext():
         workdir, ended = train_all(config, runs, dataset)
         ended.sort(key=lambda run: labels.index(run.config.label))
+        if hosts.is_first() and len(methods) > 1:
+            # experiments.compare keeps this order, and with it the colours of the curves.
+            workdir.write_json(METHODS_FILE, {"folders": list(methods)})
         _show(config, workdir, ended, labels)
     return workdir, ended
 
@@ -232,8 +245,11 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
             tell(
                 {name: [run.result for run in ended if run.config.label == name] for name in labels}
             )
+        print(accuracy_legend(config))
+        if config.seeds > 1 and len(labels) > 1:
+            print(SEED_INTERVALS)
         graph = f"{config.agents} agents on a {config.topology}"
-        title = f"{config.dataset}, {graph}, alpha {config.alpha:g}"
+        title = f"{config.data_name}, {graph}, {describe_partition(config)}"
         draw(workdir, ended, title)
         split = ended[0].directory.path / "figures" / "partition.png"
         if split.exists():  # Not with --nofigures.

@@ -97,8 +97,10 @@ def test_the_table_has_what_differs_and_what_came_of_it(runs, tmp_path, capsys):
         "b 0.5000 1.50 1.2 1 of 2 epochs",
         "c 0.5000 3.00 2.5 diverged",
         "d – – – 0 of 2 epochs",
+        "",
+        "Accuracy: each agent's model is tested on all test images of digits.",
     ]
-    assert figure == f"accuracy against rounds: {tmp_path}/out/x.png"
+    assert figure == f"accuracy against steps: {tmp_path}/out/x.png"
     assert metrics == f"all metrics: {tmp_path}/out/x.csv"
 
 
@@ -236,6 +238,8 @@ def test_further_accuracies_stand_beside_runs_without_them(runs, tmp_path, capsy
         "a 0.5000 3.00 2.5 done",
         "new 0.5000 3.00 2.5 done",
         "more 0.5000 4.50 3.8 3 of 2 epochs",
+        "",
+        "Accuracy: each agent's model is tested on all test images of digits.",
     ]
     with (tmp_path / "x.csv").open() as file:
         lines = list(csv.DictReader(file))
@@ -379,3 +383,20 @@ def test_only_a_comparison_is_written_anew(runs, tmp_path, monkeypatch, capsys):
         assert f"{foreign} is there, and no comparison made it" in capsys.readouterr().err
         assert (tmp_path / foreign).read_text() == "precious"
         (tmp_path / foreign).unlink()
+
+
+def test_a_comparison_of_other_runs_is_kept(runs, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(runs[0], runs[1]) == 0
+    first = (tmp_path / "comparison.csv").read_text()
+    assert main(runs[0], runs[1]) == 0 and not (tmp_path / "comparison-1.csv").exists()
+    assert main(runs[0], runs[2]) == 0
+    assert (tmp_path / "comparison-1.csv").read_text() == first
+    assert (tmp_path / "comparison-1.png").exists()
+
+
+def test_methods_keep_the_order_and_so_the_colours_of_their_command(tmp_path):
+    for name in ("ccl", "dsgd"):
+        make(tmp_path / name, [row(1, 0.5)], lr=0.1)
+    (tmp_path / "methods.json").write_text('{"folders": ["dsgd", "ccl"]}')
+    assert [run.name for run in compare.read([tmp_path])] == ["dsgd", "ccl"]

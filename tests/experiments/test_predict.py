@@ -63,8 +63,8 @@ def test_the_test_set_comes_out_as_the_run_recorded_it(trained, capsys):
     right = round(360 * summary["consensus_accuracy"])
     assert 180 < right < 360
     assert out.startswith(
-        f"qg-dsgdm-n, consensus model, step {loaded.step} (epoch 3): {right} of 360 digits images "
-        f"right, {right / 3.6:.2f}%\n"
+        f"qg-dsgdm-n, consensus model, step {loaded.step} (epoch 3): {right} of 360 test images of "
+        f"digits are classified correctly, {right / 3.6:.2f}%\n"
     )
     by_agent = [int(row[1]) for row in table(out, "agent")]
     assert min(by_agent) == round(360 * summary["local_accuracy_min"])
@@ -78,6 +78,8 @@ def test_the_test_set_comes_out_as_the_run_recorded_it(trained, capsys):
     assert counts.trace() == right
     for k, row in enumerate(table(out, "class")):
         assert row[1:3] == [str(counts[k].sum()), f"{100 * counts[k, k] / counts[k].sum():.2f}%"]
+        assert f"{100 * counts[k, k] / counts[:, k].sum():.2f}%" in row[4:6]  # The precision.
+    assert f"balanced accuracy: {np.mean(counts.diagonal() / counts.sum(axis=1)):.2%}" in out
     for name in ("confusion", "mistakes"):
         assert f"{trained}/figures/{name}.png" in out
         assert matplotlib.image.imread(trained / "figures" / f"{name}.png").std() > 0
@@ -149,15 +151,16 @@ def test_a_folder_for_each_class_is_counted(trained, pictures, tmp_path, capsys)
     right = int((said == digits.test_labels[:40]).sum())
     assert run(trained, f"--images={pictures}/sorted") == 0
     out, err = capsys.readouterr()
-    assert (
-        f"note: accuracy {right / 0.4:.2f}% ({right} of 40 images); --output=FILE.csv adds" in err
-    )
+    assert f"note: accuracy {right / 0.4:.2f}% ({right} of 40 images in {pictures}/sorted); " in err
     assert all(
         row["file"].split("/")[0] == row["label"] for row in csv.DictReader(out.splitlines())
     )
     assert run(trained, f"--images={pictures}/sorted", f"--output={tmp_path}/x.csv") == 0
     out = capsys.readouterr().out
-    assert f": {right} of 40 digits images right" in out and (tmp_path / "x-mistakes.png").exists()
+    assert (
+        f": {right} of 40 images in {pictures}/sorted are classified" in out
+        and (tmp_path / "x-mistakes.png").exists()
+    )
     assert len(rows(tmp_path / "x.csv")) == 40
 
 
@@ -196,9 +199,19 @@ def test_digits_on_paper_look_like_negatives(trained, pictures, tmp_path, capsys
             pixels = high - np.asarray(Image.open(file)) * ((high - low) / 255)
             Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / name / file.name)
         assert run(trained, f"--images={tmp_path / name}") == 0
-        assert "note: 40 of 40 images look like negatives of the run's: invert them" in (
-            capsys.readouterr().err
-        )
+        assert "note: 40 of 40 images are dark on a light background" in capsys.readouterr().err
+
+
+def test_the_advice_to_invert_helps_and_is_only_given_for_known_datasets(trained):
+    loaded, digits = ccl_jax.load_run(trained), datasets.load("digits")
+    on_paper = 16 - digits.test_images
+
+    def accuracy(images):
+        return (np.asarray(loaded.predict(images)).argmax(axis=-1) == digits.test_labels).mean()
+
+    assert shown.inverted(on_paper, loaded.dataset).all()
+    assert accuracy(16 - on_paper) > accuracy(on_paper) + 0.3
+    assert not shown.inverted(on_paper, loaded.dataset._replace(name="folder")).any()
 
 
 def test_a_terminal_shows_the_classes_of_many_images(trained, tmp_path, monkeypatch, capsys):
@@ -231,7 +244,7 @@ def test_unreadable_images_are_named_and_the_others_classified(trained, pictures
     )
     assert f"; {second.relative_to(folder)} cannot be decoded (no image of a known format)\n" in err
     right = sum(row["class"] == row["label"] for row in said)
-    assert f"({right} of 38 images)" in err
+    assert f"({right} of 38 images in {folder})" in err
 
 
 def test_arrays_are_taken_as_the_dataset_has_them(trained, tmp_path, capsys):
@@ -243,7 +256,7 @@ def test_arrays_are_taken_as_the_dataset_has_them(trained, tmp_path, capsys):
     out, err = capsys.readouterr()
     found = list(csv.DictReader(out.splitlines()))
     assert [int(row["class"]) for row in found] == wanted.argmax(-1).tolist()
-    assert f" ({round(360 * loaded.row['consensus_accuracy'])} of 360 images)" in err
+    assert f" ({round(360 * loaded.row['consensus_accuracy'])} of 360 images in {file})" in err
     # Of twice the size and in colour: back to what they were.
     doubled = np.repeat(
         np.kron(digits.test_images[:9, ..., 0], np.ones((1, 2, 2)))[..., None], 3, -1

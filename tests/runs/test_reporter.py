@@ -93,7 +93,8 @@ def test_no_progress(flag, tmp_path, capsys):
     assert run(tmp_path, "--progress", flag) == 0
     out, err = capsys.readouterr()
     assert err == ""
-    head, _, row, where, *others = out.splitlines()
+    head, _, row, legend, where, *others = out.splitlines()
+    assert legend == "Accuracy: each agent's model is tested on all test images of digits."
     assert head.startswith("method") and row.startswith("qg-dsgdm-n")
     assert where == f"run directory: {tmp_path}"
     assert len(others) == (0 if flag == "--quiet" else 5)
