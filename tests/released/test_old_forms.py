@@ -70,6 +70,30 @@ def test_an_own_method_and_loop_execute_no_code_of_compat(monkeypatch):
     assert called == set()
 
 
+def test_the_library_executes_no_code_of_compat():
+    def apply_fn(params, inputs):
+        features = jnp.tanh(inputs @ params["hidden"])
+        return features, features @ params["head"]
+
+    one = {"hidden": jnp.ones((5, 6)), "head": jnp.zeros((6, 3))}
+    inputs, labels = jnp.ones((4, 2, 5)), jnp.zeros((4, 2), int)
+
+    def program():
+        ring = graphs.make("ring", 4)
+        params = ccl_jax.gossip(ccl_jax.replicate(one, 4), ring)
+        cross = ccl_jax.compute_cross_features(apply_fn, params, inputs, labels, ring, 3)
+        jax.vmap(ccl_jax.ccl_losses)(jax.vmap(apply_fn)(params, inputs)[0], labels, cross)
+        init, step = ccl_jax.make_train_step(
+            apply_fn, ring, "qg-dsgdm-n", learning_rate=0.1, lambda_m=0.1, lambda_d=0.1
+        )
+        state, _ = step(init(one, inputs[0]), ccl_jax.Batch(inputs, labels))
+        return ccl_jax.consensus(state.params)
+
+    with compat_calls() as called:
+        jax.eval_shape(program)
+    assert called == set()
+
+
 def test_an_old_form_is_seen_to_execute_compat():
     with compat_calls() as called, pytest.warns(DeprecationWarning):
         RING.round(0).mix(VALUES)
