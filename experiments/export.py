@@ -8,12 +8,14 @@ Formats:
     orbax              a directory, for JAX programs
     pytorch            safetensors for load_state_dict of the paper's PyTorch models
     pretrained         a directory for transformers or timm, and for --model=hub:DIR
+    onnx               the whole model with its normalisation, for onnxruntime; needs the onnx extra
 
 The default model is the consensus model, the mean of all agents' models. --agent=K exports that of agent
 K, --agent=all those of all agents, stacked. Python lines that load the file and predict are printed.
 
-Of a fine-tuned network, pretrained has all parameters, with low-rank updates added to the weights. The
-other formats have those that were trained; loading them needs the pretrained network, too.
+Of a fine-tuned network, pretrained has all parameters, with low-rank updates added to the weights, and
+onnx is complete as well. The other formats contain only the trained parameters, so loading them also
+needs the pretrained network.
 """
 
 import functools
@@ -37,7 +39,7 @@ from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.runs.loading import LoadedRun
-from experiments import commands, extensions, trained
+from experiments import _onnx_export, commands, extensions, trained
 
 Arrays = dict[str, np.ndarray]
 
@@ -108,6 +110,8 @@ def check(form: str) -> Format:
 
 def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
     """Raises ValueError for a model that has no such format."""
+    if form == "onnx" and everybody:
+        raise ValueError("--format=onnx exports one model. Omit --agent, or pass --agent=NUMBER.")
     fine_tuned = isinstance(run.model, FineTuned)
     own_norm = run.config.model != "lenet5" or run.config.norm in (None, "none")
     for name, fits, text in (
@@ -140,7 +144,7 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "norm": run.config.norm,  # None for the model's own
         "train": run.config.train,
         "classes": info.class_names,
-        **({} if form == "pretrained" else layout),  # Its directory has files that say it.
+        **({} if form in ("pretrained", "onnx") else layout),  # These describe themselves.
         "preprocessing": run.preprocessing._asdict(),
         "dataset": info.name,
         "whose": whose,
@@ -180,6 +184,10 @@ def _write_pretrained(path: Path, arrays: Arrays, run: LoadedRun) -> None:
 
 def _library(run: LoadedRun) -> str:
     return fine_tuning.library(run.config, run.dataset.num_classes)
+
+
+def _write_onnx(path: Path, arrays: Arrays, run: LoadedRun) -> None:
+    _onnx_export.write(path, run, _unflatten(arrays))
 
 
 _write_safetensors = lambda path, arrays, _: path.write_bytes(safetensors.numpy.save(arrays))
@@ -231,6 +239,9 @@ FORMATS: Mapping[str, Format] = {
         "model.load_state_dict({{name: x[0] for name, x in agents.items()}})",
     ),
     "pretrained": Format(".pretrained", _write_pretrained, _PRETRAINED_USAGE["transformers"][0]),
+    "onnx": Format(
+        ".onnx", _write_onnx, "import onnxruntime; session = onnxruntime.InferenceSession({!r})"
+    ),
 }
 
 
@@ -263,11 +274,19 @@ def main(argv: Sequence[str] | None = None) -> int:
         if form is None:
             raise ValueError(f"give --format=FORMAT, one of {names}")
         format_, everybody = check(form), values.agent == trained.ALL
+        if form == "onnx":
+            _onnx_export.check_installed()
         run = trained.load(values)
         agent = trained.ALL if everybody else trained.agent(values, run)
         path = export(run, form, agent, values.output and Path(values.output))
         print(f"written: {path}")
         print(f"described in: {path}.json")
+        if form == "onnx":
+            print(
+                "predict: save the following as classify.py and run `python classify.py IMAGE ...`"
+            )
+            print(_onnx_export.example(run, path))
+            return
         load = (everybody and format_.load_first) or format_.load
         if form == "pretrained":
             load, predict = _PRETRAINED_USAGE[_library(run)]

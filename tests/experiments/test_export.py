@@ -237,9 +237,9 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--format=npz"], "give --run=DIR"),
         (
             ["--run={saved}"],
-            "give --format=FORMAT, one of safetensors, npz, orbax, pytorch, pretrained",
+            "give --format=FORMAT, one of safetensors, npz, orbax, pytorch, pretrained, onnx",
         ),
-        (["--run={saved}", "--format=onnx"], "'onnx'"),
+        (["--run={saved}", "--format=tflite"], "'tflite'"),
         (["--run={empty}", "--format=npz"], "is not a run directory (no config.json)"),
         (["--run={bare}", "--format=npz"], "has no checkpoint yet"),
         (["--run={saved}", "--format=npz", "--checkpoint=7"], "give last, best or a step"),
