@@ -161,7 +161,7 @@ def must_agree(config: Config, dataset: Dataset) -> dict[str, Any]:
         "normalisation": [list(dataset.mean), list(dataset.std), dataset.scale],
         "code": f"ccl_jax {__version__} ({hashlib.sha256(code).hexdigest()[:8]})",
         "JAX": jax.__version__,
-        "pretrained network": (fine_tuning.checksum(config, dataset.num_classes) or "")[:12],
+        **provenance.shared_model(config, dataset.num_classes),
         **provenance.extension_checksums(config),
     }
 

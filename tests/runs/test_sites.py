@@ -1,9 +1,9 @@
 """Sites: a simulation and processes that each have images of their own give the same run."""
 
 import dataclasses
-import hashlib
 import json
 import re
+import shutil
 import time
 
 import numpy as np
@@ -121,13 +121,14 @@ def test_a_site_that_would_train_something_else_is_named(config):
 def test_a_site_with_another_pretrained_network_is_named(config, tmp_path):
     pytest.importorskip("safetensors")
     (images, *_), _ = all_known(config)
-    network = digits_of_sites.save_network(tmp_path, seed=1)
-    usual, other = (sites.must_agree(config.replace(model=m), images) for m in ("mlp", network))
-    found = hashlib.sha256((tmp_path / "model.safetensors").read_bytes()).hexdigest()[:12]
-    with pytest.raises(
-        ValueError, match=f"; pretrained network is '{found}' at site 2 and '' else"
-    ):
-        hosts.check_equal({"site 0": usual, "site 1": usual, "site 2": other})
+    network = digits_of_sites.save_network(tmp_path / "first", seed=1)
+    other = digits_of_sites.save_network(tmp_path / "other", seed=2)
+    shutil.copytree(tmp_path / "first", tmp_path / "copy")
+    models = {"site 0": network, "site 1": f"hub:{tmp_path / 'copy'}", "site 2": other}
+    told = {name: sites.must_agree(config.replace(model=m), images) for name, m in models.items()}
+    assert told["site 0"] == told["site 1"]  # The path does not matter.
+    with pytest.raises(ValueError, match=r"the pretrained model's weights is '\w+' at site 2"):
+        hosts.check_equal(told)
 
 
 IMAGES = ("train_images", "test_images")
