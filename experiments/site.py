@@ -48,7 +48,7 @@ _WITHOUT = (
     *("partition", "alpha", "classes_per_agent", "shards_per_agent", "quantity_alpha"),
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
-    *("devices", "batch_devices", "spmd", "distributed", "pack_seeds"),
+    *("devices", "batch_devices", "spmd", "distributed", "pack_seeds", "baseline"),
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
 

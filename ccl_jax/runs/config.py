@@ -95,6 +95,11 @@ class Config(
         "a tenth of the learning rate, up to 3 times)",
         ranges.one_of(("stop", "skip", "rollback")),
     )
+    baseline: bool = setting(
+        False,
+        "also train the same settings without CCL and other feature losses, in WORKDIR/baseline, and "
+        "compare the two",
+    )
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
