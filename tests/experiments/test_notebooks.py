@@ -42,11 +42,11 @@ np.testing.assert_allclose((l_mv[0], l_dv[0]), by_hand, rtol=1e-5)
 # A model of 10,250 parameters, class sums of 10 x 64 numbers, 10 counts.
 assert sizes == [41_000, 2_560, 40]
 last = curves["CCL + QG-DSGDm-N"][-1]
-assert last["local_accuracy_mean"] > 0.2 and np.isfinite(last["model_variant_loss"])
-assert last["bytes_sent_per_agent"] == last["step"] * 2 * 43_600
-assert len(taken_for) - len(wrong) == round(360 * summary["consensus_accuracy"])
+assert last["local_accuracy_mean"] > 0.2 and np.isfinite(last["l_mv"])
+assert last["bytes_sent"] == last["step"] * 2 * 43_600
+assert len(predicted) - len(wrong) == round(360 * last["consensus_accuracy"])
 assert confusion.sum(axis=1).tolist() == np.bincount(digits.test_labels).tolist()
-assert confusion.trace() == len(taken_for) - len(wrong)
+assert confusion.trace() == len(predicted) - len(wrong)
 assert all(found[0].probability >= mistake.probability for mistake in found) and len(found) == 8
 """,
         7,
@@ -70,7 +70,8 @@ assert ccl_jax.execute(ccl_jax.prepare(config.replace(resume=True), cifar)) == s
     ),
     "your_own_algorithm": Small(
         """
-AGENTS, ALPHA, EPOCHS, RUNS = 4, 1.0, 1, RUNS[-1:]
+AGENTS, ALPHA, EPOCHS = 4, 1.0, 1
+METHODS = {name: METHODS[name] for name in ["CCL + mixed-momentum"]}
 """,
         """
 assert one_agent_error < 1e-5 and mean_error < 1e-6
@@ -79,10 +80,10 @@ assert max(rest_error.values()) < 1e-3
 # Not for want of a difference: the fixed points are far apart.
 assert np.abs(limits["dsgdm"] - limits["mixed-momentum"]).max() > 0.01
 assert sent.tolist() == [2 * 2 * 4 * SIZE] * N
-(summary,) = summaries
-assert summary["label"] == "CCL + mixed-momentum" and np.isfinite(summary["cross_entropy"])
+(last,) = curves["CCL + mixed-momentum"]
+assert last["local_accuracy_mean"] > 0.15
 # Models of 10,250 parameters and as much momentum, class sums and counts, to two neighbours.
-assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2_600)
+assert last["bytes_sent"] == last["step"] * 2 * (2 * 41_000 + 2_600)
 """,
         2,
     ),

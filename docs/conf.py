@@ -1,0 +1,87 @@
+"""The Sphinx configuration of the documentation site.
+
+    sphinx-build -W -c docs . build/site
+
+The repository's root is the source directory, so the relative links of the Markdown files work both
+on the site and in a checkout. A broken link is a warning, which -W turns into an error.
+"""
+
+import pkgutil
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from sphinx.application import Sphinx
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(ROOT))
+
+project = "ccl_jax"
+release = pkgutil.resolve_name("ccl_jax:__version__")
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+root_doc = "README"
+include_patterns = ["*.md", "docs/*.md", "experiments/results/*/*.md"]
+html_theme = "furo"
+html_show_copyright = False
+html_copy_source = False
+myst_heading_anchors = 4
+default_role = "code"
+autodoc_typehints = "none"
+autodoc_member_order = "bysource"
+autodoc_inherit_docstrings = False
+napoleon_use_ivar = True
+
+# Pages that are not listed here follow in alphabetical order.
+FIRST_PAGES = ("library", "api", "method", "running", "data")
+API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
+
+
+def navigation() -> str:
+    """The hidden table of contents from which the sidebar is built."""
+    pages = [*FIRST_PAGES, *sorted(page.stem for page in (ROOT / "docs").glob("*.md"))]
+    entries = [f"docs/{page}" for page in dict.fromkeys(pages)]
+    entries += sorted(page.stem for page in ROOT.glob("*.md") if page.stem != root_doc)
+    return "\n```{toctree}\n:hidden:\n\n" + "\n".join(entries) + "\n```\n"
+
+
+def autodoc_directive(name: str) -> str:
+    """The directive that renders the docstring of a public name."""
+    target = pkgutil.resolve_name(name)
+    if not isinstance(target, type):
+        return f".. autofunction:: {name}\n"
+    # Fields are described by the Attributes section of the class.
+    fields = ", ".join(getattr(target, "__annotations__", {}))
+    return f".. autoclass:: {name}\n   :members:\n   :exclude-members: {fields or '__init__'}\n"
+
+
+def with_reference(section: str) -> str:
+    """Appends the documentation of all names in a section's table, and links the table to it."""
+    directives = "\n".join(map(autodoc_directive, API_ROW.findall(section)))
+    if not directives:
+        return section
+    return API_ROW.sub(r"| {py:obj}`\1` |", section) + f"\n```{{eval-rst}}\n{directives}```\n\n"
+
+
+def extend_page(app: Sphinx, page: str, source: list[str]) -> None:
+    """Adds the parts of a page that only the site has."""
+    if page == root_doc:
+        source[0] += navigation()
+    elif page == "docs/api":
+        source[0] = "".join(map(with_reference, re.split(r"(?m)^(?=## )", source[0])))
+    elif page.startswith("experiments/"):
+        # The results of studies are reached by links, not from the sidebar.
+        title = "" if source[0].startswith("# ") else f"# {Path(page).parent.name}\n\n"
+        source[0] = f"---\norphan: true\n---\n{title}{source[0]}"
+
+
+def copy_index(app: Sphinx, error: Exception | None) -> None:
+    """Makes the README the site's front page."""
+    front_page = Path(app.outdir, f"{root_doc}.html")
+    if error is None and front_page.exists():
+        shutil.copyfile(front_page, front_page.with_name("index.html"))
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("source-read", extend_page)
+    app.connect("build-finished", copy_index)
