@@ -41,20 +41,32 @@ GossipRate: TypeAlias = optax.ScalarOrSchedule
 
 
 class Algorithm(NamedTuple):
-    """A decentralized optimization method.
+    """A decentralized optimization algorithm, as pure functions of stacked pytrees.
+
+    Every leaf of `params` has a leading agents axis. Every leaf of the state is a scalar or has one,
+    too. The functions exchange values only through `comm`, the `Round` of the step.
 
     Attributes:
-      init: `init(params, talk) -> state`; state is a pytree of arrays. `talk` is any round and tells
-        the degree, for states that keep something for every neighbour.
-      communicate: `communicate(params, state, talk, lr) -> (eval_params, state, models)`: the exchange
-        before the gradient. `eval_params` is where the gradient is taken; `models` is the `Message`
-        by which neighbours know each other's models, or None if the method sends no models.
-      update: `update(grads, eval_params, state, talk, lr) -> (params, state)`: the local step.
-      combine: For cross-gradient methods, else None. `combine(grads, cross, state, talk) ->
-        (grads, state)`, called between gradient and update; `cross` has leaves
-        `[agents, degree, ...]`: the gradient of neighbour d's model on the agent's own data.
-      models: `models(params, state) -> params`: the models in use, where they differ from what is
-        sent (push-sum divides by its weight).
+      init: `init(params, comm) -> state`.
+      communicate: `communicate(params, state, comm, lr) -> (eval_params, state, models)`, the exchange
+        before the gradient. The gradient is taken at `eval_params`. `models` is the `Message` that
+        carried the models, from which cross-features are computed, or None if none were sent.
+      update: `update(grads, eval_params, state, comm, lr) -> (params, state)`, the local step.
+      combine: None, or for cross-gradient algorithms `combine(grads, cross, state, comm) ->
+        (grads, state)`, which is called before `update`. `cross` has leaves `[agents, degree, ...]`:
+        the gradients of the neighbours' models on the agent's own batch.
+      models: `models(params, state) -> params`, the models to evaluate. They differ from `params` only
+        in push-sum, which divides by a weight.
+
+    Example:
+      >>> def communicate(params, state, comm, lr):
+      ...     models = comm.send("params", params)
+      ...     return comm.mix(models), state, models
+      >>> def update(grads, mixed, state, comm, lr):
+      ...     return jax.tree.map(lambda x, g: x - lr * jnp.sign(g), mixed, grads), state
+      >>> method = ccl_jax.algorithms.Algorithm(lambda params, comm: (), communicate, update)
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> init, step = ccl_jax.make_train_step(lambda w, x: (x, x @ w), ring, method, learning_rate=0.1)
     """
 
     init: Callable[..., PyTree]
@@ -89,18 +101,30 @@ def advance(
     gradient: Callable[[PyTree, Message | None], tuple[PyTree, Any]],
     cross_gradient: Callable[[Message], PyTree] | None = None,
 ) -> Advance:
-    """One step of a method: exchange, gradient, local step.
+    """Takes one step of an algorithm on any objective: exchange, gradient, local update.
 
     Args:
-      algorithm: The method.
-      params: What agents send, leaves `[agents, ...]`.
-      state: Of the method.
-      talk: The round of the step.
-      lr: Scalar learning rate.
-      gradient: `gradient(eval_params, models) -> (grads, aux)`: every agent's gradient on its own
-        data, with the models as neighbours know them (None if the method sends none).
-      cross_gradient: `cross_gradient(models) -> grads [agents, degree, ...]`: gradients of the
-        neighbours' models on the own data; called for methods that combine them.
+      algorithm: The `Algorithm`.
+      params: The agents' parameters, with leaves `[agents, ...]`.
+      state: The algorithm's state.
+      talk: The `Round` of the step.
+      lr: The learning rate, a scalar.
+      gradient: `gradient(eval_params, models) -> (grads, aux)` computes every agent's gradient on its
+        own data. `models` is the `Message` with the agents' models, or None if none were sent.
+      cross_gradient: `cross_gradient(models) -> grads` computes the gradients of the neighbours' models
+        on each agent's data, `[agents, degree, ...]`. Only cross-gradient algorithms need it.
+
+    Returns:
+      A named tuple of the new `params`, the new `state`, the `grads` that were used, and `aux`.
+
+    Example:
+      >>> dsgd = ccl_jax.algorithms.create("dsgd", weight_decay=0.0)
+      >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
+      >>> x, optima = jnp.zeros(4), jnp.array([2.0, 4.0, 6.0, 8.0])
+      >>> def gradient(x, models):
+      ...     return x - optima, None
+      >>> print(ccl_jax.algorithms.advance(dsgd, x, dsgd.init(x, comm), comm, 0.5, gradient).params)
+      [1. 2. 3. 4.]
     """
     before = params, state
     eval_params, state, models = _phases.communicate(algorithm, params, state, talk, lr)
@@ -113,23 +137,29 @@ def advance(
 
 @dataclasses.dataclass(frozen=True)
 class Capabilities:
-    """How a method talks, and what it bears: declared where it is registered.
+    """The network conditions that an algorithm supports, declared when it is registered.
 
-    A reason is a text that follows the method's name in an error; "" where there is none.
+    Unsupported settings are rejected with an error. A field that holds a reason is a phrase that
+    follows the algorithm's name in that error; an empty string means that there is no restriction.
 
     Attributes:
-      how: "gossip" if it mixes, "average" over all agents, "relay" along a tree, "none".
-      rarely: Whether agents may work alone for some steps between exchanges.
-      by_chance: Whether a coin then decides in every step if there is an exchange.
-      uncompressed: Why the network must not compress what it sends.
-      lossless: Why it needs every message to arrive; may be a function of the hyper-parameters.
-      keeps_sums: Whether sums over all agents must stay what they are, which old messages break.
-      adds_up: Whether it adds up what it receives from step to step and no gradient pulls that back, so
-        that noise on messages has no bound: trackers, corrections, the weights of push-sum.
-      unmixed: Whether its gradient is always taken at the model before it is mixed.
-      noiseless: Why its messages must not get noise, if not for `adds_up`.
-      float64: Whether it needs float64, which TPUs do not have; what their compiler puts in its place
-        has not been seen to be enough.
+      how: "gossip" if it mixes, "average" for an all-reduce, "relay" along a tree, or "none".
+      rarely: Whether it supports local steps between exchanges.
+      by_chance: Whether these exchanges happen at random steps.
+      uncompressed: The reason why its messages must not be compressed.
+      lossless: The reason why no message may be dropped, or a function of the hyperparameters that
+        returns the reason.
+      keeps_sums: Whether it relies on a conserved sum over all agents, which stale messages break.
+      adds_up: Whether it accumulates received values, so that noise would grow without bound, as in
+        gradient tracking, bias correction and push-sum.
+      unmixed: Whether it always takes the gradient before mixing.
+      noiseless: Any other reason why its messages must be free of noise.
+      float64: Whether it needs float64, which TPUs do not have.
+
+    Example:
+      >>> capabilities = ccl_jax.algorithms.Capabilities(lossless="needs all of its neighbours")
+      >>> capabilities.how, capabilities.rarely
+      ('gossip', True)
     """
 
     how: Literal["gossip", "average", "relay", "none"] = "gossip"
@@ -231,22 +261,34 @@ def register(
     capabilities: Capabilities | None = None,
     **fixed: Any,
 ) -> Callable[[Callable[..., Algorithm]], Callable[..., Algorithm]]:
-    """Decorator that enters a builder into the registry, possibly under several names.
+    """Registers an algorithm under a name, for `make_train_step`, `Config` and the commands.
+
+    The decorated function returns an `Algorithm`. Its arguments are the hyperparameters, and all of
+    them need defaults.
 
     Args:
-      name: The method's name in tables and on the command line.
-      summary: One line that says what it does.
-      reference: Citation.
-      graph: What it needs of the graph, in words.
-      check: The same, as code: one function or several.
+      name: The algorithm's name.
+      summary: One line that describes it.
+      reference: Its citation.
+      graph: Its requirements on the graph, in words.
+      check: One or several functions `check(topology, hyperparameters)` that raise a ValueError for an
+        unsuitable graph.
       stochastic: "row", or "column" for push-sum.
-      capabilities: How it talks and what it bears. Without it, settings that not every method bears
-        (local steps, several gossip steps, compression, faults, noise, exact averages) are refused.
-      **fixed: Hyper-parameters that this name fixes.
+      capabilities: Its `Capabilities`. Without them, local steps, several gossip steps, compression,
+        faults, noise and exact averages are rejected.
+      **fixed: Hyperparameters whose values this name fixes.
+
+    Returns:
+      A decorator that returns the function unchanged.
 
     Raises:
-      ValueError: Another module has a method of that name, a hyper-parameter has no default, or an
-        argument is not what it must be.
+      ValueError: If another module has registered the name, or a hyperparameter has no default.
+
+    Example:
+      >>> @ccl_jax.algorithms.register("lazy-sgd", summary="half a gossip step", reference="none")
+      ... def lazy_sgd(*, momentum=0.5):
+      ...     return ccl_jax.algorithms.create("dsgdm", momentum=momentum, gossip_rate=0.5)
+      >>> algorithm = ccl_jax.algorithms.create("lazy-sgd", momentum=0.9)
     """
     choice(f"stochastic of {name}", stochastic, ("row", "column"))
     if not (capabilities is None or isinstance(capabilities, Capabilities)):
@@ -276,15 +318,23 @@ def register(
 
 
 def create(name: str, **hyperparameters: Any) -> Algorithm:
-    """Builds a method by name.
+    """Builds a registered algorithm.
 
     Args:
-      name: A key of `REGISTRY`.
-      **hyperparameters: Overrides of `REGISTRY[name].hyperparameters`.
+      name: Its name. `python -m experiments.methods` lists all names and hyperparameters.
+      **hyperparameters: Values that replace the defaults.
+
+    Returns:
+      The `Algorithm`.
 
     Raises:
-      ValueError: Unknown name or hyper-parameter, a value of the wrong kind, or a function that cannot
-        be called as `Algorithm` says.
+      ValueError: If the name or a hyperparameter is unknown, or a value is out of range.
+
+    Example:
+      >>> algorithm = ccl_jax.algorithms.create("qg-dsgdm-n", momentum=0.9, gossip_rate=0.5)
+      >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
+      >>> algorithm.init(jnp.zeros((4, 3)), comm).momentum.shape
+      (4, 3)
     """
     return get(name).make(**hyperparameters)
 

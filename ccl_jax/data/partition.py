@@ -34,11 +34,19 @@ from ccl_jax.randomness import Stream, check_seed, generator
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Partition:
-    """The training samples of each agent: at least one each, and none held twice.
+    """The training samples of each agent.
 
     Attributes:
-      name: What to call it in results.
-      indices: For each agent an integer array `[n_i]` of positions in the training set.
+      name: The name shown in results.
+      indices: For each agent, an integer array `[n_i]` of positions in the training set.
+
+    Raises:
+      ValueError: If an agent has no sample, or a sample belongs to two agents.
+
+    Example:
+      >>> partition = ccl_jax.data.partition.Partition("mine", (np.array([0, 2]), np.array([1])))
+      >>> partition.agents, partition.sizes.tolist()
+      (2, [2, 1])
     """
 
     name: str
@@ -312,10 +320,38 @@ def make(
     classes_per_agent: int = 2,
     users: np.ndarray | None = None,
 ) -> Partition:
-    """Builds a partition by name, one of `NAMES`.
+    """Divides a training set among agents.
 
-    "dirichlet" takes alpha, "dirichlet-clean" this and min_samples, "shards" and "classes" theirs, and
-    "users" and "sites" the user or site of each sample, `users [n]`.
+    Args:
+      name: The kind of partition.
+
+        - "dirichlet": the label skew of the published experiments, with shards of equal size.
+        - "dirichlet-clean": each class is divided by its own Dirichlet draw, so sizes differ.
+        - "iid": shuffled and divided evenly.
+        - "shards": sorted by class and cut into shards, of which each agent gets a few.
+        - "classes": each agent holds a fixed number of classes.
+        - "users": each agent holds all samples of its users.
+        - "sites": like "users", but agents share a site if there are more agents than sites.
+      labels: `[n]` integer class indices.
+      agents: The number of agents.
+      alpha: The concentration, which both Dirichlet partitions require. 0.1 is heterogeneous, and 100
+        is nearly IID.
+      seed: The seed, from 0 to 2**32 - 1.
+      min_samples: The smallest shard of "dirichlet-clean".
+      shards_per_agent: The number of shards per agent for "shards".
+      classes_per_agent: The number of classes per agent for "classes".
+      users: `[n]` integers or strings, the user or site of each sample, for "users" and "sites".
+
+    Returns:
+      The `Partition`.
+
+    Raises:
+      ValueError: If the name is unknown, or an argument is missing or out of range.
+
+    Example:
+      >>> labels = np.arange(100) % 10
+      >>> ccl_jax.data.partition.make("dirichlet", labels, 4, alpha=0.1, seed=0).sizes.tolist()
+      [25, 25, 25, 25]
     """
     if alpha is None and name in ("dirichlet", "dirichlet-clean"):
         raise ValueError(
@@ -348,16 +384,39 @@ NAMES = tuple(_BUILDERS)
 
 
 def class_counts(partition: Partition, labels: np.ndarray, num_classes: int) -> np.ndarray:
-    """`[agents, num_classes]` number of samples of each class, by labels `[n]`, that agents hold."""
+    """Counts each agent's samples by class.
+
+    Args:
+      partition: The `Partition`.
+      labels: `[n]` integer class indices.
+      num_classes: The number of classes.
+
+    Returns:
+      `[agents, num_classes]` integers.
+
+    Example:
+      >>> labels = np.array([0, 0, 1, 1])
+      >>> partition = ccl_jax.data.partition.Partition("mine", (np.array([0, 1, 2]), np.array([3])))
+      >>> ccl_jax.data.partition.class_counts(partition, labels, 2).tolist()
+      [[2, 1], [0, 1]]
+    """
     held = [np.bincount(np.asarray(labels)[i], minlength=num_classes) for i in partition.indices]
     return np.stack(held)
 
 
 def label_divergence(counts: np.ndarray) -> float:
-    """Mean over all pairs of agents of the total variation distance of their label distributions.
+    """Measures how much the agents' label distributions differ.
 
-    0 where all agents have one distribution, or there is only one agent; 1 where no two share a class.
-    `counts [agents, classes]` has a sample of every agent.
+    Args:
+      counts: `[agents, classes]`, the result of `class_counts`.
+
+    Returns:
+      The mean total variation distance over all pairs of agents. It is 0 if all distributions are equal
+      or there is only one agent, and 1 if no two agents share a class.
+
+    Example:
+      >>> ccl_jax.data.partition.label_divergence(np.array([[5, 5], [0, 10]]))
+      0.5
     """
     agents = len(counts)
     if agents == 1:

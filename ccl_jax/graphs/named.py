@@ -185,15 +185,32 @@ def register(
     agents: int | None = None,
     weighs: bool = False,
 ) -> Callable[..., Any]:
-    """Decorator that enters a builder of edge counts into `GRAPHS`; arguments as the fields of `Graph`.
+    """Registers a graph under a name, for `graphs.make`, `Config` and the commands.
+
+    The decorated function maps the number of agents, and any options, to an integer array
+    `[agents, agents]` or `[rounds, agents, agents]` whose entry (i, j) counts the edges from j to i.
+    The diagonal is ignored. If the function has an argument `seed`, it gets the seed.
+
+    Args:
+      usage: The name, followed by its options in capitals, such as "blocks:SIZE".
+      summary: One line that describes the graph.
+      parse: A function that converts the text after "name:" to a dictionary of options.
+      example: A complete name with options, for error messages.
+      agents: The number of agents, if the graph has a fixed size.
+      weighs: Whether the function returns mixing matrices instead of edge counts.
+
+    Returns:
+      A decorator that returns the function unchanged.
 
     Raises:
-      ValueError: Another module has a graph of that name.
+      ValueError: If another module has registered the name.
 
     Example:
-      >>> @register("ladder", summary="two chains with rungs between them")
-      ... def ladder(agents: int) -> np.ndarray:
-      ...     return static.edge_counts(nx.ladder_graph(agents // 2))
+      >>> @ccl_jax.graphs.register("ladder", summary="two chains with rungs between them")
+      ... def ladder(agents):
+      ...     return nx.to_numpy_array(nx.ladder_graph(agents // 2), dtype=int)
+      >>> ccl_jax.graphs.make("ladder", 8).degree
+      3
     """
 
     def enter(build: Callable[..., np.ndarray]) -> Callable[..., np.ndarray]:
@@ -219,25 +236,31 @@ def make(
     seed: int = 0,
     **options: Any,
 ) -> Topology:
-    """Builds a named graph with weights.
+    """Builds a named graph with mixing weights.
 
     Args:
-      name: A key of `GRAPHS`, with its options if it has any: "ring", "torus:4x8".
-      agents: Number of agents, at least 1.
-      weights: A key of `weights.WEIGHTS`. Graphs with weights of their own keep them ("uniform") or
-        halve every step ("lazy").
-      stochastic: "row" for averaging; "column" for push-sum, where uniform weights are
+      name: A name with its options, such as "ring", "chain", "star", "full", "torus:4x8" or
+        "one-peer-exponential". `python -m experiments.topologies --help` lists all names.
+      agents: The number of agents, at least 1.
+      weights: "uniform" (1 / (degree + 1)), "metropolis", "lazy" ((I + W) / 2) or "lazy-metropolis".
+        A graph that defines its own weights accepts only "uniform", which keeps them, and "lazy".
+      stochastic: "row" for averaging, or "column" for push-sum, where uniform weights are
         1 / (out-degree + 1) of the sender.
-      seed: For graphs that are random.
-      **options: Options by keyword, as the builder of the graph calls them (`size=(4, 8)`); they
-        win over those in the name.
+      seed: The seed of a random graph.
+      **options: The graph's options as keywords, such as `size=(4, 8)`. They override the name's.
 
     Returns:
-      A connected topology called `name`.
+      A connected `Topology`.
 
     Raises:
-      ValueError: Unknown names, a graph that does not fit the number of agents, a file that cannot
-        be used, or a disconnected graph.
+      ValueError: If the name is unknown, the graph does not fit the number of agents, its file cannot
+        be read, or it is not connected.
+
+    Example:
+      >>> print(ccl_jax.graphs.make("ring", 4).weights[0, 0].round(2))
+      [0.33 0.33 0.   0.33]
+      >>> ccl_jax.graphs.make("one-peer-exponential", 8).rounds
+      3
     """
     built = _build(name, agents, seed, **options)
     if not GRAPHS[name.partition(":")[0]].weighs:
@@ -260,18 +283,25 @@ def from_networkx(
     weights: str = "uniform",
     stochastic: Stochastic = "row",
 ) -> Topology:
-    """Builds a topology from any networkx graph; agents are its nodes in sorted order.
+    """Builds a topology from a networkx graph, whose nodes in sorted order are the agents.
 
     Args:
-      graph: The graph. A directed edge (j, i) means that j sends to i; parallel edges count each;
-        self-loops and edge attributes are ignored. Nodes that are texts of digits are sorted as
-        numbers.
-      name: What to call it.
-      weights: A key of `weights.WEIGHTS`.
+      graph: The graph. A directed edge (j, i) means that j sends to i. Parallel edges count separately;
+        self-loops and edge attributes are ignored. Nodes that are strings of digits sort as numbers.
+      name: The name shown in results.
+      weights: The mixing weights, as for `make`.
       stochastic: "row", or "column" for push-sum.
 
+    Returns:
+      The `Topology`.
+
     Raises:
-      ValueError: The graph is empty or disconnected, or the weights do not fit.
+      ValueError: If the graph is empty or not connected, or the weights do not suit it.
+
+    Example:
+      >>> club = ccl_jax.graphs.from_networkx(nx.karate_club_graph(), weights="metropolis")
+      >>> club.agents, club.doubly_stochastic
+      (34, True)
     """
     if len(graph) == 0:
         raise ValueError(f"{name}: the graph has no nodes; give one with at least one agent")
@@ -281,12 +311,19 @@ def from_networkx(
 def describe(graph: Topology) -> dict[str, Any]:
     """Measures a topology.
 
+    Args:
+      graph: The `Topology`.
+
     Returns:
-      name, agents, rounds; degree_min, degree_mean, degree_max: neighbours received from, over
-      agents and rounds; edges: mean number a round (an undirected one counts once); directed,
-      doubly_stochastic; spectral_gap (of a whole period) and smallest_eigenvalue (of any round);
-      diameter: rounds of gossip, from round 0 on, until information from every agent has reached every
-      other (for a static graph its diameter; None if that never happens).
+      A dictionary with `name`, `agents`, `rounds`, `directed` and `doubly_stochastic`; `degree_min`,
+      `degree_mean` and `degree_max`, the in-degrees over all agents and rounds; `edges`, the mean number
+      per round; `spectral_gap` of a whole period; `smallest_eigenvalue` of any round; and `diameter`,
+      the number of rounds until every agent has influenced every other, or None if that never happens.
+
+    Example:
+      >>> facts = ccl_jax.graphs.describe(ccl_jax.graphs.make("ring", 8))
+      >>> facts["edges"], facts["diameter"], round(facts["spectral_gap"], 3)
+      (8.0, 4, 0.195)
     """
     degrees = graph.mask.sum(axis=2)
     return {

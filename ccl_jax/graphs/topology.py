@@ -38,21 +38,26 @@ class Edges(NamedTuple):
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False)
 class Topology:
-    """A communication graph with mixing weights, static or changing from round to round.
+    """A communication graph with mixing weights, either static or time-varying.
 
-    Build one with `from_neighbors`, `from_matrix` or a function of `ccl_jax.graphs`.
+    Build one with `graphs.make`, `graphs.from_matrix` or `graphs.from_networkx`. It is immutable, and
+    can be an argument of a jitted function, where it is static.
 
     Attributes:
-      name: What to call it in results.
-      weights: `[rounds, agents, agents]` float64 mixing matrices W.
-      incoming: Edges over which each agent receives; `incoming.peers` is the neighbour table N_i.
-      outgoing: The same edges seen from the sender. In an undirected graph both are equal, as
-        tables list peers in increasing order.
-      stochastic: Whether the rows of W sum to 1 (averaging) or its columns (push-sum).
+      name: The name shown in results.
+      weights: `[rounds, agents, agents]` float64, the mixing matrices. `weights[r, i, j]` is the weight
+        that agent i gives to agent j in round r. A static graph has one round.
+      incoming: Padded tables of the edges over which each agent receives.
+      outgoing: The same edges, listed by sender.
+      stochastic: "row" if the rows of the matrices sum to 1, or "column" for push-sum.
 
     Raises:
-      ValueError: W is not square, has a negative or non-finite entry, or a row (column) that does
-        not sum to 1.
+      ValueError: If a matrix is not square, has a negative or non-finite entry, or is not stochastic.
+
+    Example:
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> ring.agents, ring.degree, ring.neighbors[0].tolist()
+      (4, 2, [[1, 3], [0, 2], [1, 3], [0, 2]])
     """
 
     name: str
@@ -113,7 +118,7 @@ class Topology:
 
     @functools.cached_property
     def connected(self) -> bool:
-        """Whether news of every agent reaches every other over the rounds together."""
+        """Whether the union of all rounds is strongly connected."""
         reach = (self.adjacency.sum(axis=0) > 0) | np.eye(self.agents, dtype=bool)
         for _ in range(max(1, int(np.ceil(np.log2(max(2, self.agents)))))):
             reach = (reach.astype(np.float64) @ reach.astype(np.float64)) > 0
@@ -223,16 +228,23 @@ def from_neighbors(
 
 
 def from_matrix(name: str, weights: np.ndarray, *, stochastic: Stochastic = "row") -> Topology:
-    """Builds a topology from mixing matrices: agent i receives from j where W[i, j] is not 0.
+    """Builds a topology from mixing matrices; agent i receives from agent j if `W[i, j]` is not 0.
 
     Args:
-      name: What to call it.
-      weights: `[agents, agents]` or `[rounds, agents, agents]` real numbers; a sparse matrix of
-        SciPy, too.
-      stochastic: "row", or "column" for push-sum.
+      name: The name shown in results.
+      weights: `[agents, agents]` or `[rounds, agents, agents]` non-negative numbers, or a SciPy sparse
+        matrix.
+      stochastic: "row" if the rows sum to 1, or "column" for push-sum.
+
+    Returns:
+      The `Topology`.
 
     Raises:
-      ValueError: They are no array of real numbers, or as `Topology`.
+      ValueError: If the weights are not square, stochastic matrices of real numbers.
+
+    Example:
+      >>> ccl_jax.graphs.from_matrix("pair", [[0.75, 0.25], [0.25, 0.75]]).spectral_gap
+      0.5
     """
     weights = _real(name, weights)
     weights = weights[None] if weights.ndim == 2 else weights

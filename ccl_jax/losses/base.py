@@ -36,13 +36,19 @@ DISTANCES: dict[str, Distance] = {
 
 
 class Own(NamedTuple):
-    """An agent's forward pass on its own batch.
+    """One agent's forward pass on its own batch, the first argument of a feature loss.
 
     Attributes:
       features: `[batch, F]` float32.
       logits: `[batch, classes]` float32.
       labels: `[batch]` int32.
       mask: `[batch]` bool, False for padding.
+
+    Example:
+      >>> features, mask = jnp.array([[1.0, 2.0], [9.0, 9.0]]), jnp.array([True, False])
+      >>> own = ccl_jax.losses.Own(features, features, jnp.array([0, 1]), mask)
+      >>> print(ccl_jax.losses.masked_mean(own.features.sum(axis=-1), own.mask))
+      3.0
     """
 
     features: jax.Array
@@ -164,11 +170,36 @@ def register(
     apart: tuple[str, ...] | None = None,
     memory: Callable[[Own], PyTree] | None = None,
 ) -> Callable[..., Any]:
-    """Decorator that enters a loss into the registry; arguments as the fields of `FeatureLoss`.
+    """Registers a feature loss under a name, for `make_train_step`, `Config` and the commands.
+
+    The decorated function is `loss(own, received, distance, **options) -> scalar` for one agent. `own`
+    is its forward pass (`Own`), `received` has one entry for each need, and `distance(a, b)` maps two
+    `[batch, F]` arrays to `[batch]`. Keyword arguments with defaults are the options of the loss.
+
+    Args:
+      name: The name of the loss.
+      needs: The inputs that it needs: "neighbor_features", "neighbor_logits", "class_sums",
+        "neighbor_prototypes", "previous_features" or "mixed_features". docs/losses.md has their shapes.
+      summary: One line that describes it.
+      reference: Its citation.
+      apart: Its needs if there are local steps between exchanges; None for the same needs.
+      memory: `memory(own) -> pytree` returns the initial state of a stateful loss. The loss then reads
+        `received["memory"]` and returns `(scalar, new state)`.
+
+    Returns:
+      A decorator that returns the function unchanged.
 
     Raises:
-      ValueError: Another module has a loss of that name, needs are a text, or a function cannot be
-        called as `FeatureLoss` says.
+      ValueError: If another module has registered the name, or a function has another signature.
+
+    Example:
+      >>> @ccl_jax.losses.register("sparse", summary="l1 norm of the features", reference="none")
+      ... def sparse(own, received, distance):
+      ...     return ccl_jax.losses.masked_mean(jnp.abs(own.features).sum(axis=-1), own.mask)
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> init, step = ccl_jax.make_train_step(
+      ...     lambda w, x: (x, x @ w), ring, learning_rate=0.1, feature_losses={"sparse": 0.01}
+      ... )
     """
     for argument, names in {"needs": needs, "apart": apart or ()}.items():
         if isinstance(names, str):
@@ -204,7 +235,19 @@ def get(name: str) -> FeatureLoss:
 
 
 def masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
-    """Mean of `values [batch]` where `mask [batch]`; 0 when nothing is left."""
+    """Computes the mean over the samples that are not padding.
+
+    Args:
+      values: `[batch]`, one value per sample.
+      mask: `[batch]` bool, False for padding.
+
+    Returns:
+      A scalar; 0 if all samples are padding.
+
+    Example:
+      >>> print(ccl_jax.losses.masked_mean(jnp.array([1.0, 3.0, 99.0]), jnp.array([True, True, False])))
+      2.0
+    """
     if values.ndim > mask.ndim:
         # No error: programs may have given `[neighbors, batch]`, for the sum of their means.
         warnings.warn(

@@ -30,20 +30,29 @@ from ccl_jax.graphs.topology import Edges
 
 @dataclasses.dataclass(frozen=True)
 class Faults:
-    """How often what fails.
+    """The rates at which links and agents fail.
+
+    The weight of a dropped message goes to the receiver's own model, or stays with the sender in
+    push-sum. The faults of a step depend only on the seed, the step and the faults of the step before.
 
     Attributes:
-      drop: Probability that a link is bad in a step, in [0, 1).
-      drop_burst: Mean number of steps that it then stays bad; None makes steps independent.
+      drop: The probability that a link drops its messages in a step, in [0, 1).
+      drop_burst: The mean length of a link failure in steps. None makes the steps independent.
       one_way: Whether the two directions of a link fail independently.
-      offline: Share of the time that an agent is offline, in [0, 1).
-      offline_length: Mean number of steps that it then stays offline, at least 1.
-      straggle: Probability that an agent lags in a step, in [0, 1].
-      delay: How many exchanges ago it had what it then sends, at least 1; every gossip step is one.
-      seed: Seed of the run.
+      offline: The fraction of time that an agent is offline, in [0, 1). An offline agent neither
+        trains nor communicates.
+      offline_length: The mean number of steps that an agent stays offline, at least 1.
+      straggle: The probability that an agent sends stale parameters in a step, in [0, 1].
+      delay: The age of stale parameters in gossip rounds, at least 1.
+      seed: The seed of the faults.
 
     Raises:
-      ValueError: A number out of range.
+      ValueError: If a number is out of range.
+
+    Example:
+      >>> faults = ccl_jax.Faults(drop=0.3, drop_burst=5, offline=0.1, offline_length=20)
+      >>> faults.any
+      True
     """
 
     drop: float = 0.0

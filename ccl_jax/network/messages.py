@@ -14,14 +14,20 @@ PyTree = Any
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Message:
-    """Values that every agent has sent to its neighbours; made by `Round.send`.
+    """Values that every agent has sent to its neighbours, as returned by `Round.send`.
 
     Attributes:
-      own: What the senders have, leaves `[agents, ...]`.
-      known: What receivers know of it, likewise; the same where the channel is exact.
-      channel: What it went through; None for a pair of messages that went through different ones.
-      name: What it was sent as; None for what is derived from a message.
-      sources: Names of the messages that it is made of.
+      own: The senders' exact values, with leaves `[agents, ...]`.
+      known: The values as received, after compression, noise or delay.
+      channel: The channel that carried them; None for a pair of messages from different channels.
+      name: The name under which they were sent; None for a message derived by `map` or `join`.
+      sources: The names of the messages from which this one is derived.
+
+    Example:
+      >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 3)).round(0)
+      >>> message = comm.send("x", jnp.array([1.0, -2.0, 3.0]))
+      >>> comm.gather(message.map(jnp.abs)).tolist()
+      [[2.0, 3.0], [1.0, 3.0], [1.0, 2.0]]
     """
 
     own: PyTree
@@ -31,15 +37,15 @@ class Message:
     sources: tuple[str, ...] = dataclasses.field(default=(), metadata={"static": True})
 
     def map(self, fn: Callable[[PyTree], PyTree]) -> "Message":
-        """What sender and receivers each make of the message: nothing more is sent.
+        """Applies a function to the sent and the received values, without sending anything.
 
         Args:
-          fn: A function of the stacked values, as push-sum's division by the weight that came along.
+          fn: A function of the stacked values, such as push-sum's division by its weight.
         """
         return dataclasses.replace(self, own=fn(self.own), known=fn(self.known), name=None)
 
     def join(self, other: "Message") -> "Message":
-        """The pair of two messages."""
+        """Returns a message whose values are the pair of both messages' values."""
         own, known = (self.own, other.own), (self.known, other.known)
         channel = self.channel if self.channel == other.channel else None
         return Message(own, known, channel, None, self.sources + other.sources)

@@ -15,13 +15,52 @@ from ccl_jax.network.setup import Setup
 
 
 class Network(Setup):
-    """A graph on which agents communicate; its arguments are those of `Setup`."""
+    """A graph together with the compression, faults and noise of its messages.
+
+    `make_train_step` and the trainer build the network themselves. Build one to run an algorithm with
+    `algorithms.advance`, or to test it.
+
+    Args:
+      topology: The graph and its mixing weights.
+      compressor: The result of `ccl_jax.network.compression.make`, or None. Neighbours keep a copy of
+        each message and receive the compressed difference, as in CHOCO-SGD (arXiv:1902.00340).
+      faults: The `Faults`, or None.
+      local_steps: The number of steps per exchange.
+      gossip_steps: The number of gossip rounds per exchange.
+      message_noise: The standard deviation of Gaussian noise on messages.
+      noise_seed: The seed of that noise.
+      compression_start: The initial copy of a compressed message: "model" or "zero".
+      coins: A seed for exchanges at random steps, with probability `1 / local_steps`. None exchanges
+        in every `local_steps`-th step.
+      average_from: The step from which `Round.mix` is the exact mean over all agents, or None.
+      mixing: "dense" (an einsum), "sparse" (neighbour by neighbour) or "auto".
+      devices: The number of devices. With more than one, call `round` inside `shard_step`.
+      sites: Whether data must stay on their device, and messages may reach only neighbours.
+
+    Raises:
+      ValueError: If a value is out of range, or if compression is combined with dropped messages or a
+        time-varying graph.
+
+    Example:
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> network = ccl_jax.network.Network(ring, faults=ccl_jax.Faults(drop=0.5))
+      >>> @jax.jit
+      ... def step(x, memory, t):
+      ...     comm = network.round(t, memory)
+      ...     return comm.mix(comm.send("x", x)), comm.memory()
+      >>> x = jnp.array([0.0, 3.0, 6.0, 9.0])
+      >>> memory = network.start(lambda comm: comm.send("x", x))
+      >>> for t in range(100):
+      ...     x, memory = step(x, memory, t)
+      >>> print(x.round(2))
+      [4.5 4.5 4.5 4.5]
+    """
 
     def start(self, say: Callable[[Round], Any]) -> Memory:
-        """The memory before the first step.
+        """Returns the network's memory before the first step.
 
         Args:
-          say: `say(round)` does all the talking of one step; it is traced for shapes, and not run.
+          say: `say(round)` sends all messages of one step. It is traced for shapes and is not run.
         """
 
         def remember() -> Memory:
@@ -33,11 +72,11 @@ class Network(Setup):
 
     @accepts_old_form("empty_memory", memory=Memory)
     def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
-        """The communication of one step.
+        """Returns the `Round` of one step.
 
         Args:
-          step: Steps done so far; a graph over time repeats after its last round.
-          memory: What the round of the step before returned from `Round.memory`, or `start`. Without
-            it everything that is sent is new to its receivers.
+          step: The number of steps done. A time-varying graph repeats after its last round.
+          memory: The result of the previous round's `Round.memory`, or of `start`. With compression or
+            faults it must be passed; otherwise their state starts anew in every step.
         """
         return Round(self, step, memory)

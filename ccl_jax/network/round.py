@@ -46,18 +46,27 @@ PyTree = Any
 
 
 class Round:
-    """The communication of one step, as `Network.round` gives it; used inside that step.
+    """The communication of one step, as returned by `Network.round`.
 
-    All of it works on a block of agents; on one device that is everybody.
+    Algorithms exchange values only through a round, which applies compression and faults and counts
+    the bytes. On several devices, the agents axis holds only the agents of the local device.
 
     Attributes:
-      step: Scalar int32, steps done so far.
-      ids: `[agents]` int32, the numbers of the agents in this block.
-      active: Scalar bool, False in a step in which the agents work alone.
-      conditions: What works in this step.
-      incoming: `Edges` with `[agents, degree]` tables: from whom an agent receives.
-      outgoing: `Edges` with `[agents, out_degree]` tables: who listens.
-      exact: Scalar bool, whether `mix` is the mean over all agents; None where it never is.
+      step: A scalar int32, the number of steps done.
+      ids: `[agents]` int32, the numbers of the agents on this device.
+      active: A scalar bool, False in a local step without communication.
+      conditions: The links and agents that work in this step.
+      incoming: `[agents, degree]` tables of the edges over which an agent receives.
+      outgoing: `[agents, out_degree]` tables of the edges over which it sends.
+      exact: A scalar bool, whether `mix` is the mean over all agents; None if it never is.
+
+    Example:
+      >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
+      >>> message = comm.send("x", jnp.array([0.0, 3.0, 6.0, 9.0]))
+      >>> comm.mix(message).tolist()
+      [4.0, 3.0, 6.0, 5.0]
+      >>> comm.gather(message).tolist()
+      [[3.0, 9.0], [0.0, 6.0], [3.0, 9.0], [0.0, 6.0]]
     """
 
     def __init__(
@@ -100,7 +109,7 @@ class Round:
 
     @property
     def local_steps(self) -> int:
-        """Steps from exchange to exchange, K; where coins are thrown, their mean."""
+        """The number of steps per exchange; with random exchanges, its mean."""
         return self._network.local_steps
 
     @property
@@ -134,19 +143,18 @@ class Round:
         noise: bool = True,
         alike: bool = True,
     ) -> Message:
-        """Sends every agent's value to its neighbours.
+        """Sends every agent's value to its neighbours, and returns the `Message`.
 
         Args:
-          name: What it is; a channel with memory remembers it by this name.
-          tree: Leaves `[agents, ...]`.
-          compress: Whether the network's compression, if any, may be used on these values.
-          noise: Whether the network's noise, if any, may be added to values that are not compressed.
-          alike: Whether all agents send the same in the first step of a run, as their models are, so
-            that everyone knows it; not so what is made of gradients.
+          name: The name of the message. It must be unique within a step, and the same in every step.
+          tree: The values, with leaves `[agents, ...]`.
+          compress: Whether the network's compression applies to these values.
+          noise: Whether the network's noise applies to values that are not compressed.
+          alike: Whether all agents send the same value in the first step, as they do with their
+            models. Pass False for values that depend on gradients.
 
         Raises:
-          ValueError: Something else has been sent under this name in the same step, or other names
-            were in the step before.
+          ValueError: If the name was already used in this step, or differs from the previous step's.
         """
         channels = self._network.channels
         channel = channels.usual if compress else channels.exact if noise else channels.untouched
@@ -165,7 +173,7 @@ class Round:
         return message
 
     def sent(self, tree: PyTree) -> Message | None:
-        """The message by which these very arrays have been sent in this step; None if they have not."""
+        """Returns the message that carried these very arrays in this step, or None."""
         leaves = jax.tree.leaves(tree)
         for message in self._sent:
             own = jax.tree.leaves(message.own)
@@ -175,15 +183,14 @@ class Round:
 
     @accepts_old_form("bare_arrays", message=Message)
     def mix(self, message: Message) -> PyTree:
-        """Gossip: `[Wx]_i = sum_j W[i, j] x_j` for every leaf `[agents, ...]`.
+        """Gossips: returns `sum_j W[i, j] x_j` for every agent i and every leaf x of a message.
 
-        Agents use their own value exactly; see `Channel.average`. With several gossip steps the
-        average is sent again, under the same name, and mixed again. From the network's `average_from`
-        on it is the exact mean over all agents, by an all-reduce.
+        Each agent uses its own value exactly. With several gossip steps, the average is sent and mixed
+        again. From the network's step `average_from` on, the result is the mean over all agents.
 
         Raises:
-          ValueError: Several gossip steps of something that was not sent but derived, or a pair of
-            messages that went through different channels.
+          ValueError: If a derived message is mixed with several gossip steps, or if a pair of messages
+            used different channels.
         """
         gossiped = self._gossip(message)
         if self.exact is None:
@@ -197,11 +204,7 @@ class Round:
 
     @accepts_old_form("bare_arrays", message=Message)
     def approach(self, message: Message, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
-        """A part of the way to what `mix` returns.
-
-        Returns:
-          x + r and r = rate * (W - I) x.
-        """
+        """Gossips with a rate: returns `x + r` and the displacement `r = rate * (W - I) x`."""
         way = jax.tree.map(
             lambda m, x: jnp.asarray(rate, x.dtype) * (m - x), self.mix(message), message.own
         )
@@ -209,10 +212,10 @@ class Round:
 
     @accepts_old_form("bare_arrays", message=Message)
     def gather(self, message: Message) -> PyTree:
-        """Each agent's neighbours' values, as it knows them.
+        """Returns the values of each agent's neighbours, as received.
 
         Returns:
-          Leaves `[agents, degree, ...]`, 0 where there is no neighbour.
+          Leaves `[agents, degree, ...]`, zero where there is no neighbour.
         """
         self._pay_if_owed(message)
         return self._links.gather(message.known)
@@ -228,20 +231,19 @@ class Round:
     ) -> PyTree:
         """Applies each neighbour's message, such as its model, to each agent's own data.
 
-        In the protocol agent i receives x_j and computes fn(x_j, data_i), and so it is at sites. The
-        simulation gets the same numbers by letting model j visit its listeners' data, so that no model
-        is copied.
+        In the protocol, agent i receives x_j and computes `fn(x_j, data_i)`, and sites do so. A
+        simulation gets the same numbers by bringing the data to model j, so that no model is copied.
 
         Args:
           fn: `fn(value, data)` for one sender's value and one agent's data.
-          message: What was sent.
-          data: Stacked data.
-          per_sample: Whether `fn` acts on each of `data`'s samples `[batch, ...]` by itself. Those of
-            all listeners are then one larger batch, which accelerators are much faster at.
+          message: The sent values.
+          data: A pytree with leaves `[agents, ...]`.
+          per_sample: Whether `fn` treats each sample of a batch independently. The neighbours' batches
+            are then concatenated instead of vmapped, which is much faster on accelerators.
 
         Returns:
-          What `fn` returns, with leaves `[agents, degree, ...]`: entry (i, d) belongs to the message
-          of i's neighbour d and the data of i; 0 where there is no neighbour.
+          The results of `fn`, with leaves `[agents, degree, ...]`. Entry (i, d) belongs to the message
+          of i's d-th neighbour and the data of i. It is zero where there is no neighbour.
         """
         self._pay_if_owed(message)
         if self._network.sites:
@@ -258,23 +260,22 @@ class Round:
         message_bytes: int | None = None,
         unasked: bool = False,
     ) -> PyTree:
-        """Returns values to the neighbours they were made for.
+        """Sends a separate value back to each neighbour.
 
         Args:
-          name: What they are; a channel with memory remembers them by this name.
-          tree: Leaves `[agents, degree, ...]`: entry (i, d) was made by agent i for the neighbour
-            that it receives from at place d of its table.
-          compress: Whether the network's compression, if any, may be used on these values.
-          message_bytes: Size of one message, where the caller and not the network has compressed it.
-          unasked: Whether they are sent, and paid for, also where nothing was received in this step.
+          name: The name of the message, as for `send`.
+          tree: Leaves `[agents, degree, ...]`. Entry (i, d) is agent i's reply to its d-th neighbour.
+          compress: Whether the network's compression applies to these values.
+          message_bytes: The size of one reply, if the caller has already compressed it.
+          unasked: Whether a reply is also sent, and counted, if nothing arrived from that neighbour.
 
         Returns:
-          Leaves `[agents, out_degree, ...]`: entry (j, o) was made for j by its o-th listener;
-          0 where there is none. In an undirected graph out_degree is degree and the order is that
-          of `gather`.
+          Leaves `[agents, out_degree, ...]`. Entry (j, o) is the reply to j from the o-th agent that
+          receives from j, or zero if there is none. In an undirected graph the order is that of
+          `gather`.
 
         Raises:
-          ValueError: Something else has been sent under this name in the same step.
+          ValueError: If the name was already used in this step.
         """
         channels = self._network.channels
         compress = compress and message_bytes is None
@@ -291,14 +292,13 @@ class Round:
     def average(
         self, tree: PyTree, *, when: jax.Array | bool = True, over_hub: bool = False
     ) -> PyTree:
-        """The exact mean over all agents, given to each.
-
-        Counted as a ring all-reduce; over a hub, as everyone's message to it and its answers.
+        """Gives every agent the exact mean over all agents, counted as a ring all-reduce.
 
         Args:
           tree: Leaves `[agents, ...]`.
-          when: Scalar bool; where False (or when the agents work alone) the tree stays as it is.
-          over_hub: Whether the agent with most neighbours does the averaging for all.
+          when: A scalar bool. If it is False, or in a local step, the tree is returned unchanged.
+          over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
+            with the most neighbours, which answers with the mean.
         """
         size = message_bytes(tree, lead=1)
         messages = jnp.ones(self.ids.shape, jnp.int32)
@@ -313,19 +313,19 @@ class Round:
         return trees.where(when, self._links.mean(tree), tree)
 
     def measuring(self) -> Self:
-        """The same round for measurements: nothing that is said in it is sent, counted or remembered."""
+        """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
         other = copy.copy(self)
         other._measuring, other._mixed, other._reduced = True, {}, []
         return other
 
     def memory(self) -> Memory:
-        """What the next step's round has to be given."""
+        """Returns the state to pass to the next step's `Network.round`."""
         said = self._memory.messages | self._new
         kept = {name: memory for name, memory in said.items() if jax.tree.leaves(memory)}
         return Memory(self._chains, kept, jnp.zeros((), bool))
 
     def traffic(self) -> Traffic:
-        """What has been sent in this round so far."""
+        """Returns the `Traffic` of this round so far."""
         return self._ledger.traffic()
 
     def _gossip(self, message: Message) -> PyTree:

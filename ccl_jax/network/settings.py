@@ -18,8 +18,8 @@ class NetworkSettings:
     weights: str = setting("uniform", f"mixing weights: {listed(graphs.WEIGHTS)}")
     compression: str = setting(
         "none",
-        f"message compression: {listed(compressions.NAMES)}:FRACTION; a small fraction needs a "
-        "--gossip_rate of about 3 times the fraction",
+        f"message compression: {listed(compressions.NAMES)}:FRACTION; top-k needs a small "
+        "--gossip_rate: start at the fraction with qg-dsgdm and qg-dsgdm-n, otherwise at 3 times it",
     )
     drop: float = setting(0.0, "probability that a link loses its messages in a step")
     drop_burst: float | None = setting(

@@ -14,12 +14,18 @@ PyTree = Any
 
 
 class Traffic(NamedTuple):
-    """What a step sent, as (size, number) pairs so that large totals stay exact.
+    """The messages that a step sent, as sizes and counts, so that large totals stay exact.
 
     Attributes:
-      message_bytes: `[agents, exchanges]` int32, the size of one message of each exchange.
-      messages: `[agents, exchanges]` int32, how many of them each agent sent.
-      lost: `[agents, exchanges]` int32, how many of these did not arrive; None without faults.
+      message_bytes: `[agents, exchanges]` int32, the size of one message in each exchange.
+      messages: `[agents, exchanges]` int32, the number of such messages that each agent sent.
+      lost: `[agents, exchanges]` int32, the number that were dropped; None without faults.
+
+    Example:
+      >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("star", 4)).round(0)
+      >>> message = comm.send("x", jnp.zeros((4, 10)))
+      >>> print(comm.traffic().bytes_sent())
+      [120  40  40  40]
     """
 
     message_bytes: jax.Array

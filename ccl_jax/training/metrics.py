@@ -24,10 +24,25 @@ _TAKEN = ("accuracy", "loss", "distance")
 
 
 def register(name: str) -> Callable[[Metric], Metric]:
-    """Decorator that enters a `Metric` into the registry; all that are there are recorded.
+    """Registers a metric that the trainer records at every evaluation.
+
+    The decorated function maps one model's logits `[n, classes]` on all test images and their labels
+    `[n]`, both NumPy arrays, to a number. It is recorded as `local_NAME_mean`, `local_NAME_min`,
+    `local_NAME_max` and `consensus_NAME`.
+
+    Args:
+      name: The name of the metric.
+
+    Returns:
+      A decorator that returns the function unchanged.
 
     Raises:
-      ValueError: There is another metric of that name, or the function takes other arguments.
+      ValueError: If the name is already used, or the function has another signature.
+
+    Example:
+      >>> @ccl_jax.training.metrics.register("top2")
+      ... def top2(logits, labels):
+      ...     return (np.argsort(logits)[:, -2:] == labels[:, None]).any(axis=1).mean()
     """
 
     def enter(metric: Metric) -> Metric:

@@ -28,16 +28,27 @@ PyTree = Any
 
 
 class TrainState(NamedTuple):
-    """Everything that a step reads and changes.
+    """The state of all agents: everything that a training step reads and changes.
+
+    It is a pytree of arrays, so it can be the carry of `jax.lax.scan` and can be saved with Orbax.
 
     Attributes:
-      step: Scalar int32, steps done.
-      params: What agents send at the next step, leaves `[agents, ...]`.
-      model_state: Other model collections (batch statistics), leaves `[agents, ...]`; {} without.
-      algorithm: State of the algorithm.
-      kept: What feature losses keep for the next exchange; {} without.
-      memory: What the network remembers.
-      key: The run's random key; `randomness.step_key` derives the key of a purpose and step.
+      step: A scalar int32, the number of steps done.
+      params: The agents' parameters, with leaves `[agents, ...]`. For push-sum ("sgp") they are
+        numerators; `algorithm.models(state.params, state.algorithm)` returns the models.
+      model_state: Other model variables, such as batch statistics, with leaves `[agents, ...]`.
+      algorithm: The state of the algorithm, such as its momentum.
+      kept: The state of the feature losses.
+      memory: The state of the network: references for compression, and the current faults.
+      key: The random key of the run, from which the keys of each step are derived.
+
+    Example:
+      >>> def apply_fn(w, x):
+      ...     return x, x @ w
+      >>> init, _ = ccl_jax.make_train_step(apply_fn, ccl_jax.graphs.make("ring", 4), optax.sgd(0.1))
+      >>> state = init(jnp.zeros((5, 3)), jnp.zeros((1, 5)))
+      >>> int(state.step), state.params.shape
+      (0, (4, 5, 3))
     """
 
     step: jax.Array
@@ -50,20 +61,30 @@ class TrainState(NamedTuple):
 
 
 class StepMetrics(NamedTuple):
-    """What a step reports; every leaf leads with the agents axis.
+    """The metrics of one training step. Every leaf has a leading agents axis.
 
     Attributes:
-      cross_entropy: `[agents]` mean over the batch, before the update.
-      losses: By name, `[agents]` each, the feature losses that were computed, without their weights.
-      samples: `[agents]` int32, samples in the batch without padding.
-      correct: `[agents]` int32, of which were classified rightly.
-      online: `[agents]` bool; all True in a network without faults.
-      taken: `[agents]` bool, alike for all: False in a step that was skipped.
-      gradient_norm: `[agents]` l2 norm of the gradient that the method uses, before clipping.
-      lr: `[agents]` learning rate.
-      traffic: What was sent.
-      exchanged: `[agents]` bool, alike for all: False in a step in which agents work alone; None where
-        they never do.
+      cross_entropy: `[agents]`, the mean over the batch, before the update.
+      losses: The feature losses that were computed, by name and without their weights, each
+        `[agents]`. CCL's are "model_variant" and "data_variant".
+      samples: `[agents]` int32, the number of samples in the batch, without padding.
+      correct: `[agents]` int32, the number of correctly classified samples.
+      online: `[agents]` bool, False for an agent that was offline.
+      taken: `[agents]` bool, False if the trainer skipped the step because it was not finite.
+      gradient_norm: `[agents]`, the l2 norm of the gradient, before clipping.
+      lr: `[agents]`, the learning rate; None if an Optax optimizer sets it.
+      traffic: The `Traffic` of the step.
+      exchanged: `[agents]` bool, False in a local step without communication; None if there are no
+        such steps.
+
+    Example:
+      >>> def apply_fn(w, x):
+      ...     return x, x @ w
+      >>> init, step = ccl_jax.make_train_step(apply_fn, ccl_jax.graphs.make("ring", 4), optax.sgd(0.1))
+      >>> state = init(jnp.zeros((5, 3)), jnp.zeros((1, 5)))
+      >>> _, metrics = jax.jit(step)(state, (jnp.ones((4, 8, 5)), jnp.zeros((4, 8), int)))
+      >>> print(metrics.samples, metrics.traffic.bytes_sent())
+      [8 8 8 8] [120 120 120 120]
     """
 
     cross_entropy: jax.Array
