@@ -6,19 +6,25 @@ The repository's root is the source directory, so the relative links of the Mark
 on the site and in a checkout. A broken link is a warning, which -W turns into an error.
 """
 
-import pkgutil
+import operator
 import re
 import shutil
 import sys
 from pathlib import Path
+from typing import Any
 
 from sphinx.application import Sphinx
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
+import ccl_jax  # noqa: E402
+
+# Otherwise autodoc would import the command `prepare` in place of the function `ccl_jax.prepare`.
+sys.meta_path.remove(ccl_jax.launcher.Finder)
+
 project = "ccl_jax"
-release = pkgutil.resolve_name("ccl_jax:__version__")
+release = ccl_jax.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "experiments/results/*/*.md"]
@@ -35,6 +41,7 @@ napoleon_use_ivar = True
 # Pages that are not listed here follow in alphabetical order.
 FIRST_PAGES = ("library", "api", "method", "running", "data")
 API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
+LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+)\)")
 
 
 def navigation() -> str:
@@ -47,7 +54,7 @@ def navigation() -> str:
 
 def autodoc_directive(name: str) -> str:
     """The directive that renders the docstring of a public name."""
-    target = pkgutil.resolve_name(name)
+    target = operator.attrgetter(name.removeprefix("ccl_jax."))(ccl_jax)
     if not isinstance(target, type):
         return f".. autofunction:: {name}\n"
     # Fields are described by the Attributes section of the class.
@@ -63,8 +70,23 @@ def with_reference(section: str) -> str:
     return API_ROW.sub(r"| {py:obj}`\1` |", section) + f"\n```{{eval-rst}}\n{directives}```\n\n"
 
 
+def without_directory_links(page: str, text: str) -> str:
+    """Replaces links to existing directories, which a site cannot show, by their text."""
+    parent = (ROOT / page).parent
+    return LINK.sub(lambda link: link[1] if (parent / link[2]).is_dir() else link[0], text)
+
+
+def skip_old_names(app: Sphinx, what: str, name: str, member: Any, *_: Any) -> bool | None:
+    """Hides the properties that `compat` adds to classes for programs of earlier releases."""
+    if not isinstance(member, property):
+        return None
+    getter = getattr(member.fget, "func", member.fget)
+    return True if getter.__module__.startswith("ccl_jax.compat") else None
+
+
 def extend_page(app: Sphinx, page: str, source: list[str]) -> None:
     """Adds the parts of a page that only the site has."""
+    source[0] = without_directory_links(page, source[0])
     if page == root_doc:
         source[0] += navigation()
     elif page == "docs/api":
@@ -84,4 +106,5 @@ def copy_index(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> None:
     app.connect("source-read", extend_page)
+    app.connect("autodoc-skip-member", skip_old_names)
     app.connect("build-finished", copy_index)

@@ -3,9 +3,14 @@
 import importlib
 import importlib.util
 import json
+import os
 import re
+import runpy
+import subprocess
+import sys
 from pathlib import Path
 
+import jax
 import pytest
 
 import ccl_jax
@@ -21,7 +26,7 @@ from experiments.study.outcome import Outcome
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-EXAMPLES = ("after_training", "code", "extending", "losses")
+EXAMPLES = ("after_training", "code", "extending", "library", "losses")
 
 # A block of Python and, if the next block is one of text, what it prints.
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTALL | re.MULTILINE)
@@ -85,7 +90,7 @@ def test_the_readmes_library_prints_what_it_shows_and_its_algorithm_trains(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", [name for name in EXAMPLES if name != "library"])
 def test_the_examples_of_a_page_print_what_it_shows(
     name, tmp_path, monkeypatch, capsys, registries
 ):
@@ -96,7 +101,62 @@ def test_the_examples_of_a_page_print_what_it_shows(
         assert capsys.readouterr().out == shown
 
 
+# The programs in examples/, with their output. Accuracies differ between processors by rounding.
+PROGRAMS = {
+    "custom_step": "Test accuracy of the consensus model: 96%\n",
+    "linen_digits": "Test accuracy of the consensus model: 97%\n",
+    "nnx_digits": "Test accuracy of the consensus model: 97%\n",
+    "sharded": "shard_map on 4 devices: test accuracy 97%\npmap on 4 devices: test accuracy 97%\n",
+    "tabular": "Test accuracy of the consensus model: 97%\nSent per clinic: 388 kB\n",
+}
+PERCENT = re.compile(r"\d+(?=%)")
+
+
+def assert_same_output(printed: str, shown: str) -> None:
+    """Percentages may differ by three points; everything else must be equal."""
+    assert PERCENT.sub("", printed) == PERCENT.sub("", shown)
+    for ours, theirs in zip(PERCENT.findall(printed), PERCENT.findall(shown), strict=True):
+        assert abs(int(ours) - int(theirs)) <= 3
+
+
+@pytest.fixture
+def default_promotion():
+    """Flax and Optax rely on JAX's default promotion rules, which users have."""
+    with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
+        yield
+
+
+# The library's page contains nnx_digits.py, and sharded.py needs a process of its own.
+@pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))
+def test_an_example_program_learns_and_writes_no_file(
+    name, tmp_path, monkeypatch, capsys, default_promotion
+):
+    monkeypatch.chdir(tmp_path)
+    runpy.run_path(str(ROOT / f"examples/{name}.py"), run_name="__main__")
+    assert_same_output(capsys.readouterr().out, PROGRAMS[name])
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_sharded_example_learns_with_shard_map_and_pmap():
+    command = [sys.executable, str(ROOT / "examples/sharded.py")]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280)
+    assert result.returncode == 0, result.stderr
+    assert_same_output(result.stdout, PROGRAMS["sharded"])
+
+
+def test_the_library_page_prints_what_it_shows(capsys, default_promotion):
+    blocks = BLOCK.findall((ROOT / "docs/library.md").read_text())
+    _, _, program = (ROOT / "examples/nnx_digits.py").read_text().partition('"""\n\n')
+    assert blocks[0] == (program, PROGRAMS["nnx_digits"])
+    namespace = {"__name__": "example"}
+    for number, (code, shown) in enumerate(blocks):
+        exec(compile(code, f"library.md, block {number}", "exec"), namespace)
+        assert_same_output(capsys.readouterr().out, shown)
+
+
 def test_all_examples_are_run():
+    assert sorted(path.stem for path in ROOT.glob("examples/*.py")) == sorted(PROGRAMS)
     with_blocks = [page.stem for page in PAGES if "```python" in page.read_text()]
     assert with_blocks == list(EXAMPLES)
     for page in PAGES:
