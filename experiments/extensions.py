@@ -19,8 +19,8 @@ def load(file: str) -> None:
     path = Path(file).absolute()
     if path.suffix != ".py" or not path.is_file():
         raise ValueError(
-            f"--extension={file} is not a .py file; give a Python file that registers methods, models, "
-            "metrics or other parts of your own (docs/extending.md)"
+            f"--extension={file} is not a .py file. Pass an existing Python file that registers your "
+            "algorithms, models, metrics or other components (see docs/extending.md)."
         )
     importlib.invalidate_caches()  # The files may be new.
     # What lies beside the file comes before packages, and before what lies beside another extension. The
@@ -44,8 +44,8 @@ def load(file: str) -> None:
         raise
     except SystemExit as error:
         raise ValueError(
-            f"{file} ends the program; an extension registers what it has, and its own main belongs "
-            'below: if __name__ == "__main__"'
+            f"{file} exits when it is imported. Move its script code under "
+            '`if __name__ == "__main__":`.'
         ) from error
     except Exception as error:
         found = blame(error, [file])

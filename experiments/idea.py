@@ -1,4 +1,4 @@
-"""Draws the idea: agents on a ring whose data differ, and the cross-features between two of them.
+"""Draws the overview of CCL: a ring of agents with heterogeneous data, and two agents' cross-features.
 
     python -m experiments.idea --output=docs/idea.png
 
@@ -32,7 +32,7 @@ FONT = 9.5
 def main(argv: Sequence[str] | None = None) -> int:
     """Draws the figure; returns the exit code."""
     values = FlagValues()
-    text = "the figure; its ending chooses the format"
+    text = "output file; its extension selects the format"
     flags.DEFINE_string("output", "idea.png", text, flag_values=values)
 
     def body() -> None:
@@ -68,7 +68,7 @@ def draw(images: Sequence[np.ndarray]) -> Figure:
     axes.plot(*np.vstack([places, places[:1]]).T, color=LINE, linewidth=2, zorder=0)
     for k, place in enumerate(places):
         _montage(axes, images[k], place, COLOR.get(k, LINE))
-    _say(axes, *middle, "data differ,\nneighbours talk")
+    _say(axes, *middle, "heterogeneous data,\ngossip between\nneighbours")
     _draw_features(axes, images)
     return figure
 
@@ -76,15 +76,15 @@ def draw(images: Sequence[np.ndarray]) -> Figure:
 def _draw_features(axes: Axes, images: Sequence[np.ndarray]) -> None:
     """A table, data of two agents by their models; its cells are features, and the losses between."""
     (data, left, right), (top, bottom) = (RING + np.array([0.45, 2.0, 4.25])), (2.95, 0.85)
-    for x, name, k in ((left, "my model", MINE), (right, "my neighbour's model", NEIGHBOR)):
+    for x, name, k in ((left, "local model", MINE), (right, "neighbour's model", NEIGHBOR)):
         _say(axes, x, HEIGHT - 0.35, name, color=COLOR[k], weight="bold")
-    for y, name, k in ((top, "my data", MINE), (bottom, "its data", NEIGHBOR)):
+    for y, name, k in ((top, "local data", MINE), (bottom, "neighbour's data", NEIGHBOR)):
         _montage(axes, images[k], (data, y), COLOR[k])
         _say(axes, data, y - 0.58, name, color=COLOR[k], weight="bold")
     for x, y, name, what in (
-        (left, top, "my features", "what I train"),
+        (left, top, "local features", "receive the gradient"),
         (right, top, "model-variant\ncross-features", "of the same images"),
-        (left, bottom, "data-variant\ncross-features", "class means, mine included"),
+        (left, bottom, "data-variant\ncross-features", "class means, including local"),
     ):
         axes.add_patch(_box(x, y, 1.64, 0.84, facecolor="#F4F4F4", edgecolor=LINE))
         _say(axes, x, y + 0.15, name, color="black", weight="bold")
@@ -94,7 +94,7 @@ def _draw_features(axes: Axes, images: Sequence[np.ndarray]) -> None:
     axes.annotate("", (left, bottom + 0.56), (left, top - 0.47), arrowprops=pull)
     _say(axes, (left + right) / 2 - 0.03, top + 0.2, "$L_{mv}$", color="black", fontsize=FONT + 2)
     _say(axes, left + 0.24, (top + bottom) / 2, "$L_{dv}$", color="black", fontsize=FONT + 2)
-    _say(axes, right, bottom, "Two losses pull my features\ntowards the cross-features.")
+    _say(axes, right, bottom, "Two losses pull the local\nfeatures towards the\ncross-features.")
 
 
 def _montage(axes: Axes, images: np.ndarray, place: Sequence[float], color: str) -> None:

@@ -4,9 +4,9 @@
     python -m experiments.methods --algorithm=momentum-tracking
     python -m experiments.methods --feature_loss=moon
 
-P is the size of a model, S that of the class sums (C x F + C numbers) and d the number of an agent's
-neighbours. What is sent is measured: the method takes a step on a small graph that it accepts, and the
-network counts. A gradient is a forward and a backward pass.
+P is the number of model parameters, S the size of the class sums (C x F + C numbers for C classes and F
+features), and d the number of neighbours of an agent. Traffic is measured by running one step of each
+method on a small graph. One gradient costs a forward and a backward pass.
 """
 
 import sys
@@ -81,7 +81,7 @@ def measure(method: Method, topology: Topology) -> Cost:
 def what_they_are(entries: Sequence[Method | FeatureLoss], kind: str) -> str:
     """Formats names and what they stand for as lines of text."""
     rows = [(each.name, each.summary) for each in entries]
-    return text_table((kind, "what it is"), rows, texts=2)
+    return text_table((kind, "description"), rows, texts=2)
 
 
 def table(methods: Sequence[Method]) -> str:
@@ -135,11 +135,11 @@ def _facts_of_loss(entry: FeatureLoss, local_steps: int = 1) -> dict[str, str]:
     sends = [f"{NEEDS[need].sends} d" for need in wanted if NEEDS[need].sends]
     keeps = [NEEDS[need].keeps for need in wanted if NEEDS[need].keeps and need not in own]
     keeps += [f"{len(own)} P"] if own and local_steps > 1 else []
-    keeps += ["a memory of its own"] if entry.memory is not None else []
+    keeps += ["custom state"] if entry.memory is not None else []
     return {
         "forward passes": " + ".join(passes) or "0",
         "sends": " + ".join(sends) or "nothing",
-        "keeps": " + ".join(keeps) or "nothing",
+        "stores": " + ".join(keeps) or "nothing",
         "options": " ".join(f"{name}={x:g}" for name, x in entry.options.items()) or "none",
         "citation": entry.reference,
         "receives": "; ".join(NEEDS[need].text for need in wanted) or "nothing",
@@ -175,7 +175,8 @@ def _details(
 def main(argv: Sequence[str] | None = None) -> int:
     """Prints the tables, or one method or loss in detail; returns the exit code."""
     values = FlagValues().define_texts(
-        algorithm="show this method in detail", feature_loss="show this loss in detail"
+        algorithm="name of a method to show in detail",
+        feature_loss="name of a feature loss to show in detail",
     )
 
     def body() -> None:
@@ -188,7 +189,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(what_they_are(methods, "method"), end="\n\n")
             print(what_they_are(entries, "feature loss"), end="\n\n")
             print(table(methods))
-            print("\nP: size of a model; S: of the class sums; d: number of neighbours\n")
+            print("\nP: model size; S: size of the class sums; d: number of neighbours\n")
             print(table_of_losses(entries))
 
     return commands.run(body, values, argv, __doc__)

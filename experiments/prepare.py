@@ -1,10 +1,10 @@
 """Downloads a dataset with TensorFlow Datasets and prepares it as array_record files.
 
-    pip install "ccl_jax[tfds]"
+    pip install tensorflow
     python -m experiments.prepare --dataset=cifar10 --data_dir=DIR
     python -m experiments.cifar10 --data_dir=DIR
 
-Preparing needs TensorFlow, reading does not. ImageNet cannot be downloaded freely: put
+Only the preparation requires TensorFlow; training does not. ImageNet must be downloaded manually: put
 ILSVRC2012_img_train.tar and ILSVRC2012_img_val.tar into DIR/downloads/manual first.
 """
 
@@ -24,8 +24,8 @@ def prepare(dataset: str, data_dir: str) -> str:
         import tensorflow  # noqa: F401 (TFDS would say it less clearly)
     except ImportError as error:
         raise ValueError(
-            f'preparing {dataset} needs TensorFlow ({error}): pip install "ccl_jax[tfds]", or put '
-            "the original files into data_dir, which need no preparation."
+            f"Preparing {dataset} requires TensorFlow ({error}). Run `pip install tensorflow`, or put "
+            "the original files into --data_dir; they need no preparation."
         ) from error
     import tensorflow_datasets as tfds
 
@@ -40,11 +40,15 @@ def prepare(dataset: str, data_dir: str) -> str:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
-    values = FlagValues().define_texts(dataset="what to prepare", data_dir="where to")
+    values = FlagValues().define_texts(
+        dataset="name of the dataset to prepare", data_dir="directory to write the dataset to"
+    )
 
     def body() -> None:
         if values.dataset is None or values.data_dir is None:
-            raise ValueError("give --dataset=NAME and --data_dir=DIR; --help tells more.")
+            raise ValueError(
+                "--dataset=NAME and --data_dir=DIR are required. --help lists the datasets."
+            )
         print(f"prepared: {prepare(values.dataset, values.data_dir)}")
 
     return commands.run(body, values, argv, __doc__, f"\n\nDatasets: {', '.join(sources())}.")

@@ -19,7 +19,7 @@ _METRICS = {
     "LE": "after the last epoch (LE)",
     "L5E": "mean over the last five epochs (L5E)",
     "post": "after further rounds of gossip without gradients",
-    "budget": "when each agent has sent as much as DPA sends in 200 epochs",
+    "budget": "at the communication budget of 200 epochs of DPA",
 }
 
 
@@ -89,7 +89,7 @@ def describe(name: str) -> str:
     run = get(name)
     accuracies = [f"  {value}  {_METRICS[key]}" for key, value in run.accuracies.items()]
     parts = [
-        f"{run.method} of {run.source}.",
+        f"{run.method} from {run.source}.",
         f"  python -m experiments.{run.dataset} --preset={name} --seeds=3 --data_dir=DIR",
         f"Settings: {as_flags(run.settings)}",
         "Published test accuracy of the agents' own models in percent, mean ± standard deviation:",

@@ -3,9 +3,8 @@
     python -m experiments.topologies
     python -m experiments.topologies --agents=8 --topology=ring --topology=torus:2x4 --out=two.pdf
 
-Without --topology it shows every graph that has a name, and of graphs that change from round to
-round the first three rounds. Circles are agents; an arrow points from the sender to the receiver, a
-line stands for both directions.
+By default, all named graphs are shown. For a time-varying graph, the first three rounds are drawn.
+Circles are agents. An arrow points from sender to receiver, and a plain line is an undirected edge.
 """
 
 import pathlib
@@ -41,14 +40,14 @@ def define_flags() -> flags.FlagValues:
     """The flags of this main, in a set of their own."""
     values = FlagValues()
     here = {"flag_values": values}
-    text = f"number of agents; default: {AGENTS}, or the number that the graph needs"
+    text = f"number of agents; default: {AGENTS}, or the fixed size of the graph"
     flags.DEFINE_integer("agents", None, text, lower_bound=1, **here)
-    flags.DEFINE_multi_string("topology", None, "a graph to show; default: all", **here)
+    flags.DEFINE_multi_string("topology", None, "graph to show; repeatable; default: all", **here)
     flags.DEFINE_enum("weights", "uniform", list(graphs.WEIGHTS), "mixing weights", **here)
-    text = "what sums to 1: rows (averaging) or columns (push-sum)"
+    text = "whether the rows (averaging) or columns (push-sum) of the mixing matrix sum to 1"
     flags.DEFINE_enum("stochastic", "row", ["row", "column"], text, **here)
     flags.DEFINE_integer("seed", 0, "seed of random graphs", **here)
-    flags.DEFINE_string("out", "topologies.png", "the figure: .png, .pdf or .svg", **here)
+    flags.DEFINE_string("out", "topologies.png", "output file: .png, .pdf or .svg", **here)
     return values
 
 
@@ -78,7 +77,7 @@ def draw(topologies: Sequence[Topology], path: str | pathlib.Path) -> None:
     """Draws topologies into one figure; the ending of `path` gives its format."""
     path = pathlib.Path(path)
     if path.suffix not in FORMATS:
-        raise ValueError(f"{path} is not a figure; give a name that ends in {', '.join(FORMATS)}")
+        raise ValueError(f"{path} has an unsupported extension. Use one of {', '.join(FORMATS)}.")
     rounds = lambda topology: min(topology.rounds, ROUNDS_SHOWN)
     # Those with most rounds first, so that all rounds of a graph stand in one row.
     ordered = sorted(topologies, key=rounds, reverse=True)
@@ -144,7 +143,7 @@ def choose(names: Sequence[str] | None, agents: int | None, **settings: Any) -> 
         except ValueError as error:
             if names:
                 raise
-            print(f"left out {name}: {error}")
+            print(f"Skipped {name}: {error}")
     return made
 
 

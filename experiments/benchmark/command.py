@@ -1,24 +1,26 @@
-"""Measures a training step of DSGDm-N, QG-DSGDm-N and CCL, on the devices that JAX finds.
+"""Times one training step of DSGDm-N, QG-DSGDm-N and CCL on the available devices.
 
     python -m experiments.benchmark --model=resnet20 --agents=16 --batch_size=32
 
-The methods are timed in turns, on images of noise. With PyTorch, so is the fastest form of a PyTorch
-loop over agents, after it has been seen to compute the same. Each measurement is appended to --output as
-a JSON line, with versions, device and command. In the table, "CPU ms" is the processor time of all
-threads, which varies least on a busy machine; "GFLOP/s" counts convolutions and matrix products, and "of
-matmul" is its share of the speed of a large one.
+The methods are timed in alternating rounds on random images. If PyTorch is installed, the fastest
+variant of a PyTorch loop over agents is checked for equal results and timed as well. Each measurement is
+appended to --output as a JSON line that includes versions, device and command.
 
-What else can be measured:
+In the table, "CPU ms" is the processor time of all threads, which is the least sensitive to other load.
+"GFLOP/s" counts convolutions and matrix products, and "of matmul" is that rate as a fraction of the
+rate of a large matrix product.
 
-    --scaling      CCL for 8, 16, ... --max_agents agents, and gossip alone
-    --profile      on a CPU, processor time by layer; "arithmetic" is what one pass of a layer's
-                   convolutions would take at the speed of a large matrix product
-    --whole        runs of CCL from the command to the table, each without and with compiled programs of
-                   an earlier run; with --scaling, of 16 to 1000 agents
-    --compile_for  a step for chips that need not be there, as tpu:v5e:2x4 (pip install 'ccl_jax[aot]')
-                   or gpu:h100:8 (pip install 'jax[cuda12]'): memory, messages, and a TPU's estimated
-                   cycles. Without a method or losses it is CCL on QG-DSGDm-N
-    --table        all measurements of a table of docs/benchmark.md
+Other modes:
+
+    --scaling      times CCL, and gossip alone, for 8, 16, ... --max_agents agents
+    --profile      reports CPU time by layer; "arithmetic" is the time that one pass of a layer's
+                   convolutions would take at the rate of a large matrix product
+    --whole        times complete CCL runs with an empty and a filled compilation cache; with --scaling,
+                   for 16 to 1000 agents
+    --compile_for  compiles a step for an accelerator without needing one, such as tpu:v5e:2x4 (pip
+                   install 'jax[tpu]') or gpu:h100:8 (pip install 'jax[cuda12]'), and reports memory,
+                   collectives and estimated TPU cycles; the default method is CCL on QG-DSGDm-N
+    --table        runs all measurements for one table of docs/benchmark.md
 """
 
 import importlib.util
@@ -67,18 +69,20 @@ def define_flags() -> flags.FlagValues:
     here = {"flag_values": values}
     count = here | {"lower_bound": 1}
     cli.define_settings(values, STEP, _STEP)
-    flags.DEFINE_integer("repeats", 7, "rounds in which every program is timed once", **count)
-    flags.DEFINE_integer("steps", 2, "steps that one measurement takes", **count)
-    flags.DEFINE_bool("torch", True, "compare with PyTorch, where it is installed", **here)
-    flags.DEFINE_integer("torch_threads", os.cpu_count(), "threads of PyTorch", **count)
-    flags.DEFINE_bool("scaling", False, "growing numbers of agents", **here)
-    flags.DEFINE_integer("max_agents", 64, "with --scaling", lower_bound=FIRST_SCALE, **here)
-    flags.DEFINE_bool("profile", False, "time of a step by layer, on a CPU", **here)
-    flags.DEFINE_string("compile_for", None, "chips to compile for, instead of measuring", **here)
-    flags.DEFINE_bool("whole", False, "whole runs, from the command to the table", **here)
-    flags.DEFINE_string("data_dir", None, "with --whole: where Fashion-MNIST lies", **here)
-    flags.DEFINE_enum("table", None, list(TABLES), "a table of docs/benchmark.md", **here)
-    flags.DEFINE_string("output", "runs/benchmark.jsonl", "JSON lines are appended here", **here)
+    flags.DEFINE_integer("repeats", 7, "number of timing rounds per method", **count)
+    flags.DEFINE_integer("steps", 2, "training steps per measurement", **count)
+    flags.DEFINE_bool("torch", True, "compare with PyTorch if it is installed", **here)
+    flags.DEFINE_integer("torch_threads", os.cpu_count(), "number of PyTorch threads", **count)
+    flags.DEFINE_bool("scaling", False, "measure increasing numbers of agents", **here)
+    text = "with --scaling: largest number of agents"
+    flags.DEFINE_integer("max_agents", 64, text, lower_bound=FIRST_SCALE, **here)
+    flags.DEFINE_bool("profile", False, "report the time per layer (CPU only)", **here)
+    text = "compile for this accelerator instead of timing, e.g. tpu:v5e:2x4"
+    flags.DEFINE_string("compile_for", None, text, **here)
+    flags.DEFINE_bool("whole", False, "time complete runs, including start-up", **here)
+    flags.DEFINE_string("data_dir", None, "with --whole: Fashion-MNIST directory", **here)
+    flags.DEFINE_enum("table", None, list(TABLES), "table of docs/benchmark.md to measure", **here)
+    flags.DEFINE_string("output", "runs/benchmark.jsonl", "JSON Lines file to append to", **here)
     cli.define_settings(values, Config(), compiled.SETTINGS, "with --compile_for: ")
     return values
 
@@ -94,7 +98,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             if values[name].present and name not in (kind, *taken, "output", "extension"):
                 home = next(k for k, (_, its) in _KINDS.items() if name in (k, *its))
                 where = f"with --{kind}" if kind else f"without --{home}"
-                raise ValueError(f"--{name} is of no use {where}; leave it out")
+                raise ValueError(f"--{name} has no effect {where}. Remove it.")
         measure(values, STEP.replace(**cli.given_settings(values, _STEP)))
         print(f"JSON lines: {values.output}")
 
@@ -121,7 +125,7 @@ def compare(values: flags.FlagValues, config: Config) -> None:
     programs = {method: Program(run) for method, run in runs.items()}
     loops = {}
     if values.torch and (reason := why_not_torch(runs["ccl"])):
-        print(f"no comparison with PyTorch: {reason}")
+        print(f"Skipping the comparison with PyTorch: {reason}")
     elif values.torch:
         from experiments.benchmark import torch_loop  # Needs PyTorch, an optional extra.
 
@@ -151,7 +155,7 @@ def compare(values: flags.FlagValues, config: Config) -> None:
             fields["ratio_to_torch"] = seconds.ratio_to(times[f"torch {method}"])
         rows[name] = log("step", runs[method], **fields, **programs[name].facts())
     print(title(runs["ccl"]))
-    print(f"matrix products run at {rate:.0f} GFLOP/s here in {config.dtype}")
+    print(f"Matrix products run at {rate:.0f} GFLOP/s in {config.dtype} on this device")
     print(record.table("method", rows))
 
 
@@ -160,7 +164,7 @@ def show_profiles(values: flags.FlagValues, config: Config) -> None:
     methods = ("qg-dsgdm-n", "ccl")
     runs = {name: workload.prepare(config.replace(**METHODS[name])) for name in methods}
     if runs["ccl"].plan.platform != "cpu":
-        raise ValueError("--profile is for CPUs; on others, use jax.profiler")
+        raise ValueError("--profile supports only CPUs. On other devices, use jax.profiler.")
     log = record.make_log(values)
     print(title(runs["ccl"]))
     limit = profile.at_full_speed(runs["ccl"], workload.matmul_gflops(config.dtype))
@@ -174,7 +178,7 @@ def show_profiles(values: flags.FlagValues, config: Config) -> None:
 def why_not_torch(run: Run) -> str | None:
     """Why this cannot be compared with PyTorch; None if it can."""
     if importlib.util.find_spec("torch") is None:
-        return "it is not installed (pip install 'ccl_jax[torch]')"
+        return "it is not installed (pip install torch)"
     from experiments.benchmark import torch_loop
 
     config, topology = run.config, run.network.topology
@@ -182,8 +186,8 @@ def why_not_torch(run: Run) -> str | None:
     if same and run.plan.platform == "cpu" and topology.rounds == 1 and not topology.directed:
         return None
     return (
-        f"the loop is for {', '.join(torch_loop.MODELS)} with published normalisation and float32, on a "
-        "CPU and undirected graphs that do not change"
+        f"the loop supports only {', '.join(torch_loop.MODELS)} with the published normalisation, in "
+        "float32, on a CPU and on static undirected graphs"
     )
 
 
@@ -218,7 +222,7 @@ def fastest_loop(program: Program, method: str, steps: int, repeats: int = 3) ->
             if not how.compiled:
                 raise
             reason = next(iter(str(error).splitlines()), type(error).__name__)
-            print(f"{method}: PyTorch's form '{form}' is left out: {reason}")
+            print(f"{method}: skipping the PyTorch variant '{form}': {reason}")
             continue
         errors[form] = difference(start, ours, loop.parameters())
         runs[form] = loop.run
@@ -235,8 +239,8 @@ def difference(start: dict, ours: dict, theirs: dict) -> float:
     error = norm(ours, theirs) / norm(theirs, start)
     if not error <= 1e-4:
         raise ValueError(
-            f"after two steps our parameters differ from PyTorch's by {error:.1e} of their move; "
-            "more than 0.0001 is a mistake in one of them: report it, or give --notorch"
+            f"After two steps, the parameters differ from PyTorch's by {error:.1e} of the update's "
+            "norm; the tolerance is 0.0001. Please report this bug. --notorch skips the comparison."
         )
     return error
 

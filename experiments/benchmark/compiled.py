@@ -92,23 +92,23 @@ def compile_for(values: flags.FlagValues, config: Config) -> None:
     config, log = with_method(config, values), record.make_log(values)
     counts = [config.devices or n for n in CHIPS if n <= len(among) and agents % n == 0]
     if (left := sorted(set(CHIPS) - set(counts))) and not config.devices:
-        why = f"{target} has {len(among)}, and the number has to divide {agents} agents"
-        print(f"not for {left} chips: {why}", file=sys.stderr)
+        why = f"{target} has {len(among)}, and the number of chips must divide {agents} agents"
+        print(f"Skipping {left} chips: {why}", file=sys.stderr)
     rows = {}
     for n in dict.fromkeys(counts):
         for dtype in [config.dtype] if values["dtype"].present else DTYPES:
             run = workload.prepare(config.replace(dtype=dtype), Plan(n, config.spmd, among=among))
             name = f"{n} x {dtype}"
-            print(f"compiling for {name}", file=sys.stderr)
+            print(f"Compiling for {name}", file=sys.stderr)
             settings = {name: getattr(run.config, name) for name in SETTINGS}
             about = {"target": target, **compiler, "method": config.label, "settings": settings}
             rows[name] = log("compiled", run, **about, **facts(run))
     made_by = " ".join(*compiler.items())
     print(
         f"{config.label}: {config.model}, {config.topology}, {agents} agents x {config.batch_size} "
-        f"samples; {target} by {made_by} and JAX {jax.__version__}. Memory, estimated cycles and "
-        "collectives are those of a chip"
+        f"samples; {target} with {made_by} and JAX {jax.__version__}. Memory, estimated cycles and "
+        "collectives are per chip"
     )
     print(record.table("chips", rows))
     if errors := [f"{name}: {row['error']}" for name, row in rows.items() if "error" in row]:
-        raise ValueError("does not compile: " + "; ".join(errors))
+        raise ValueError("Compilation failed: " + "; ".join(errors))

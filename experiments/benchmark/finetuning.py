@@ -1,11 +1,11 @@
-"""Measures a step of agents that fine-tune DINOv2-small by low-rank updates, and the same in PyTorch.
+"""Times one step of LoRA fine-tuning of DINOv2-small, compared with PyTorch.
 
-    pip install 'ccl_jax[torch]' transformers peft
+    pip install torch transformers peft
     python -m experiments.benchmark.finetuning
 
-A step is decentralized SGD on a ring, of our run and of a PyTorch loop over agents with peft, in turns.
-PyTorch's network passes all blocks; ours only those above the first that is trained, as in a run. The
-losses of both are compared after two steps. Images are noise.
+A step is decentralized SGD on a ring, on random images. ccl_jax and a PyTorch loop with peft
+are timed in alternating rounds, after checking that their losses agree over two steps. PyTorch runs all
+blocks in every step; ccl_jax caches the activations of the frozen lower blocks, as it does in training.
 """
 
 import sys

@@ -19,6 +19,8 @@ NORMS, CROSS, OTHER = "normalisation", "cross-features", "other"
 COLUMNS = (FORWARD, BY_IMAGE, BY_KERNEL, NORMS, CROSS, OTHER)
 # What one of the first three would take at the rate of matrix products: all have the same arithmetic.
 LIMIT = "arithmetic"
+# The names above are also keys of stored measurements, so clearer headings are kept apart.
+_HEADINGS = {BY_IMAGE: "input gradient", BY_KERNEL: "weight gradient"}
 
 # Gossip, updates, losses and reports.
 REST = "outside of layers"
@@ -88,4 +90,5 @@ def table(found: Counter[tuple[str, str]]) -> str:
     layers = [*sorted({layer for layer, _ in found} - {REST}), REST]
     rows = {name: {c: found[name, c] or None for c in columns} for name in layers}
     rows["sum"] = {c: sum(found[name, c] for name in layers) or None for c in columns}
-    return record.table("ms of all threads", rows, [(c, c, 1e3, ".1f") for c in columns])
+    shown = [(_HEADINGS.get(column, column), column, 1e3, ".1f") for column in columns]
+    return record.table("ms of all threads", rows, shown)

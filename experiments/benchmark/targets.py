@@ -54,8 +54,8 @@ def chips(target: str) -> list[jax.Device]:
     if found := re.fullmatch(r"gpu:h100:([1-9]\d?)", target):
         return _gpus(int(found[1]))
     raise ValueError(
-        f"compile_for is {target!r}; it must be tpu:GENERATION:SHAPE, as tpu:v5e:2x4, or "
-        "gpu:h100:NUMBER, as gpu:h100:8"
+        f"--compile_for={target} is invalid. Use tpu:GENERATION:SHAPE, such as tpu:v5e:2x4, or "
+        "gpu:h100:NUMBER, such as gpu:h100:8."
     )
 
 
@@ -67,9 +67,7 @@ def compiler(target: str) -> dict[str, str]:
 
 def _tpus(target: str, generation: str, shape: str) -> list[jax.Device]:
     if importlib.util.find_spec("libtpu") is None:
-        raise ValueError(
-            "compile_for needs libtpu, which is not installed: pip install 'ccl_jax[aot]'"
-        )
+        raise ValueError("--compile_for requires libtpu. Install it with `pip install 'jax[tpu]'`.")
     for name, value in _WITHOUT_A_TPU.items():
         os.environ.setdefault(name, value)
     jax.config.update("jax_platforms", "cpu")  # All else is done here, also where a TPU is at hand.
@@ -85,13 +83,13 @@ def _tpus(target: str, generation: str, shape: str) -> list[jax.Device]:
         ).devices
     except jax.errors.JaxRuntimeError as error:
         raise ValueError(
-            f"compile_for is {target!r}, and libtpu {metadata.version('libtpu')} does not know it "
-            f"({error}); it may be tpu:v5e:2x4, tpu:v6e:2x2, tpu:v5p:2x2x2 ..."
+            f"--compile_for={target} is unknown to libtpu {metadata.version('libtpu')} ({error}). "
+            "Use a slice such as tpu:v5e:2x4, tpu:v6e:2x2 or tpu:v5p:2x2x2."
         ) from None
     if len({tuple(device.coords) for device in devices}) < len(devices):
         raise ValueError(
-            f"compile_for is {target!r}, whose chips are several devices each, of which JAX makes no "
-            "mesh; take v5e, v5p or v6e"
+            f"--compile_for={target} has several devices per chip, from which JAX cannot build a mesh. "
+            "Use v5e, v5p or v6e."
         )
     return list(devices)
 
@@ -115,5 +113,5 @@ def _plugin() -> str:
         if importlib.util.find_spec(name) is not None:
             return name
     raise ValueError(
-        "compile_for needs JAX's CUDA plugin, which is not installed: pip install 'jax[cuda12]'"
+        "--compile_for requires JAX's CUDA plugin. Install it with `pip install 'jax[cuda12]'`."
     )

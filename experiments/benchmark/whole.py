@@ -54,9 +54,9 @@ def measure_all(values: flags.FlagValues) -> None:
                     record.append(output, {"kind": "whole", "cache": cache} | fields)
                     rows[f"{run.name}, {cache} cache"] = fields
             except LeftOut as error:
-                print(f"left out: {run.name}: {error}", file=sys.stderr)
+                print(f"Skipped {run.name}: {error}", file=sys.stderr)
     if rows:
-        print(f"from the command to the table; {os.cpu_count()} cores of {record.cpu_name()}")
+        print(f"Complete runs, including start-up; {os.cpu_count()} cores of {record.cpu_name()}")
         print(record.table("run", rows))
 
 
@@ -105,13 +105,15 @@ def measure(run: Run, workdir: Path, programs: Path) -> dict[str, Any]:
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
         while some := os.read(process.stderr.fileno(), 1 << 16):
             said += some
-            if not compiling and b"compiling " in said:  # What a run says first of its step.
+            if (
+                not compiling and b"compiling " in said.lower()
+            ):  # A run's first message on its step.
                 compiling = time.time()
         _, status, used = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
     ended = time.time()
     if process.returncode:
-        error = said.decode(errors="replace").strip().splitlines()[-1:] or ["it said nothing"]
+        error = said.decode(errors="replace").strip().splitlines()[-1:] or ["no error message"]
         kind = LeftOut if process.returncode == 2 else ChildProcessError
         raise kind(error[0])
     places = RunDirectory(workdir).below() or ["."]  # A comparison has several runs, CCL first.

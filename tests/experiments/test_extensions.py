@@ -158,7 +158,7 @@ def test_the_lists_have_it(mine, tmp_path, capsys):
     assert "rate=1.0" in capsys.readouterr().out
     assert methods.main(["methods", f"--extension={mine}", "--feature_loss=drifting"]) == 0
     out = capsys.readouterr().out
-    assert "a memory of its own" in out and "published" not in out
+    assert "custom state" in out and "published" not in out
     wanted = [f"--extension={mine}", "--topology=both-ways", f"--out={tmp_path / 'g.png'}"]
     assert topologies.main(["topologies", *wanted]) == 0
     assert "both-ways" in capsys.readouterr().out
@@ -167,8 +167,8 @@ def test_the_lists_have_it(mine, tmp_path, capsys):
 @pytest.mark.parametrize(
     "name, text, answer",
     [
-        ("no.py", None, "no.py is not a .py file; give a Python file"),
-        ("a.txt", "", "a.txt is not a .py file; give a Python file"),
+        ("no.py", None, "no.py is not a .py file. Pass an existing Python file"),
+        ("a.txt", "", "a.txt is not a .py file. Pass an existing Python file"),
         ("wrong.py", '\n\nint("twelve")\n', "wrong.py, line 3: invalid literal for int()"),
         ("taken.py", MINE.replace('"mine"', '"dsgd"'), "'dsgd' is there already, in ccl_jax."),
         ("taken.py", MINE.replace('"drifting"', '"moon"'), "'moon' is there already, in ccl_jax."),

@@ -81,7 +81,7 @@ def test_one_feature_loss_in_detail(capsys):
         lines["receives, local steps"].strip().startswith("my model as it was last mixed, on my ")
     )
     assert lines["forward passes"].strip() == "d + 1"
-    assert (lines["keeps"].strip(), lines["keeps, local steps"].strip()) == ("nothing", "2 P")
+    assert (lines["stores"].strip(), lines["stores, local steps"].strip()) == ("nothing", "2 P")
     assert lines["options"].strip() == "temperature=0.5" and "weight=5.0" in lines["li (published)"]
     assert methods.main(["methods", "--feature_loss=feature_norm"]) == 0
     assert re.search("receives: +nothing", capsys.readouterr().out)

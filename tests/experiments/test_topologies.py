@@ -36,7 +36,7 @@ def test_without_a_name_it_shows_all_that_fit(tmp_path, capsys, monkeypatch):
     agents = {graph.name: graph.agents for graph in drawn}
     assert agents["ring"] == 7 and agents["dyck"] == 32 and agents["petersen"] == 10
     assert "hypercube" not in agents
-    assert "left out hypercube: hypercube needs a power of two" in capsys.readouterr().out
+    assert "Skipped hypercube: hypercube needs a power of two" in capsys.readouterr().out
 
 
 def test_help_lists_flags_and_graphs(capsys):
@@ -62,7 +62,7 @@ def test_every_graph_has_places_for_its_agents(key):
         (["--topology=dyck", "--agents=16"], "dyck needs exactly 32 agents"),
         (["--topology=rnig"], "did you mean 'ring'"),
         (["--agents=0"], "agents"),
-        (["--out=figure.txt"], "figure.txt is not a figure"),
+        (["--out=figure.txt"], "figure.txt has an unsupported extension"),
         (["--out=/dev/null/a.png", "--topology=ring"], "/dev/null cannot be written to"),
         (["ring"], "'ring' is not a flag"),
         (["--weight=lazy"], "weight"),

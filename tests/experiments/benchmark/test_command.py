@@ -68,7 +68,7 @@ def test_methods_and_pytorch_side_by_side(tmp_path, capsys):
             assert {"eager", "channels-last"} <= set(line["torch_forms"])
             assert f"torch {line['method']}, {line['torch_form']} " in printed
     else:
-        assert "no comparison with PyTorch: it is not installed" in printed
+        assert "Skipping the comparison with PyTorch: it is not installed" in printed
 
 
 def test_where_the_time_of_a_step_goes(tmp_path, capsys):
@@ -88,7 +88,7 @@ def test_where_the_time_of_a_step_goes(tmp_path, capsys):
 
 def test_a_profile_measures_nothing_else(capsys):
     assert command.main(["benchmark", "--profile", "--scaling"]) == 2
-    assert "--scaling is of no use with --profile; leave it out" in capsys.readouterr().err
+    assert "--scaling has no effect with --profile. Remove it." in capsys.readouterr().err
 
 
 def test_why_there_is_no_comparison(monkeypatch):
@@ -98,7 +98,7 @@ def test_why_there_is_no_comparison(monkeypatch):
     monkeypatch.undo()
     pytest.importorskip("torch")
     for other in (work, prepared("ccl", agents=3, model="vgg11")):
-        assert "the loop is for lenet5, " in command.why_not_torch(other)
+        assert "the loop supports only lenet5, " in command.why_not_torch(other)
 
 
 @pytest.mark.slow
@@ -152,13 +152,13 @@ def test_the_fastest_form_that_runs_is_taken(monkeypatch, capsys):
     assert fastest.form == "fast" and fastest.error == 0
     assert list(fastest.forms) == ["slow", "fast"] and fastest.forms["slow"] >= 0.1
     assert capsys.readouterr().out == (
-        "ccl: PyTorch's form 'compiled' is left out: no C++ compiler\n"
+        "ccl: skipping the PyTorch variant 'compiled': no C++ compiler\n"
     )
 
 
 def test_a_difference_from_pytorch_is_refused():
     start, ours, theirs = ({"w": np.float32(x)} for x in (1, 3, 5))
-    with pytest.raises(ValueError, match=r"differ from PyTorch's by 5.0e-01 of their move"):
+    with pytest.raises(ValueError, match=r"differ from PyTorch's by 5.0e-01 of the update's norm"):
         command.difference(start, ours, theirs)
 
 
@@ -219,10 +219,10 @@ def test_ratios_are_taken_round_by_round():
         ("--topology=rign", "ring"),
         ("--output=/dev/null/x", "/dev/null cannot be written to; choose another"),
         ("more", "'more' is not a flag"),
-        ("--max_agents=8", "--max_agents is of no use without --scaling; leave it out"),
-        ("--data_dir=.", "--data_dir is of no use without --whole"),
-        ("--scaling", "--agents is of no use with --scaling"),
-        ("--table=steps", "--agents is of no use with --table"),
+        ("--max_agents=8", "--max_agents has no effect without --scaling. Remove it."),
+        ("--data_dir=.", "--data_dir has no effect without --whole"),
+        ("--scaling", "--agents has no effect with --scaling"),
+        ("--table=steps", "--agents has no effect with --table"),
     ],
 )
 def test_bad_input(flag, message, capsys, tmp_path):

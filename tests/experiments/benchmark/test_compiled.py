@@ -85,13 +85,13 @@ def refused(flags, capsys) -> str:
     "target", ["gpu", "tpu", "tpu:v5e", "tpu:v5e:8", "cuda:h100:1x1", "gpu:h100", "gpu:h100:0"]
 )
 def test_what_is_no_slice_of_tpus_is_refused(target, capsys):
-    expected = f"compile_for is {target!r}; it must be tpu:GENERATION:SHAPE, as tpu:v5e:2x4"
+    expected = f"--compile_for={target} is invalid. Use tpu:GENERATION:SHAPE, such as tpu:v5e:2x4"
     assert expected in refused([f"--compile_for={target}"], capsys)
 
 
 def test_without_libtpu_it_says_what_to_install(monkeypatch, capsys):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    assert "pip install 'ccl_jax[aot]'" in refused(["--compile_for=tpu:v5e:2x4"], capsys)
+    assert "pip install 'jax[tpu]'" in refused(["--compile_for=tpu:v5e:2x4"], capsys)
 
 
 def test_without_a_plugin_for_gpus_it_says_what_to_install(monkeypatch, capsys):
@@ -102,8 +102,11 @@ def test_without_a_plugin_for_gpus_it_says_what_to_install(monkeypatch, capsys):
 @pytest.mark.parametrize(
     "flags, says",
     [
-        (["--algorithm=d2"], "--algorithm is of no use without --compile_for"),
-        (["--compile_for=tpu:v5e:2x4", "--repeats=3"], "--repeats is of no use with --compile_for"),
+        (["--algorithm=d2"], "--algorithm has no effect without --compile_for"),
+        (
+            ["--compile_for=tpu:v5e:2x4", "--repeats=3"],
+            "--repeats has no effect with --compile_for",
+        ),
     ],
 )
 def test_flags_that_would_be_ignored_are_refused(flags, says, tmp_path, capsys):
@@ -154,16 +157,16 @@ def test_a_method_that_is_not_for_tpus_is_refused():
 
 
 def test_not_with_growing_numbers_of_agents(capsys):
-    assert "leave it out" in refused(["--compile_for=tpu:v5e:2x4", "--scaling"], capsys)
+    assert "Remove it." in refused(["--compile_for=tpu:v5e:2x4", "--scaling"], capsys)
 
 
 @needs_libtpu
 @pytest.mark.parametrize(
     "target, says",
     [
-        ("tpu:v9:2x2", "does not know it (INVALID_ARGUMENT: Invalid TPU external name"),
+        ("tpu:v9:2x2", "(INVALID_ARGUMENT: Invalid TPU external name"),
         ("tpu:v5e:3x5", "is not divisible"),
-        ("tpu:v4:2x2x1", "take v5e, v5p or v6e"),
+        ("tpu:v4:2x2x1", "Use v5e, v5p or v6e"),
     ],
 )
 def test_slices_that_are_not_known_are_refused(target, says, capsys):
@@ -176,7 +179,8 @@ def test_numbers_of_chips_that_are_left_out_are_told(monkeypatch, tmp_path, caps
     flags = ["--compile_for=tpu:v5e:2x2", "--agents=6", "--spmd=pmap", f"--output={tmp_path}/x"]
     assert command.main(["benchmark", *flags]) == 0
     out, error = capsys.readouterr()
-    assert "not for [4, 8] chips: tpu:v5e:2x2 has 4, and the number has to divide 6 agents" in error
+    assert "Skipping [4, 8] chips: tpu:v5e:2x2 has 4, " in error
+    assert "and the number of chips must divide 6 agents" in error
     assert "1 x float32" in out and "1 x bfloat16" in out
 
 

@@ -59,7 +59,7 @@ def test_a_run_without_its_data_is_left_out(tmp_path, capsys, monkeypatch):
     flags = ["--whole", "--scaling", f"--data_dir={empty}", f"--output={output}"]
     assert command.main(["benchmark", *flags]) == 0
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("left out: 4 agents: error: ") and "Fashion-MNIST" in line
+    assert line.startswith("Skipped 4 agents: error: ") and "Fashion-MNIST" in line
     assert output.read_text() == ""
 
 
@@ -75,5 +75,5 @@ def test_flags_that_it_would_not_obey_are_refused(other, tmp_path, capsys):
     output = tmp_path / "lines.jsonl"
     assert command.main(["benchmark", "--whole", other, f"--output={output}"]) == 2
     name = other.partition("=")[0]
-    assert f"{name} is of no use with --whole; leave it out" in capsys.readouterr().err
+    assert f"{name} has no effect with --whole. Remove it." in capsys.readouterr().err
     assert not output.exists()
