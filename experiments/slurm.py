@@ -40,7 +40,7 @@ if [ $code = 138 ]; then
   if [ "${{SLURM_RESTART_COUNT:-0}}" = 0 ] || saved; then
     scontrol requeue "${{SLURM_ARRAY_JOB_ID}}_$SLURM_ARRAY_TASK_ID"
   else
-    echo "error: the time limit came before the first new checkpoint; submit again with more --time" >&2
+    echo "error: No checkpoint was saved within the time limit. Resubmit with a larger --time." >&2
   fi
 fi
 exit $code
@@ -78,8 +78,8 @@ def submit(arguments: Sequence[str], name: str, options: str, jobs: int, logs: P
     if shutil.which("sbatch") is None:
         print(script(["python", *arguments], name, options, jobs, Path(), logs.parent), end="")
         raise ValueError(
-            "there is no sbatch on this machine, so nothing was submitted; save the script above as "
-            "job.sh and run `sbatch job.sh` on the cluster, in the same folder of the checkout there"
+            "sbatch was not found, so nothing was submitted. Save the script above as job.sh and run "
+            "`sbatch job.sh` on the cluster, from the corresponding directory."
         )
     logs.mkdir(parents=True, exist_ok=True)
     file = logs / f"{name}.sh"
@@ -91,7 +91,7 @@ def submit(arguments: Sequence[str], name: str, options: str, jobs: int, logs: P
     done = subprocess.run(submit, capture_output=True, text=True, env=free)
     if done.returncode:
         raise ValueError(
-            f"sbatch refused {file}: {done.stderr.strip()}; change the options in --slurm"
+            f"sbatch rejected {file}: {done.stderr.strip()}. Check the options in --slurm."
         )
     return done.stdout.strip().partition(";")[0]  # The name of the cluster may follow.
 

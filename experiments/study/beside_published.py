@@ -19,9 +19,10 @@ WAYS = (
     ("post", "after further gossip", "local_accuracy_after_gossip"),
 )
 SPREADS = (
-    "mean ± standard deviation over n seeds; published ones divide by n, ours by n − 1. Within the "
-    "spreads: the difference is at most the sum of both standard deviations; “cannot tell” with fewer "
-    f"than {FEWEST_SEEDS} runs or a sum over {WIDEST_POINTS} points."
+    "mean ± standard deviation over n seeds. Published standard deviations divide by n, ours by n − 1. "
+    "Two accuracies agree if they differ by at most the sum of their standard deviations. The entry is "
+    f"“cannot tell” with fewer than {FEWEST_SEEDS} runs, or if they agree only within a sum above "
+    f"{WIDEST_POINTS} points."
 )
 
 
@@ -56,10 +57,10 @@ def table(outcome: Outcome) -> Table:
         theirs = accuracies(outcome.study, cell, method).get(way)
         ours = outcome.spread(cell, method, metric)
         if theirs and ours.n:
-            row = {"reported": words} | outcome.study.place(cell, method)
+            row = {"metric": words} | outcome.study.place(cell, method)
             row |= {"published (%)": str(theirs), "ours (%)": ours.text()}
             row["difference"] = f"{100 * ours.mean - theirs.mean:+.2f}".replace("-", "−")
-            row["within the spreads"] = within(theirs, ours)
+            row["agree"] = within(theirs, ours)
             runs = outcome.runs(cell, method).values()
             rows.append(row | {"runs": f"{ours.n}{lost(runs)}"})
     return as_table(rows)
@@ -95,9 +96,9 @@ def at_equal_megabytes(outcome: Outcome) -> Table:
         ends = [along[-1] for runs in curves.values() for along, _ in runs]
         sent = min(filter(None, ends), default=math.nan)  # Some methods send nothing.
         for method, runs in curves.items():
-            row = study.place(cell, method) | {"megabytes": f"{sent:.0f}"}
+            row = study.place(cell, method) | {"budget (MB)": f"{sent:.0f}"}
             for part in study.budgets:
                 found = statistics.spread([np.interp(part * sent, *curve) for curve in runs])
-                row[f"accuracy at {100 * part:.0f}% of them (%)"] = found.text()
+                row[f"accuracy at {100 * part:.0f}% of budget (%)"] = found.text()
             rows += [row] if runs else []
     return as_table(rows)

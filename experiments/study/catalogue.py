@@ -91,7 +91,7 @@ def read(name: str, folder: Path = FOLDER) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except UnicodeDecodeError as error:
-        raise ValueError(f"study {name}: the file is not UTF-8 text; save it as UTF-8") from error
+        raise ValueError(f"study {name}: The file is not UTF-8 text. Save it as UTF-8.") from error
     except (OSError, tomllib.TOMLDecodeError) as error:
         raise ValueError(f"study {name}: {error}") from error
 
@@ -101,7 +101,7 @@ def _study(
 ) -> Study:
     _check_table("the study", table, _KEYS)
     if not table.get("data"):
-        raise ValueError("has no [data.NAME]; add one, as [data.digits]")
+        raise ValueError("The plan has no [data.NAME] table. Add one, such as [data.digits].")
     own = look_up("dataset of this study", data, table["data"])
     _check_table(f"data.{data}", own, _KEYS)
     whole = table | own
@@ -144,7 +144,7 @@ def _study(
         look_up_own("metric", str(metric), dict.fromkeys(comparable()))
     check_distinct("metrics", study.metrics)
     if study.tune is not None and study.metrics[0] not in METRICS:
-        raise ValueError(f"tune needs {' or '.join(METRICS)} as the first of metrics")
+        raise ValueError(f"With [tune], the first entry of metrics must be {' or '.join(METRICS)}.")
     for axis, labels in axes.items():
         _check_different(f"axes.{axis}", labels)
     controls = study.tune.same_lr if study.tune else {}
@@ -178,7 +178,10 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
     _check_table("tune", table, _TUNE_KEYS)
     grids = [table[key] for key in ("lr", "lr_times") if table.get(key)]
     if len(grids) != 1 or "validation" not in table:
-        raise ValueError("tune needs lr = [...] or lr_times = [...], and validation = 0.2")
+        raise ValueError(
+            "[tune] requires either lr = [...] or lr_times = [...], and a validation fraction such as "
+            "validation = 0.2."
+        )
     rates = tuple(settings.read(Config, "lr", lr, "tune.lr") for lr in grids[0])
     check_distinct("tune.lr", rates)
     held_out, keep = float(table["validation"]), float(table.get("keep", 1.0))
@@ -195,11 +198,15 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         _check_different(f"tune.options.{method}", labels)
     for method, other in same.items():
         if (tuned and other not in tuned) or other in same or method in options:
-            raise ValueError(f"tune.same_lr.{method} = {other!r}: one is tuned, and the other not")
+            raise ValueError(
+                f"tune.same_lr.{method} = {other!r} is invalid: {other} must be a tuned method, and "
+                f"{method} must have no tune.options."
+            )
     trials = table.get("trials", 0)
     if table.get("sampler", "grid") != ("tpe" if trials else "grid") or (wide and not trials):
         raise ValueError(
-            'tune: a search has sampler = "tpe" and trials = 40, and it alone has ranges'
+            'A search in [tune] requires both sampler = "tpe" and a number of trials, such as '
+            "trials = 40. [tune.ranges] is allowed only in a search."
         )
     if trials:
         _ends("tune.lr", rates)
@@ -223,7 +230,7 @@ def _ends(where: str, given: Any) -> tuple[float, float]:
     match given:
         case [int() | float() as low, int() | float() as high] if 0 < low < high:
             return low, high
-    raise ValueError(f"{where} is {given!r}; a range is [LOW, HIGH] with 0 < LOW < HIGH")
+    raise ValueError(f"{where} must be a range [LOW, HIGH] with 0 < LOW < HIGH, but is {given!r}.")
 
 
 def _figure(table: Any) -> dict[str, Any]:
@@ -242,7 +249,7 @@ def _figure(table: Any) -> dict[str, Any]:
 
 def _labels(where: str, table: Any, *others: str) -> dict[str, Settings]:
     if not table or not isinstance(table, dict):
-        raise ValueError(f"{where} is {table!r}; it must be a table LABEL = {{settings}}")
+        raise ValueError(f"{where} must be a table of LABEL = {{settings}}, but is {table!r}.")
     return {label: _settings(f"{where}.{label}", own, *others) for label, own in table.items()}
 
 
@@ -265,25 +272,25 @@ def _settings(where: str, table: Any, *others: str) -> Settings:
 def _check_table(where: str, table: Any, known: Mapping[str, Any]) -> None:
     """Makes sure that a table has known keys only, with values of their types."""
     if not isinstance(table, dict):
-        raise ValueError(f"{where} is {table!r}; it must be a table")
+        raise ValueError(f"{where} must be a table, but is {table!r}.")
     for key, value in table.items():
         kind = look_up(f"key of {where}", key, known)
         if not isinstance(value, kind):
             wanted = getattr(kind, "__name__", kind)
-            raise ValueError(f"{key} of {where} is {value!r}; its type must be {wanted}")
+            raise ValueError(f"{key} in {where} must have type {wanted}, but is {value!r}.")
 
 
 def _check_different(where: str, labels: Mapping[str, Any]) -> None:
     """Two labels with the same settings would be the same runs, counted twice."""
     for one, other in itertools.combinations(labels, 2):
         if labels[one] == labels[other]:
-            raise ValueError(f"{where}: {one!r} and {other!r} have the same settings; drop one")
+            raise ValueError(f"{where}: {one!r} and {other!r} have the same settings. Remove one.")
 
 
 def _seeds(where: str, given: Sequence[Any]) -> tuple[int, ...]:
     """One run is one sample: a seed that is there twice would count twice."""
     if not given or not all(type(seed) is int for seed in given):
-        raise ValueError(f"{where} are {list(given)}; they must be whole numbers, at least one")
+        raise ValueError(f"{where} must be a non-empty list of integers, but is {list(given)}.")
     check_distinct(where, given)
     return tuple(given)
 
@@ -292,6 +299,8 @@ def _fractions(where: str, given: Any) -> tuple[float, ...]:
     """Different numbers above 0 and up to 1; one may stand by itself."""
     found = given if isinstance(given, list) else [given]
     if not all(type(part) in (int, float) and 0 < part <= 1 for part in found):
-        raise ValueError(f"{where} is {given}; it must be above 0 and at most 1, or a list of such")
+        raise ValueError(
+            f"{where} must be a number in (0, 1] or a list of such numbers, but is {given}."
+        )
     check_distinct(where, found)
     return tuple(map(float, found))

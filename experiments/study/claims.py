@@ -90,7 +90,7 @@ def _beat() -> None:
         for file in tuple(_held):
             number = int(file.name.removeprefix(_NAME))
             if file.with_name(f"{_NAME}{number + 1}").exists() and file in _held:
-                text = f"error: {file.parent} was taken over, as this process did not respond\n"
+                text = f"error: Another process took over {file.parent} because this one stalled.\n"
                 os.write(2, text.encode(errors="backslashreplace"))
                 os._exit(1)  # To save now would disturb the new holder.
             with contextlib.suppress(OSError):

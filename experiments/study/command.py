@@ -1,16 +1,17 @@
-"""Runs a study, which compares methods over settings and seeds.
+"""Runs a study: a comparison of methods over a grid of settings and several seeds.
 
     python -m experiments.study --list
     python -m experiments.study --study=first_three
     python -m experiments.study --study=first_three --data=cifar10 --data_dir=DIR --workers=2
-    python -m experiments.study --study=first_three --data=fmnist --epochs=5
+    python -m experiments.study --study=first_three --data=digits,fmnist --epochs=5
     python -m experiments.study --study=main_table --only="ring 16" --only="alpha 0.01" --hours=12
     python -m experiments.study --study=main_table --slurm="--gpus=1 --time=4:00:00" --jobs=20
 
-Results are in RESULTS/STUDY-DATA/runs.jsonl, with --epochs=5 in RESULTS/STUDY-DATA-5-epochs. RESULTS is
---results: by default experiments/results in the root of a checkout, results elsewhere. Studies share
-runs. An interrupted study continues with the same command. Several processes, also on several hosts, can
-run the same study at once; they divide its runs. `python -m experiments.report` writes its page.
+Results are written to RESULTS/STUDY-DATA/runs.jsonl (with --epochs=5, to RESULTS/STUDY-DATA-5-epochs).
+RESULTS is set by --results; it defaults to experiments/results in the root of a checkout and to results
+elsewhere. Finished runs are reused, also between studies, so the same command resumes an interrupted
+study. Several processes, on one host or many, can run the same study at once and divide its runs.
+`python -m experiments.report` writes the report.
 """
 
 import contextlib
@@ -32,7 +33,7 @@ from typing import Any
 from absl import flags
 
 from ccl_jax import launcher
-from ccl_jax.names import look_up
+from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import pool, provenance, trackers
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.signals import stop_signals
@@ -86,7 +87,7 @@ def run(
     """Runs what is missing of a study: tuning, what it chose, and runners-up that are as good.
 
     Every record is added to the study's runs.jsonl when it is there, also if a signal ends this by
-    `checkpoints.Stopped`. `pack_seeds` is of no effect any more.
+    `checkpoints.Stopped`. `pack_seeds` is deprecated and has no effect.
     """
     pool.check_workers(workers)
     if study.tune is not None and study.tune.trials:
@@ -100,14 +101,14 @@ def run(
             else:
                 _wait(others, results)
     except Stopped as stopped:
-        stopped.args = (f"stopped by signal {stopped.signal}; the same command goes on",)
+        stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
         raise
     finally:
         found = collect(study, results)
         _tell(f"{len(found)} of {study.total} runs are in {folder(study, results) / 'runs.jsonl'}")
         if found:
             flags = f"{study.options}{results_flag(results)}"
-            _tell(f"to write its page: {shlex.join(launcher.words('report'))} {flags}")
+            _tell(f"To write the report: {shlex.join(launcher.words('report'))} {flags}")
 
 
 def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], list[Job]]:
@@ -145,7 +146,7 @@ def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> 
 
 def _wait(jobs: Sequence[Job], results: Path) -> None:
     """Waits until another process has ended one of these runs, or has left it."""
-    _tell(f"waiting for runs of other processes ({len(jobs)} left)")
+    _tell(f"Waiting for other processes to finish their runs ({len(jobs)} left)")
     folders = [records.folder(job.identity, results) for job in jobs]
     with stop_signals() as stop:
         while all(map(claims.is_taken, folders)) and not stop():
@@ -165,8 +166,8 @@ def _make(job: Job, results: Path) -> Record | None:
         line = extensions.blame(error) or commands.lacking(error)
         if line is None and not isinstance(error, (OSError, ValueError)):
             raise
-        if multiprocessing.parent_process() and "not enough memory" in str(line):
-            line = f"{line}; fewer --workers leave more to each"
+        if multiprocessing.parent_process() and commands.lacking(error) and "memory" in str(line):
+            line = f"{str(line).rstrip('.')}. Reduce --workers to leave more memory for each run."
         kind = OSError if isinstance(error, OSError) else ValueError
         raise kind(f"{job}: {line or error}") from error
 
@@ -182,10 +183,16 @@ def rerun(study: Study, results: Path, methods: Sequence[str]) -> None:
 
     After an interruption only those are left that have not been made since, or with other code.
     """
+    _rerun([study], results, methods)
+
+
+def _rerun(studies: Sequence[Study], results: Path, methods: Sequence[str]) -> None:
+    """Marks the runs of all studies at once, so that a run that they share is repeated only once."""
     # Of several processes that begin with it, the first one names the runs.
-    with records.changing(folder(study, results) / "runs.jsonl"):
+    with records.changing(folder(studies[0], results) / "runs.jsonl"):
         known, waiting = records.known(results), records.to_replace(results)
-        jobs = itertools.chain(*called_for(study, results, known).values())
+        kinds = (jobs for study in studies for jobs in called_for(study, results, known).values())
+        jobs = itertools.chain.from_iterable(kinds)
         there = {j.identity: j for j in jobs if j.method in methods and j.identity in known}
         if waiting & there.keys():
             there = {name: job for name, job in there.items() if _other_code(job, known)}
@@ -204,12 +211,12 @@ def _tell_what_is_there(study: Study, results: Path) -> None:
     known = records.current(results)
     jobs = list(itertools.chain(*called_for(study, results, known).values()))
     if there := [job for job in jobs if job.identity in known]:
-        _tell(f"{len(there)} of {len(jobs)} runs are there already")
+        _tell(f"{len(there)} of {len(jobs)} runs are already finished")
     others = dict.fromkeys((job.method, file) for job in there for file in _other_code(job, known))
     for method, file in others:
         _tell(
-            f"note: runs of {method} were made with another {file}; "
-            f"--rerun={shlex.quote(method)} makes them again"
+            f"note: {file} has changed since {method} was run. "
+            f"Pass --rerun={shlex.quote(method)} to repeat its runs."
         )
 
 
@@ -246,7 +253,7 @@ def listing(study: Study, results: Path) -> str:
         record = known.get(job.identity, {"status": "running" if taken else "missing"})
         lines.append(f"  {record['status']:8}  {job}{f' ({kind})' if kind else ''}")
     if later := study.total - len(asked[""]):
-        lines.append(f"  and then {later} runs with the settings found")
+        lines.append(f"  followed by {later} runs with the tuned settings")
     return "\n".join(lines)
 
 
@@ -268,13 +275,19 @@ def duration(seconds: float) -> str:
 
 def define() -> flags.FlagValues:
     """The flags that study and report share."""
-    only = 'run what has this in a label, as "ring 16"; repeatable: cells match all, methods any'
+    data = "dataset of the study, or a comma-separated list that is processed in order"
+    seeds = "comma-separated seeds, such as 0,1,2; default: those in the plan"
+    epochs = "number of epochs of every run; default: as in the plan"
+    only = (
+        'keep only the grid points or methods whose label contains this text, such as "ring 16"; '
+        "repeatable: a grid point must match all of its filters, a method any one"
+    )
     return _add(
         FlagValues(),
-        (flags.DEFINE_string, "study", None, "name of the study, or its .toml file"),
-        (flags.DEFINE_string, "data", "digits", "one of the study's datasets"),
-        (flags.DEFINE_list, "seeds", [], "as 0,1,2; default: the study's"),
-        (flags.DEFINE_integer, "epochs", None, "epochs of every run; default: the study's", 1),
+        (flags.DEFINE_string, "study", None, "name of a built-in study, or path to a .toml plan"),
+        (flags.DEFINE_string, "data", "digits", data),
+        (flags.DEFINE_list, "seeds", [], seeds),
+        (flags.DEFINE_integer, "epochs", None, epochs, 1),
         (flags.DEFINE_multi_string, "only", [], only),
         (flags.DEFINE_string, "results", default_results(), "results directory"),
     )
@@ -288,12 +301,33 @@ def _add(values: flags.FlagValues, *defined: tuple[Any, ...]) -> flags.FlagValue
 
 
 def requested(values: flags.FlagValues, **changes: object) -> Study:
-    """The study that the flags ask for."""
+    """The study that the flags ask for, if `--data` names one dataset."""
+    return _requested(values, values["data"].value, changes)
+
+
+def requested_studies(values: flags.FlagValues, **changes: object) -> list[Study]:
+    """The study that the flags ask for, once for each dataset in `--data`, in that order."""
+    text = values["data"].value
+    tables = catalogue.read(_study_name(values)).get("data")
+    # The name of a table in a user's plan may itself contain a comma.
+    is_one_name = isinstance(tables, dict) and text in tables
+    datasets = [text] if is_one_name else [name.strip() for name in text.split(",")]
+    check_distinct("--data", datasets)
+    return [_requested(values, data, changes) for data in datasets]
+
+
+def _study_name(values: flags.FlagValues) -> str:
     name = values["study"].value
     if name is None:
-        raise ValueError(f"--study is missing; it is one of {', '.join(catalogue.names())}")
+        raise ValueError(
+            f"--study is required. Pass a .toml plan or one of: {', '.join(catalogue.names())}."
+        )
+    return name
+
+
+def _requested(values: flags.FlagValues, data: str, changes: Mapping[str, Any]) -> Study:
     seeds = tuple(map(literal, values["seeds"].value))
-    study = catalogue.load(name, values["data"].value, seeds, **changes)
+    study = catalogue.load(_study_name(values), data, seeds, **changes)
     epochs = values["epochs"].value
     study = study if epochs is None else study.of_length(epochs)
     study = dataclasses.replace(study, extensions=tuple(values["extension"].value))
@@ -302,22 +336,23 @@ def requested(values: flags.FlagValues, **changes: object) -> Study:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs or lists studies; returns the exit code."""
-    again = "repeat the runs of this method, as after a change of its code; repeatable"
-    track = f"experiment tracker: {', '.join(trackers.REGISTRY)}; repeatable"
-    options = 'submit the study to Slurm with these options of sbatch: "--gpus=1 --time=4:00:00"'
+    again = "repeat the runs of the method with this label, e.g. after its code changed; repeatable"
+    track = f"log to an experiment tracker: {', '.join(trackers.REGISTRY)}; repeatable"
+    options = 'submit the study to Slurm with these sbatch options, e.g. "--gpus=1 --time=4:00:00"'
+    hours = "save and stop after this many hours; run the same command to continue"
     values = _add(
         define(),
         (flags.DEFINE_bool, "list", False, "list all studies, or the runs of --study"),
         (flags.DEFINE_integer, "workers", 1, "number of parallel runs", 1),
-        (flags.DEFINE_float, "hours", None, "time limit; the same command continues", 1e-6),
-        (flags.DEFINE_bool, "pack_seeds", False, "of no effect any more"),
-        (flags.DEFINE_bool, "tune_only", False, "tune, and stop before the study's runs"),
+        (flags.DEFINE_float, "hours", None, hours, 1e-6),
+        (flags.DEFINE_bool, "pack_seeds", False, "deprecated; has no effect"),
+        (flags.DEFINE_bool, "tune_only", False, "stop after hyperparameter tuning"),
         (flags.DEFINE_multi_string, "rerun", [], again),
         (flags.DEFINE_string, "data_dir", None, "dataset directory"),
-        (flags.DEFINE_integer, "devices", None, "devices per run; default: the study's"),
+        (flags.DEFINE_integer, "devices", None, "devices per run; default: as in the plan"),
         (flags.DEFINE_multi_string, "track", [], track),
         (flags.DEFINE_string, "slurm", None, options),
-        (flags.DEFINE_integer, "jobs", 1, "number of Slurm jobs, with --slurm", 1),
+        (flags.DEFINE_integer, "jobs", 1, "number of Slurm jobs; requires --slurm", 1),
     )
 
     def body() -> None:
@@ -329,25 +364,34 @@ def main(argv: Sequence[str] | None = None) -> int:
         changes = {name: given[name] for name in ("data_dir", "devices") if given[name] is not None}
         # Bars of several runs at a time, or in a log, would be a mess.
         progress = workers == 1 and sys.stderr.isatty()
-        study = requested(values, progress=progress, track=tuple(given["track"]), **changes)
-        catalogue.check(study)
-        trackers.check_installed(study.defaults.track)
+        track = tuple(given["track"])
+        studies = requested_studies(values, progress=progress, track=track, **changes)
+        # A mistake in the last dataset must not surface only after the others have run.
+        for study in studies:
+            catalogue.check(study)
+            trackers.check_installed(study.defaults.track)
         if given["list"]:
-            print(listing(study, results))
+            print("\n".join(listing(study, results) for study in studies))
             return
-        if given["tune_only"] and study.tune is None:
-            raise ValueError(f"{study.name} on {study.data} tunes nothing; leave out --tune_only")
+        for study in studies:
+            if given["tune_only"] and study.tune is None:
+                raise ValueError(
+                    f"Study {study.name} has nothing to tune on {study.data}. Remove --tune_only."
+                )
         if values["jobs"].present and given["slurm"] is None:
-            raise ValueError("jobs are those of --slurm; give both, or --workers to run several")
+            raise ValueError("--jobs requires --slurm. For parallel local runs, use --workers.")
+        methods = {method: None for study in studies for method in study.methods}
         for method in given["rerun"]:
-            look_up("method", method, study.methods)
+            look_up("method", method, methods)
         if given["rerun"]:
-            rerun(study, results, given["rerun"])
+            _rerun(studies, results, given["rerun"])
         if given["slurm"] is not None:
-            submit(study, results, values)
+            # Every job runs the whole command; the first dataset only names the job array.
+            submit(studies[0], results, values)
             return
         with time_limit(given["hours"]):
-            run(study, results, workers, given["tune_only"])
+            for study in studies:
+                run(study, results, workers, given["tune_only"])
 
     return commands.run(body, values, argv, __doc__)
 
@@ -359,7 +403,7 @@ def submit(study: Study, results: Path, values: flags.FlagValues) -> None:
     logs, jobs, name = results / "runs" / "slurm", values["jobs"].value, folder(study, results).name
     arguments = [*launcher.words("study")[1:], *given]
     number = slurm.submit(arguments, name, values["slurm"].value, jobs, logs)
-    print(f"submitted job array {number} of {jobs}; logs are in {logs}")
+    print(f"Submitted job array {number} of size {jobs}. Logs are in {logs}")
 
 
 @contextlib.contextmanager

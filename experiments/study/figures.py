@@ -117,8 +117,11 @@ def differences(outcome: Outcome) -> Drawing:
         axes.set_xlim(ends.min() - margin, ends.max() + margin)
         axes.set_xlabel(f"difference in {heading(metric, of_share='points')}")
 
-    title = "Difference of each method to its baseline"
-    caption = "Mean and 95% interval; strokes are single cells. Very wide intervals are cut off."
+    title = "Difference between each method and its baseline"
+    caption = (
+        "Mean and 95% confidence interval. Ticks mark individual grid points. Very wide intervals are "
+        "clipped."
+    )
     panels = [("", draw)] if rows else []
     return Drawing("differences", title, caption, panels, 1 + 0.46 * max(2, len(rows)))
 
@@ -161,9 +164,9 @@ def dots(outcome: Outcome, metric: str = "") -> Drawing:
 
     compared = dict.fromkeys(row.method for row in outcome.comparisons(average=True))
     panels = [(f"{m}\nagainst {study.reference_of(m)}", partial(draw, m)) for m in compared]
-    caption = "Strokes are single seeds; dots and bars their mean and standard deviation."
+    caption = "Ticks mark individual seeds. Dots and bars show their mean and standard deviation."
     height = 1.1 + (0.28 if len(study.cells) <= 12 else 0.2) * len(study.cells)
-    return Drawing("dots", f"{_title(metric)} of each seed", caption, panels, height, shared="xy")
+    return Drawing("dots", f"{_title(metric)} by seed", caption, panels, height, shared="xy")
 
 
 def lines(outcome: Outcome, x: str, metric: str = "", log: bool = False) -> Drawing:
@@ -264,7 +267,7 @@ def curves(outcome: Outcome) -> Drawing:
     title = f"{_title(outcome.metric)} during training"
     caption = f"Mean over seeds; bands span the lowest to the highest seed. {outcome.link.text()}"
     if (more := len(outcome.study.cells) - MOST_CELLS) > 0:
-        caption += f" {more} more cells are not drawn; runs.jsonl has them."
+        caption += f" Grid points not shown: {more}; their curves are in runs.jsonl."
     return Drawing("curves", title, caption, panels, 2.4, columns=3, legend=True, shared="y")
 
 
@@ -308,6 +311,6 @@ def partitions(outcome: Outcome) -> Drawing:
                 area = 90 * min(1.0, 16 / len(found))
                 draw = partial(plots.bubbles, counts=np.array(found), area=area)
                 seen.setdefault(str(found), (", ".join([*cell, f"seed {seed}"]), draw))
-    caption = "The area of a dot is an agent's number of samples of a class."
+    caption = "The area of a dot is proportional to the agent's number of samples in that class."
     panels = [*seen.values()][:MOST_CELLS]
     return Drawing("partition", "Data partition", caption, panels, 2.4, columns=4)

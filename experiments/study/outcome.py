@@ -15,7 +15,7 @@ from experiments.study.wall_clock import Cost, Link
 # What a curve can be drawn against.
 AXES = {
     "rounds": "rounds",
-    "megabytes": "megabytes sent by an agent",
+    "megabytes": "megabytes sent per agent",
     "seconds": "modelled seconds",
 }
 MOST_SHORT_ROWS = 8
@@ -130,8 +130,9 @@ class Outcome:
         for method, cells, found in comparisons:
             reference = self.study.reference_of(method) or ""
             where = ", ".join(cells[0]) if len(cells) == 1 else f"mean of {len(cells)}"
-            row = {"cells": where, "method": method, "baseline": reference}
-            for name, each in ((heading(self.metric), method), ("of the baseline", reference)):
+            row = {"grid point": where, "method": method, "baseline": reference}
+            baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
+            for name, each in ((heading(self.metric), method), (baseline_heading, reference)):
                 means = self._means(cells, each, self.metric).values()
                 row[name] = show_spread(statistics.spread([*means]), self.metric)
             rows.append(row | said(found, self.metric) | {"seeds": str(found.n)})
@@ -167,7 +168,7 @@ class Outcome:
                 row |= said(found, self.metric) | {"baseline": reference}
                 # As of a control for which tuning chose the same.
                 if {one == other for one, other in self._compared(cell, method)} == {True}:
-                    row["verdict"] = "the same runs"
+                    row["verdict"] = "identical runs"
             sent = self.spread(cell, method, "bytes_sent_per_agent")
             rows.append(row | {"MB sent": sent._replace(std=math.nan).text(1e-6)})
         return as_table(rows)
@@ -207,8 +208,8 @@ _HEADINGS = {
     "consensus_distance": "disagreement",
     "model_variant_loss": "L_mv",
     "data_variant_loss": "L_dv",
-    "model_variant_loss_mean": "mean L_mv of all epochs",
-    "data_variant_loss_mean": "mean L_dv of all epochs",
+    "model_variant_loss_mean": "L_mv averaged over epochs",
+    "data_variant_loss_mean": "L_dv averaged over epochs",
 }
 
 

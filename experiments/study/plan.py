@@ -153,8 +153,8 @@ class Study:
         for labels in (*self.axes.values(), self.methods, *(tune.options.values() if tune else ())):
             if own := [label for label, settings in labels.items() if "epochs" in settings]:
                 raise ValueError(
-                    f"--epochs={epochs} is for all runs, and {own[0]} of {self.name} has epochs of its "
-                    "own; leave it out, or change the study's file"
+                    f"--epochs={epochs} applies to all runs, but {own[0]} in study {self.name} sets "
+                    "its own epochs. Remove --epochs, or edit the plan."
                 )
         every = default.eval_every
         if every != AUTO:
@@ -179,8 +179,8 @@ class Study:
                 methods |= found
             else:
                 raise ValueError(
-                    f"--only={text!r} is in no label of {self.name} on {self.data}; "
-                    f"they are: {'; '.join([*self.methods, *of_cells])}"
+                    f"--only={text!r} matches no label of {self.name} on {self.data}. "
+                    f"The labels are: {'; '.join([*self.methods, *of_cells])}"
                 )
         same = self.tune.same_lr if self.tune else {}
         while more := {x for m in methods for x in (self.reference_of(m), same.get(m))} - {
@@ -191,7 +191,10 @@ class Study:
         left = {m: s for m, s in self.methods.items() if m in methods or not methods}
         part = dataclasses.replace(self, methods=left, only=tuple(only), terms=tuple(terms))
         if not part.cells:
-            raise ValueError(f"no cell of {self.name} has all of: {'; '.join(only)}")
+            raise ValueError(
+                f"No grid point of {self.name} matches all --only filters ({'; '.join(only)}). "
+                "Pass at most one filter per axis."
+            )
         return part
 
     def stages(self) -> list["Study"]:

@@ -138,7 +138,7 @@ def made(config: Config, results: Path) -> Record | None:
 
 def _read(file: Path) -> Record:
     """The record in a run's own directory, which has its id: some of 66217f7 have another."""
-    record = _parse(file.read_bytes(), file, f"remove {file.parent}")
+    record = _parse(file.read_bytes(), file, f"Delete {file.parent}")
     return record | {"id": file.parent.name.removesuffix(_OLD)}
 
 
@@ -146,11 +146,11 @@ def _parse(text: bytes, where: object, remedy: str) -> Record:
     try:
         record = json.loads(text)
         if not isinstance(record, dict) or "id" not in record:
-            raise ValueError("it is not a record of a run")
+            raise ValueError("not a run record")
         return record
     except ValueError as error:
         raise ValueError(
-            f"{where} is damaged: {error}; {remedy}, and its run is made again"
+            f"{where} is corrupt ({error}). {remedy}; the study will then repeat that run."
         ) from error
 
 
@@ -221,8 +221,8 @@ def read(file: Path) -> list[Record]:
     A last one that was cut off, as by a full disk, is left out: its run is made again.
     """
     *lines, rest = file.read_bytes().split(b"\n")
-    where = f"line {{}} of {file}"
-    found = [_parse(x, where.format(n), "remove it") for n, x in enumerate(lines, 1)]
+    where = f"Line {{}} of {file}"
+    found = [_parse(x, where.format(n), "Delete the line") for n, x in enumerate(lines, 1)]
     with contextlib.suppress(ValueError):  # Whole, but for the end of the line.
         found.append(_parse(rest, file, ""))
     return found

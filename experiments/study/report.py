@@ -1,12 +1,13 @@
-"""Writes the page of a study: its finding, tables and figures.
+"""Writes the report of a study: its finding, tables and figures.
 
     python -m experiments.report --study=first_three
+    python -m experiments.report --study=claim --data=fmnist,fmnist-resnet8
     python -m experiments.report --study=rounds --bandwidth_mbps=10 --latency_ms=50 --gflops=2
     python -m experiments.report --all
 
-The page is RESULTS/STUDY-DATA/results.md, with PNG figures, and the numbers of the curves in curves.csv.
-It opens with your finding.md in that folder: a first paragraph of at most 25 words, then at most five
-bullets. --all rewrites the pages of all studies.
+The report is RESULTS/STUDY-DATA/results.md. Its figures (PNG) and learning curves (curves.csv) are
+written to the same directory. If that directory contains a finding.md, the report starts with it: write
+a first paragraph of at most 25 words, followed by at most five bullets.
 """
 
 import html
@@ -20,10 +21,11 @@ from absl import flags
 
 from ccl_jax import plots
 from ccl_jax.runs.statistics import CANNOT_TELL, FEWEST_SEEDS, NO_DIFFERENCE, WIDEST_POINTS
+from ccl_jax.runs.summary import describe_test_set
 from experiments import commands, csv_files
 from experiments.study import beside_published, command, figures, records, tuning
 from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, heading
-from experiments.study.plan import CURVES, Tune
+from experiments.study.plan import CURVES, Cell, Study, Tune
 from experiments.study.records import Record
 from experiments.study.wall_clock import Link
 
@@ -32,18 +34,18 @@ _COMMAND = "python -m experiments.report"
 
 # Notes below tables.
 _MEANS = (
-    "Mean ± standard deviation over seeds, on the test set. Differences are paired by seed. "
-    f"Of more than {MOST_SHORT_ROWS} comparisons, the clearest are shown."
+    "Mean ± standard deviation over seeds. Differences are paired by seed. If a study has more than "
+    f"{MOST_SHORT_ROWS} comparisons, the table shows the {MOST_SHORT_ROWS} most significant."
 )
 _READING = (
-    "Mean ± standard deviation over the seeds that did not diverge. Differences are those of the first "
-    "metric. Worst: lowest of a run's agents. Disagreement: root mean squared distance of the agents' "
-    "models to their mean. MB: sent per agent."
+    "Mean ± standard deviation over the seeds that did not diverge. Differences refer to the first "
+    "metric. Worst local accuracy is the minimum over agents. Disagreement is the root mean squared "
+    "distance of the agents' models from their average. MB sent is the traffic per agent."
 )
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
 _MEGABYTES = (
-    "Mean local accuracy, interpolated between evaluations. Megabytes: sent per agent in a whole run of "
-    "the cheapest method."
+    "Mean local accuracy, interpolated between evaluations. The budget is the traffic per agent in a "
+    "complete run of the method that sends the least."
 )
 
 
@@ -77,24 +79,31 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     parts = [
         f"# {escape(study.title)} ({study.label})",
         f"**{verdict}**",
+        _test_images(outcome),
         *map(_image, drawings[:1]),
         _table(published, _PUBLISHED),
         _table(outcome.table_of(short) if short or published[1] else every, _MEANS),
         found,
         f"Question: {escape(study.question)}" if study.question else "",
-        f"{'Claim' if study.file else 'The paper'}: {escape(study.claim)}" if study.claim else "",
+        f"Claim: {escape(study.claim)}" if study.claim else "",
         f"Unfinished: {count} of {total} runs are done." if count < total else "",
-        f"{' and '.join(times)}. The first command makes missing runs, the second this page:",
+        f"{' and '.join(times)}. To complete any missing runs and regenerate this report:",
         f"    python -m experiments.study {study.options}{elsewhere}\n    {_COMMAND} {study.options}"
         + "".join(f" --{name}={value:g}" for name, value in sorted(assumed))
         + elsewhere,
     ]
     folded = [
-        ("Method by method", _table(outcome.table_of(outcome.comparisons(True)), caution(outcome))),
+        (
+            "Differences by method",
+            _table(outcome.table_of(outcome.comparisons(True)), caution(outcome)),
+        ),
         ("All results", _table(every, _READING)),
-        ("Published accuracies, reported in other ways", _table(beside_published.others(outcome))),
-        ("At equal megabytes", _table(beside_published.at_equal_megabytes(outcome), _MEGABYTES)),
-        ("To the target", _table(_to_target(outcome), outcome.link.text())),
+        ("Other published metrics", _table(beside_published.others(outcome))),
+        (
+            "Accuracy at equal traffic",
+            _table(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
+        ),
+        ("Cost to reach the target accuracy", _table(_to_target(outcome), outcome.link.text())),
         ("Runs that diverged", _table(_diverged(outcome))),
     ]
     if study.tune is not None:
@@ -103,15 +112,38 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             tuning.table_of_runners_up(study, known),
         )
         folded += [("Tuning", _table(tuned, _how_tuned(study.tune)))]
-        folded += [("Runners-up of tuning, on the test set", _table(second))]
+        folded += [("Tuning runners-up on the test set", _table(second))]
     folded += [(drawing.title, _image(drawing)) for drawing in drawings[1:]]
-    folded += [("How it was made", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))]
+    folded += [
+        ("Settings and environment", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))
+    ]
     parts += [
         f"<details>\n<summary>{html.escape(title)}</summary>\n\n{inside}\n\n</details>"
         for title, inside in folded
         if inside
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _test_images(outcome: Outcome) -> str:
+    """States whose images the accuracies are measured on, by grid point if that differs."""
+    cells_by_test_set: dict[str, list[Cell]] = {}
+    for cell, method in outcome.pairs:
+        test_set = describe_test_set(outcome.study.config(method, cell))
+        cells_by_test_set.setdefault(test_set, []).append(cell)
+    descriptions = []
+    for test_set, cells in cells_by_test_set.items():
+        elsewhere = {label for cell, _ in outcome.pairs if cell not in cells for label in cell}
+        labels = dict.fromkeys(label for cell in cells for label in cell if label not in elsewhere)
+        distinguish = elsewhere and labels
+        descriptions.append(f"{test_set} ({', '.join(labels)})" if distinguish else test_set)
+    if not descriptions:
+        return ""
+    return (
+        f"Accuracy is measured on {escape(' or on '.join(descriptions))}. All agents share this test "
+        "set. Consensus accuracy evaluates the average of the agents' models; local accuracy evaluates "
+        "each agent's own model."
+    )
 
 
 def escape(text: str) -> str:
@@ -140,7 +172,7 @@ def _finding(outcome: Outcome, file: Path) -> tuple[str, str]:
     try:
         found = file.read_text(encoding="utf-8-sig").strip() if file.exists() else ""
     except UnicodeDecodeError as error:
-        raise ValueError(f"{file} is not UTF-8 text; save it as UTF-8") from error
+        raise ValueError(f"{file} is not UTF-8 text. Save it as UTF-8.") from error
     verdict, _, rest = found.partition("\n\n")
     if not verdict or "**" in verdict:
         return escape(outcome.headline()), found
@@ -150,10 +182,10 @@ def _finding(outcome: Outcome, file: Path) -> tuple[str, str]:
 def caution(outcome: Outcome) -> str:
     """How to read the verdicts of so many comparisons."""
     return (
-        f"A difference whose 95% interval contains 0 is called “{NO_DIFFERENCE}”, or “{CANNOT_TELL}” "
-        f"with fewer than {FEWEST_SEEDS} seeds or an interval wider than {WIDEST_POINTS} points. "
-        f"Different runs are compared {len(outcome.comparisons())} times: without any true difference, "
-        "about one in twenty comparisons would show one by chance."
+        f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
+        f"“{CANNOT_TELL}” if such an interval is wider than {WIDEST_POINTS} points, or if there are "
+        f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
+        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance."
     )
 
 
@@ -162,11 +194,11 @@ def _to_target(outcome: Outcome) -> Table:
     rows = []
     targets = outcome.study.targets if outcome.metric in CURVES else ()
     for target, pair in itertools.product(targets, outcome.pairs):
-        row = {f"{heading(outcome.metric, unit=False)} of": f"{100 * target:g}%"}
+        row = {f"target {heading(outcome.metric, unit=False)}": f"{100 * target:g}%"}
         row |= outcome.study.place(*pair)
         for axis, name in AXES.items():
             seeds, runs, mean = outcome.reached(*pair, axis, target)
-            row["runs that reach it"] = f"{seeds} of {runs}"
+            row["runs reaching the target"] = f"{seeds} of {runs}"
             # Three digits, or all before the point: 1888 rather than 1.89e+03.
             row[name] = "never" if not seeds else f"{mean:.0f}" if mean >= 100 else f"{mean:.3g}"
         rows.append(row)
@@ -175,21 +207,29 @@ def _to_target(outcome: Outcome) -> Table:
 
 def _how_tuned(tune: Tune) -> str:
     length = f"; {tune.epochs} epochs" if tune.epochs else ""
-    controls = (f"{method} takes the rate of {other}." for method, other in tune.same_lr.items())
-    return (
-        f"The first accuracy, on {tune.validation:.0%} of the training data, held out; seeds "
-        f"{', '.join(map(str, tune.seeds))}{length}. All candidates run with the first seed; the best "
-        f"{tune.keep:.0%} of a method's, and at least two, continue with the next. A run that diverged "
-        "counts as guessing. Where a lead is not clear, the runner-up is also run on the test set. "
-        f"Cells that are not listed have the settings of the first. {' '.join(controls)}"
-    ).strip()
+    sentences = [
+        f"Candidates are ranked by the study's first metric on a validation set of "
+        f"{tune.validation:.0%} of the training data (seeds: {', '.join(map(str, tune.seeds))}{length})."
+    ]
+    if len(tune.seeds) > 1 and tune.keep < 1:
+        sentences.append(
+            f"After each seed, the best {tune.keep:.0%} of a method's candidates (at least two) advance."
+        )
+    sentences += [
+        "A diverged run counts as chance accuracy.",
+        "If the winner's lead is within the standard deviation over seeds, the runner-up is also "
+        "evaluated on the test set.",
+        "Grid points that are not listed reuse the settings tuned for the first label of their axis.",
+        *(f"{method} uses the learning rate of {other}." for method, other in tune.same_lr.items()),
+    ]
+    return " ".join(sentences)
 
 
 def _diverged(outcome: Outcome) -> Table:
     return as_table(
         [
             outcome.study.place(*pair)
-            | {"seed": str(seed), "step": str(run["step"]), "what happened": run["reason"]}
+            | {"seed": str(seed), "step": str(run["step"]), "reason": run["reason"]}
             for pair in outcome.pairs
             for seed, run in outcome.runs(*pair).items()
             if run["status"] == "diverged"
@@ -209,7 +249,7 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     made = [run["made_with"] for run in (*outcome.records, *tuning_runs)]
     facts = {name: [records.value(run, name) for run in outcome.records] for name in _SETTINGS}
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
-    facts |= {"time of the runs": [_time(outcome.records)], "time of tuning": [_time(tuning_runs)]}
+    facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
     text = lambda values: ", ".join(dict.fromkeys(map(str, values)))
     return [f"{escape(name)}: {escape(text(own))}" for name, own in facts.items() if text(own)]
 
@@ -227,13 +267,15 @@ def _all(results: Path) -> None:
     """Renews the pages of all studies, by the commands that they name; then says which failed."""
     files = sorted(results.glob(f"*/{PAGE}"))
     if not files:
-        raise ValueError(f"no {PAGE} is in a folder of {results}; report a study first")
+        raise ValueError(f"No reports were found in {results}. Write one first with --study=NAME.")
     failed = []
     for file in files:
         try:
             named = re.findall(f"{re.escape(_COMMAND)} (.*)", file.read_text(encoding="utf-8"))
             if not named:
-                raise ValueError("it does not say by which command it was made")
+                raise ValueError(
+                    "The report does not contain its command. Rewrite it with --study."
+                )
             values = _define()
             commands.parse(values, ["report", *shlex.split(named[-1]), f"--results={results}"])
             _report(values)
@@ -246,31 +288,35 @@ def _all(results: Path) -> None:
 def _define() -> flags.FlagValues:
     values, link = command.define(), Link()
     for name, text in (
-        ("bandwidth_mbps", "modelled time: bandwidth of an agent, in Mbit/s"),
-        ("latency_ms", "modelled time: latency of a message, in milliseconds"),
-        ("gflops", "modelled time: speed of an agent, in GFLOP/s"),
-        ("seconds_per_step", "modelled time: computing time of a step, in place of --gflops"),
+        ("bandwidth_mbps", "bandwidth per agent in Mbit/s, for the modelled time"),
+        ("latency_ms", "latency of a message in milliseconds, for the modelled time"),
+        ("gflops", "compute speed per agent in GFLOP/s, for the modelled time"),
+        ("seconds_per_step", "compute time per step, for the modelled time; overrides --gflops"),
     ):
         flags.DEFINE_float(name, getattr(link, name), text, 1e-9, flag_values=values)
-    flags.DEFINE_bool("all", False, "rewrite all pages", flag_values=values)
+    flags.DEFINE_bool("all", False, "regenerate every report in --results", flag_values=values)
     return values
 
 
 def read(values: flags.FlagValues) -> Outcome:
     """The results of the study that these flags ask for."""
-    wanted, results = command.requested(values), Path(str(values["results"].value))
+    return _read(command.requested(values), values)
+
+
+def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
+    results = Path(str(values["results"].value))
     found = command.collect(wanted, results)
     if not found:
         raise ValueError(
-            f"no run of {wanted.name} on {wanted.label} is in {results}; run `python -m "
-            f"experiments.study {wanted.options}{command.results_flag(results)}` first"
+            f"{results} contains no runs of {wanted.name} on {wanted.label}. Run `python -m "
+            f"experiments.study {wanted.options}{command.results_flag(results)}` first."
         )
     return Outcome(wanted, found, Link._make(values[name].value for name in Link._fields))
 
 
 def _report(values: flags.FlagValues) -> None:
-    outcome = read(values)
-    print(write(outcome, Path(str(values["results"].value)), outcome.study.total) / PAGE)
+    for study in command.requested_studies(values):
+        print(write(_read(study, values), Path(str(values["results"].value)), study.total) / PAGE)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -87,5 +87,5 @@ def check_installed() -> None:
     """Raises ValueError where Optuna is not installed."""
     if importlib.util.find_spec("optuna") is None:
         raise ValueError(
-            "tune.sampler = \"tpe\" needs the package optuna: pip install 'ccl_jax[search]'"
+            'tune.sampler = "tpe" requires Optuna. Install it with `pip install optuna`.'
         )

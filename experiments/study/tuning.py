@@ -185,7 +185,7 @@ def _told(study: Study, method: str, cell: Cell, choice: Choice) -> str:
     ends = study.space(method, cell).near_end(choice.settings)
     told = ["yes", *(f"{name} is near the end of its range" for name in ends)]
     if choice.close:
-        points = f"{100 * choice.lead:.2f} points, seeds' spread {100 * choice.spread:.2f}"
+        points = f"{100 * choice.lead:.2f} points, standard deviation {100 * choice.spread:.2f}"
         told += [f"not clearly ahead of {choice.runner_up} ({points})"]
     return "; ".join(told)
 
@@ -201,7 +201,7 @@ def table_of_runners_up(study: Study, known: Known) -> Table:
         choice = picked[method, study.tuning_cell(cell)]
         own, other = (found.spread(cell, method, metric) for found in (first, second))
         row = {"chosen": choice.label, "accuracy (%)": show_spread(own, metric)}
-        row |= {"runner-up": choice.runner_up, "its accuracy (%)": show_spread(other, metric)}
+        row |= {"runner-up": choice.runner_up, "runner-up accuracy (%)": show_spread(other, metric)}
         values = (found.values(cell, method, metric) for found in (second, first))
         difference = statistics.paired(*values)
         row |= said(difference, metric) | {"seeds": str(difference.n)}

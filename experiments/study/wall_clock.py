@@ -41,12 +41,12 @@ class Link(NamedTuple):
 
     def text(self) -> str:
         """The model in one sentence."""
-        given, counted = self.seconds_per_step, f"operations at {self.gflops:g} GFLOP/s"
+        given, counted = self.seconds_per_step, f"computation at {self.gflops:g} GFLOP/s"
         return (
-            "Modelled time of a round, for the slowest agent: "
-            f"{counted if given is None else f'{given:g} s of computing'}, plus {self.latency_ms:g} ms "
-            f"per exchange, plus bytes sent at {self.bandwidth_mbps:g} Mbit/s. A gradient counts as "
-            "three forward passes, a cross-feature as one."
+            "The modelled time per round is the slowest agent's "
+            f"{counted if given is None else f'{given:g} s of computation'}, "
+            f"plus {self.latency_ms:g} ms per exchange, plus transmission at {self.bandwidth_mbps:g} "
+            "Mbit/s. A gradient counts as three forward passes and a cross-feature as one."
         )
 
 

@@ -121,7 +121,7 @@ def test_a_process_shows_that_it_lives_and_ends_when_its_run_was_taken_over(tmp_
     process.start()
     process.join(30)
     assert process.exitcode == 1
-    assert f"error: {tmp_path} was taken over, as this process" in capfd.readouterr().err
+    assert f"error: Another process took over {tmp_path} because this one" in capfd.readouterr().err
 
 
 # Two methods, whose learning rates are tuned; every epoch is saved, and takes about a second.

@@ -100,10 +100,10 @@ def test_identities_of_all_records_are_those_of_their_settings():
 @pytest.mark.parametrize(
     "flags, message",
     [
-        ([], "--study is missing; it is one of ablation"),
+        ([], "--study is required. Pass a .toml plan or one of: ablation"),
         (["--study=first_tree"], "did you mean 'first_three'"),
         (["--study=agents", "--data=mnist"], "unknown dataset of this study 'mnist'"),
-        (["--study=agents", "--seeds=a"], "they must be whole numbers"),
+        (["--study=agents", "--seeds=a"], "must be a non-empty list of integers"),
         (["--study=first_three", "--seeds=0,1,0"], "seeds: 0 is given 2 times; give it once"),
         (["agents"], "'agents' is not a flag"),
         (["--workers=0"], "workers"),
@@ -184,9 +184,9 @@ def test_runs_only_what_is_missing(whole, tmp_path, capsys, made):
     assert command.main(["study", f"--study={path}", f"--results={tmp_path}", "--seeds=0,1"]) == 0
     assert [(config.seed, config.lr) for config in made.configs] == [(1, 0.1), (1, 0.1), (1, 1e30)]
     error = capsys.readouterr().err
-    assert "3 of 6 runs are there already" in error and "3/3 wild, seed 1" in error
+    assert "3 of 6 runs are already finished" in error and "3/3 wild, seed 1" in error
     reporting = f"python -m experiments.report --study={path} --seeds=0,1 --results={tmp_path}"
-    assert error.endswith(f"to write its page: {reporting}\n")
+    assert error.endswith(f"To write the report: {reporting}\n")
     found = records.read(tmp_path / "mine-digits" / "runs.jsonl")
     assert [r["seed"] for r in found] == [0, 0, 0, 1, 1, 1]
 
@@ -248,7 +248,7 @@ def test_workers_run_the_users_own_files_and_an_error_names_its_run(
     assert "4 of 4 runs are in" in capsys.readouterr().err
     assert command.main([*argv, "--seeds=7"]) == 2
     said = capsys.readouterr().err
-    assert "seed 7: not enough memory (" in said and "fewer --workers leave more to each" in said
+    assert "seed 7: not enough memory (" in said and "Reduce --workers to leave more memory" in said
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
@@ -305,7 +305,7 @@ def test_runs_of_other_processes_are_listed_and_waited_for(
         jobs[3].identity,
         left.identity,
     ]
-    assert "waiting for runs of other processes (2 left)" in capsys.readouterr().err
+    assert "Waiting for other processes to finish their runs (2 left)" in capsys.readouterr().err
     assert len(records.read(tmp_path / "mine-digits" / "runs.jsonl")) == 4
 
 
@@ -331,7 +331,7 @@ def test_goes_on_after_an_interruption(whole, write, tmp_path, capsys, monkeypat
         patch.setattr(run_data, "throughput", lambda *_: os.kill(os.getpid(), signal.SIGTERM) or {})
         assert command.main(argv) == 143
     error = capsys.readouterr().err
-    assert "0 of 1 runs are in" in error and "the same command goes on" in error
+    assert "0 of 1 runs are in" in error and "Run the same command to continue." in error
     assert command.main(argv) == 0
     assert "goes on after step" in capsys.readouterr().err
     (resumed,) = records.read(tmp_path / "results/mine-digits/runs.jsonl")
@@ -356,7 +356,7 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
     assert command.main([*argv, f"--hours={2 / 3600}"]) == 143
     assert time.monotonic() - began < 30
     assert seen == [0, 1, 2] and len(records.read(file)) == 3
-    assert "the same command goes on" in capsys.readouterr().err
+    assert "Run the same command to continue." in capsys.readouterr().err
     assert command.main([*argv, "--hours=1"]) == 0
     assert len(records.read(file)) == 4
     assert command.main([*argv, "--hours=0"]) == 2
@@ -384,7 +384,8 @@ def test_a_damaged_record_file_is_said(write, tmp_path, capsys, damaged):
     )
     said = capsys.readouterr().err
     assert re.search(
-        r"line \d of .*runs.jsonl is damaged: .*; remove it, and its run is made", said
+        r"Line \d of .*runs.jsonl is corrupt \(.*\)\. Delete the line; the study will then repeat",
+        said,
     )
     file.unlink()
     (tmp_path / "r" / "runs" / "one").mkdir(parents=True)
@@ -392,7 +393,7 @@ def test_a_damaged_record_file_is_said(write, tmp_path, capsys, damaged):
     assert (
         command.main(["study", f"--study={write(SMALL)}", f"--results={tmp_path}/r", "--list"]) == 2
     )
-    assert "one/record.json is damaged" in capsys.readouterr().err
+    assert "one/record.json is corrupt" in capsys.readouterr().err
 
 
 def test_a_record_that_was_cut_off_is_made_again_and_the_others_stay(tmp_path):
@@ -409,3 +410,51 @@ def test_a_record_that_was_cut_off_is_made_again_and_the_others_stay(tmp_path):
     assert records.read(file) == [{"id": "a"}, {"id": "b"}]
     records.append(file, {"id": "c"})
     assert file.read_bytes() == whole + b'{"id":"c"}\n'
+
+
+PARTS = f"""{SMALL}
+[data.more]
+main = "digits"
+seeds = [1, 2]
+settings = {{ model = "mlp", agents = 3, alpha = 1.0, epochs = 2, batch_size = 64, devices = 1 }}
+"""
+
+
+@pytest.fixture
+def parts(write, tmp_path):
+    """The command line of a study with two data tables that share the runs of seed 1."""
+    return ["study", f"--study={write(PARTS)}", f"--results={tmp_path}"]
+
+
+def test_a_list_of_datasets_runs_in_order_and_shares_runs(parts, made, tmp_path, capsys):
+    assert command.main([*parts, "--data=more, digits"]) == 0
+    assert [config.seed for config in made.configs] == [1, 1, 2, 2, 0, 0]
+    for name, seeds in (("more", [1, 1, 2, 2]), ("digits", [0, 0, 1, 1])):
+        assert [r["seed"] for r in records.read(tmp_path / f"mine-{name}/runs.jsonl")] == seeds
+    assert command.main([*parts, "--data=more,digits", "--list"]) == 0
+    headings = [line for line in capsys.readouterr().out.splitlines() if line.startswith("mine")]
+    assert headings == ["mine on more: small", "mine on digits: small"]
+
+
+def test_rerun_repeats_a_run_that_datasets_share_once(parts, made):
+    assert command.main([*parts, "--data=digits,more"]) == 0
+    made.configs.clear()
+    assert command.main([*parts, "--data=digits,more", "--rerun=ccl"]) == 0
+    assert [(c.seed, c.lambda_m) for c in made.configs] == [(0, 0.1), (1, 0.1), (2, 0.1)]
+
+
+@pytest.mark.parametrize(
+    "data, message",
+    [("digits,mor", "did you mean 'more'"), ("digits,", "''"), ("digits,digits", "2 times")],
+)
+def test_a_wrong_list_of_datasets_runs_nothing(data, message, parts, made, capsys):
+    assert command.main([*parts, f"--data={data}"]) == 2
+    assert message in capsys.readouterr().err
+    assert made.configs == []
+
+
+def test_a_dataset_whose_name_has_a_comma_is_not_split(write, made, tmp_path):
+    path = write(PARTS.replace("[data.more]", '[data."more, later"]'))
+    flags = [f"--study={path}", "--data=more, later", f"--results={tmp_path}"]
+    assert command.main(["study", *flags]) == 0
+    assert len(records.read(tmp_path / "mine-more, later/runs.jsonl")) == 4

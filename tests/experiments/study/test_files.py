@@ -53,8 +53,12 @@ from tests.support.studies import SMALL
             "main of data.digits is 3",
         ),
         ("seeds = [0, 1]", 'seeds = [0]\nagainst = { ccl = "x" }', "unknown method 'x'"),
-        ("seeds = [0, 1]", "seeds = 3", "seeds of the study is 3; its type must be list"),
-        ("seeds = [0, 1]", "seeds = [0]\naxes = { lr = 3 }", "axes.lr is 3; it must be a table"),
+        ("seeds = [0, 1]", "seeds = 3", "seeds in the study must have type list, but is 3"),
+        (
+            "seeds = [0, 1]",
+            "seeds = [0]\naxes = { lr = 3 }",
+            "axes.lr must be a table of LABEL = {settings}, but is 3",
+        ),
         ("[data.digits.settings]", "[date.digits.settings]", "unknown key of the study 'date'"),
         (
             "seeds = [0, 1]",
@@ -69,7 +73,7 @@ from tests.support.studies import SMALL
         (
             "seeds = [0, 1]",
             "seeds = [0]\n[tune]\nlr = [1]",
-            "tune needs lr = [...] or lr_times = [...], and validation",
+            "[tune] requires either lr = [...] or lr_times = [...], and a validation",
         ),
         (
             "seeds = [0, 1]",
@@ -77,12 +81,20 @@ from tests.support.studies import SMALL
             "unknown axis 'a': did you mean 'none'",
         ),
         ("seeds = [0, 1]", "seeds = [0, 1", "mine"),
-        ("seeds = [0, 1]", "seeds = [0]\nbudgets = [2]", "budgets is [2]; it must be above 0"),
-        ("lambda_m = 0.1", "preset = 3", "preset of methods.ccl is 3; its type must be str"),
+        (
+            "seeds = [0, 1]",
+            "seeds = [0]\nbudgets = [2]",
+            "budgets must be a number in (0, 1] or a list of such numbers, but is [2]",
+        ),
+        ("lambda_m = 0.1", "preset = 3", "preset in methods.ccl must have type str, but is 3"),
         ("lambda_m = 0.1", 'preset = "dpa2026/x/dpa"', "unknown published experiment 'dpa2026/x'"),
         # What counts twice if it is given twice.
         ("seeds = [0, 1]", "seeds = [0, 1, 0]", "seeds: 0 is given 2 times"),
-        ("seeds = [0, 1]", "seeds = [1, true]", "seeds are [1, True]; they must be whole numbers"),
+        (
+            "seeds = [0, 1]",
+            "seeds = [1, true]",
+            "seeds must be a non-empty list of integers, but is [1, True]",
+        ),
         (
             "seeds = [0, 1]",
             'seeds = [0]\nmetrics = ["local_accuracy_min", "local_accuracy_min"]',
@@ -99,7 +111,7 @@ from tests.support.studies import SMALL
             'seeds = [0]\n[[figures]]\nkind = "lines"\nx = "aplha"',
             "unknown x of a figure 'aplha': did you mean 'alpha'",
         ),
-        ("seeds = [0, 1]", "seeds = [0]\nfigures = [1]", "figures is 1; it must be a table"),
+        ("seeds = [0, 1]", "seeds = [0]\nfigures = [1]", "figures must be a table, but is 1"),
         (
             "seeds = [0, 1]",
             "seeds = [0]\nagainst = { ccl = 1 }",
@@ -113,7 +125,7 @@ from tests.support.studies import SMALL
         (
             "seeds = [0, 1]",
             'seeds = [0]\n[tune]\nlr = [1]\nvalidation = 0.1\nseeds = ["8"]',
-            "tune.seeds are ['8']; they must be whole numbers",
+            "tune.seeds must be a non-empty list of integers, but is ['8']",
         ),
         (
             "seeds = [0, 1]",
@@ -144,7 +156,10 @@ def test_what_is_wrong_in_a_file_is_said_in_one_line(write, capsys, tmp_path, ol
 def test_epochs_of_ones_own_are_not_those_of_all_runs(write, capsys):
     path = write(SMALL + '[axes.length]\n"short" = { epochs = 1 }\n"long" = { epochs = 2 }\n')
     assert command.main(["study", f"--study={path}", "--epochs=3", "--list"]) == 2
-    assert "--epochs=3 is for all runs, and short of mine has epochs" in capsys.readouterr().err
+    assert (
+        "--epochs=3 applies to all runs, but short in study mine sets its own"
+        in capsys.readouterr().err
+    )
 
 
 @pytest.mark.slow
@@ -161,20 +176,20 @@ def test_runs_of_another_version_of_ones_own_file_are_said(write, tmp_path, caps
     argv += [f"--extension={file}"]
     assert command.main(argv) == 0
     assert command.main(argv) == 0
-    assert "made with another" not in capsys.readouterr().err
+    assert "has changed since" not in capsys.readouterr().err
     (found,) = records.read(tmp_path / "r" / "mine-digits" / "runs.jsonl")
     assert found["made_with"]["own_code"].keys() == {"mine.py", "tiny_main.py"}
     file.write_text(file.read_text() + "# changed\n")
     assert command.main(argv) == 0
     assert (
-        "note: runs of plain were made with another mine.py; --rerun=plain"
+        "note: mine.py has changed since plain was run. Pass --rerun=plain"
         in capsys.readouterr().err
     )
     before = found["made_with"]["own_code"]["mine.py"]
     assert command.main([*argv, "--rerun=plain"]) == 0
     (found,) = records.read(tmp_path / "r" / "mine-digits" / "runs.jsonl")
     assert found["made_with"]["own_code"]["mine.py"] != before
-    assert "made with another" not in capsys.readouterr().err
+    assert "has changed since" not in capsys.readouterr().err
 
 
 def test_the_command_of_ones_own_study_names_its_files(write, tmp_path, registries):
@@ -193,7 +208,7 @@ def test_a_file_with_a_byte_order_mark(tmp_path):
     path.write_text(SMALL, encoding="utf-8-sig")
     assert catalogue.load(str(path)).seeds == (0, 1)
     path.write_text(SMALL, encoding="utf-16")
-    with pytest.raises(ValueError, match=r"mine\.toml: the file is not UTF-8 text; save it"):
+    with pytest.raises(ValueError, match=r"mine\.toml: The file is not UTF-8 text\. Save it"):
         catalogue.load(str(path))
 
 

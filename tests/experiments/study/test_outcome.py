@@ -46,7 +46,7 @@ def test_over_all_cells_by_hand(found):
     assert whole.n == 3 and whole.mean == pytest.approx(0.02)
     assert overall(found, "far").n == 2  # seed 1 diverged in one of the cells
     head, rows = found.table_of(found.comparisons(average=True))
-    assert head[:3] == ["cells", "method", "baseline"]
+    assert head[:3] == ["grid point", "method", "baseline"]
     assert rows[0][:3] == ["mean of 2", "ccl", "plain"]
     assert rows[0][5:] == ["+2.00 [+2.00, +2.00]", "higher", "3"]
     assert rows[2][-2:] == ["cannot tell", "2"]
@@ -62,7 +62,7 @@ def test_comparisons_of_the_same_runs_count_once(tmp_path):
     # In the second cell `lone` is `plain` itself, and in both `kept` is compared with the same runs.
     number = 2 * (len(plan.methods) - 1) - 2
     assert len(found.comparisons()) == number
-    assert f"Different runs are compared {number} times" in report.caution(found)
+    assert f"multiple comparisons (this study has {number})" in report.caution(found)
     assert found.cells_of("kept") == [("alpha 0.1",)]
     assert overall(found, "kept").n == 3
 
@@ -134,7 +134,7 @@ def test_a_run_is_not_compared_with_itself(tmp_path):
     ]
     rows = {tuple(row[:2]): row for row in found.rows()}
     assert len(rows) == 2 * 6  # All results are below.
-    assert rows["alpha 1", "one"][7:9] == ["the same runs", "plain"]
+    assert rows["alpha 1", "one"][7:9] == ["identical runs", "plain"]
     # It is no comparison of no difference either.
     assert len(found.comparisons()) == 7 and "same" not in found.headline()
     alone = found.difference(("alpha 0.1",), "one", found.metric)

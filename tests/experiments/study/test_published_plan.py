@@ -131,7 +131,7 @@ def test_published_accuracies_beside_ours(outcome):
 
 def test_accuracies_at_equal_megabytes(outcome):
     head, rows = beside_published.at_equal_megabytes(outcome)
-    assert head[3:] == ["accuracy at 50% of them (%)", "accuracy at 100% of them (%)"]
+    assert head[3:] == ["accuracy at 50% of budget (%)", "accuracy at 100% of budget (%)"]
     # The cheapest sends 10 MB; DPA has sent them at its first evaluation.
     assert rows == [
         ["alpha 0.1", "QG-DSGDm", "10", "50.00 ± 0.00", "89.60 ± 0.28"],

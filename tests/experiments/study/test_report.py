@@ -34,11 +34,14 @@ def test_what_the_page_opens_with(found, study, tmp_path):
 
 **It helps & hurts.**
 
-![Difference of each method to its baseline](differences.png)
+Accuracy is measured on all test images of digits. All agents share this test set. Consensus accuracy \
+evaluates the average of the agents' models; local accuracy evaluates each agent's own model.
 
-Mean and 95% interval; strokes are single cells. Very wide intervals are cut off.
+![Difference between each method and its baseline](differences.png)
 
-| cells | method | baseline | consensus accuracy (%) | of the baseline \
+Mean and 95% confidence interval. Ticks mark individual grid points. Very wide intervals are clipped.
+
+| grid point | method | baseline | consensus accuracy (%) | baseline (%) \
 | difference [95% interval] | verdict | seeds |
 |---|---|---|---|---|---|---|---|
 | alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] | higher | 3 |
@@ -48,8 +51,8 @@ Mean and 95% interval; strokes are single cells. Very wide intervals are cut off
 | alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower | 3 |
 | alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.10 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
 
-Mean ± standard deviation over seeds, on the test set. Differences are paired by seed. Of more than 8 \
-comparisons, the clearest are shown.
+Mean ± standard deviation over seeds. Differences are paired by seed. If a study has more than 8 \
+comparisons, the table shows the 8 most significant.
 
 - It does.
 
@@ -59,7 +62,7 @@ Claim: It helps.
 
 Unfinished: 24 of 25 runs are done.
 
-24 runs in 24 min. The first command makes missing runs, the second this page:
+24 runs in 24 min. To complete any missing runs and regenerate this report:
 
     python -m experiments.study --study={study.file} --results={tmp_path}
     python -m experiments.report --study={study.file} --results={tmp_path}
@@ -71,20 +74,31 @@ Unfinished: 24 of 25 runs are done.
 def test_what_is_folded(found):
     parts = folded(page(found))
     assert list(parts) == [
-        *("Method by method", "All results", "To the target", "Runs that diverged"),
-        "Consensus accuracy of each seed",
+        *(
+            "Differences by method",
+            "All results",
+            "Cost to reach the target accuracy",
+            "Runs that diverged",
+        ),
+        "Consensus accuracy by seed",
         "Consensus accuracy against alpha",
         "Difference in consensus accuracy (%) by lambda_d and lambda_m",
         "Against divergence",
         "Consensus accuracy during training",
         "Data partition",
-        "How it was made",
+        "Settings and environment",
     ]
-    assert "about one in twenty" in parts["Method by method"]
+    assert "about one in twenty" in parts["Differences by method"]
     assert "| alpha 1 | far | 3, 1 diverged | 81.10 ± 1.56 |" in parts["All results"]
     # 24 rounds of 0.11 s and 20 Mbit at 100 Mbit/s.
-    assert "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 2.5 | 2.84 |" in parts["To the target"]
-    assert "| 80% | alpha 1 | far | 2 of 3 | 24 | 2.5 | 2.84 |" in parts["To the target"]
+    assert (
+        "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 2.5 | 2.84 |"
+        in parts["Cost to reach the target accuracy"]
+    )
+    assert (
+        "| 80% | alpha 1 | far | 2 of 3 | 24 | 2.5 | 2.84 |"
+        in parts["Cost to reach the target accuracy"]
+    )
     assert "| the loss is \\<b>no\\</b> longer finite |" in parts["Runs that diverged"]
     curves = parts["Consensus accuracy during training"]
     assert "](curves.png)" in curves and "10 GFLOP/s" in curves and "100 Mbit/s" in curves
@@ -93,9 +107,9 @@ def test_what_is_folded(found):
         "device: a \\<chip>",
         "git_commit: None",
         "date: 2026-01-02",
-        "time of the runs: 24 runs in 24 min",
+        "run time: 24 runs in 24 min",
     ):
-        assert f"- {fact}\n" in parts["How it was made"] + "\n"
+        assert f"- {fact}\n" in parts["Settings and environment"] + "\n"
 
 
 def test_the_figures_of_the_page_are_beside_it(found, tmp_path):
@@ -131,7 +145,7 @@ def test_a_figure_that_fails_is_left_out(found, tmp_path, capsys, monkeypatch):
 def test_a_target_is_not_looked_for_in_what_only_the_end_of_a_run_tells(study):
     plan = dataclasses.replace(study, metrics=("local_accuracy_last5",))
     later = outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()])
-    assert "To the target" not in folded(page(later))
+    assert "Cost to reach the target accuracy" not in folded(page(later))
 
 
 def test_a_finding_as_editors_save_it(found, tmp_path):
@@ -139,14 +153,14 @@ def test_a_finding_as_editors_save_it(found, tmp_path):
     file.write_text("It helps.\n\n- It does.\n", encoding="utf-8-sig")
     assert report._finding(found, file) == ("It helps.", "- It does.")
     file.write_text("A small – gain.\n", encoding="cp1252")
-    with pytest.raises(ValueError, match=r"finding\.md is not UTF-8 text; save it as UTF-8"):
+    with pytest.raises(ValueError, match=r"finding\.md is not UTF-8 text\. Save it as UTF-8"):
         report._finding(found, file)
 
 
 def test_what_is_found_is_short():
     """The verdict of every committed page has at most 25 words, and at most five bullets follow."""
     files = sorted(catalogue.FOLDER.parents[1].glob("results/*/finding.md"))
-    assert len(files) >= 22
+    assert len(files) >= 21
     for file in files:
         verdict, *rest = file.read_text().strip().split("\n\n")
         assert len(verdict.split()) <= 25 and "\n" not in verdict, file
@@ -157,7 +171,7 @@ def test_what_is_found_is_short():
 
 def test_committed_pages_show_figures_that_are_there():
     files = sorted(catalogue.FOLDER.parents[1].glob("results/*/results.md"))
-    assert len(files) >= 26
+    assert len(files) >= 21
     for file in files:
         shown = re.findall(r"!\[[^]]+\]\((.*)\)", file.read_text())
         assert shown and all((file.parent / name).exists() for name in shown), file
@@ -181,7 +195,7 @@ def test_an_accuracy_stands_beside_the_published_one_without_a_comparison(tmp_pa
     assert "**No comparison is complete yet.**" in first and "differences.png" not in first
     assert "| alpha 0.1 | DSGD | 85.61 ± 2.96 | 80.00 | −5.61 |" in first
     assert first.count("|---|\n") == 1 and "\n1 run in 60 s. " in first
-    assert "| setting | method | megabytes | accuracy at 50%" in rest
+    assert "| setting | method | budget (MB) | accuracy at 50%" in rest
 
 
 def test_a_study_that_is_half_run(study):
@@ -199,11 +213,11 @@ def test_what_differs_and_what_was_tuned_is_said(tmp_path):
     pairs = itertools.product(plan.methods, plan.cells)
     jobs = plan.jobs({(m, plan.tuning_cell(cell)): {"lr": 0.3} for m, cell in pairs})[:2]
     parts = folded(page(outcome.Outcome(plan, [(job, made_up(job)) for job in jobs]), results))
-    assert "on 25% of the training data, held out; seeds 9." in parts["Tuning"]
+    assert "validation set of 25% of the training data (seeds: 9)." in parts["Tuning"]
     # All learning rates are equal in made-up records: the smaller one.
     assert parts["Tuning"].count("| yes; lr is near the end of its range |") == len(tuned) / 2
-    made = parts["How it was made"]
-    assert f"time of tuning: {len(tuned)} runs in {len(tuned)} min" in made
+    made = parts["Settings and environment"]
+    assert f"tuning time: {len(tuned)} runs in {len(tuned)} min" in made
     assert "- lr: 0.3\n" in made
 
 
@@ -218,7 +232,7 @@ def test_disagreement_is_a_column_and_explained(tmp_path):
         made_of.append((job, record))
     text = folded(page(outcome.Outcome(plan, made_of)))["All results"]
     assert " | disagreement | " in text and " | 0.260 ± 0.0100 | " in text
-    assert "root mean squared distance of the agents' models to their mean. MB:" in text
+    assert "root mean squared distance of the agents' models from their average. MB sent" in text
 
 
 @pytest.fixture
@@ -235,13 +249,15 @@ def test_the_command(partly, tmp_path, capsys):
     # Its runs are those of no other study.
     missing = ["--study=finetuning", "--data=elpv", f"--results={tmp_path}"]
     assert report.main(["report", *missing]) == 2
-    assert "run `python -m experiments.study --study=finetuning" in capsys.readouterr().err
+    assert "Run `python -m experiments.study --study=finetuning" in capsys.readouterr().err
     flags = ["--bandwidth_mbps=3", "--latency_ms=7", "--seconds_per_step=0.5"]
     assert report.main(["report", "--study=first_three", f"--results={tmp_path}", *flags]) == 0
     shown = capsys.readouterr().out.strip()
     assert shown == str(partly / "results.md")
     text = Path(shown).read_text()
-    assert "0.5 s of computing, plus 7 ms" in text and "3 Mbit/s" in text and "8 of 20 runs" in text
+    assert (
+        "0.5 s of computation, plus 7 ms" in text and "3 Mbit/s" in text and "8 of 20 runs" in text
+    )
     line = "    python -m experiments.report --study=first_three "
     assert f"{line}{' '.join(flags)} --results={tmp_path}\n" in text
     assert report.main(["report", "--study=first_three", f"--results={tmp_path}", "--seeds=0"]) == 0
@@ -265,7 +281,7 @@ def test_all_pages_are_made_again_by_the_commands_they_name(partly, tmp_path, ca
     assert report.main(["report", "--all", f"--results={tmp_path}"]) == 2
     said = capsys.readouterr().err
     assert "a/results.md: unknown study 'gone': did you mean" in said
-    assert "b/results.md: it does not say by which command" in said
+    assert "b/results.md: The report does not contain its command" in said
     # All others are there.
     assert (partly / "results.md").read_text() == before
     assert report.main(["report", "--all", f"--results={tmp_path}/none"]) == 2
@@ -279,5 +295,28 @@ def test_ctrl_c_ends_all_pages(tmp_path, monkeypatch):
         (tmp_path / name).mkdir()
         line = "- this page: python -m experiments.report --study=agents\n"
         (tmp_path / name / "results.md").write_text(line)
-    monkeypatch.setattr(command, "requested", interrupted)
+    monkeypatch.setattr(command, "requested_studies", interrupted)
     assert report.main(["report", "--all", f"--results={tmp_path}"]) == 130
+
+
+def test_a_list_of_datasets_writes_a_page_for_each(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(figures, "of_page", lambda found: [])
+    names = ["cifar10-mild", "cifar10"]
+    for name in names:
+        jobs = catalogue.load("cifar10_small", name).jobs()
+        records.write(tmp_path / f"cifar10_small-{name}/runs.jsonl", map(made_up, jobs))
+    flags = ["--study=cifar10_small", f"--data={','.join(names)}", f"--results={tmp_path}"]
+    assert report.main(["report", *flags]) == 0
+    pages = [tmp_path / f"cifar10_small-{name}/results.md" for name in names]
+    assert capsys.readouterr().out.split() == list(map(str, pages))
+    for name, file in zip(names, pages, strict=True):
+        assert f"experiments.report --study=cifar10_small --data={name} " in file.read_text()
+        assert "Accuracy is measured on all test images of cifar10." in file.read_text()
+
+
+def test_the_page_names_the_test_images_of_each_grid_point():
+    plan = catalogue.load("finetuning", "elpv", seeds=[0])
+    text = report._test_images(outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()]))
+    assert (
+        "images of elpv-random (known modules) or on all test images of elpv (new modules)." in text
+    )

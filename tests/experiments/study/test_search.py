@@ -119,18 +119,27 @@ def test_the_plans_of_the_docs_are_read(write):
         (
             'sampler = "tpe"\n',
             "",
-            'a search has sampler = "tpe" and trials = 40',
+            'requires both sampler = "tpe" and a number of trials',
         ),
-        ('"tpe"', '"tpo"', 'a search has sampler = "tpe" and trials = 40'),
-        ("trials = 8\n", "", 'a search has sampler = "tpe" and trials = 40'),
-        ("[0.001, 10.0]", "[0.1, 0.01]", "tune.lr is (0.1, 0.01); a range is [LOW, HIGH]"),
-        ("[0.001, 1.0]", "[0.0, 1.0]", "tune.ranges.ccl.lambda_m is [0.0, 1.0]; a range is"),
+        ('"tpe"', '"tpo"', 'requires both sampler = "tpe" and a number of trials'),
+        ("trials = 8\n", "", 'requires both sampler = "tpe" and a number of trials'),
+        (
+            "[0.001, 10.0]",
+            "[0.1, 0.01]",
+            "tune.lr must be a range [LOW, HIGH] with 0 < LOW < HIGH, but is (0.1, 0.01)",
+        ),
+        (
+            "[0.001, 1.0]",
+            "[0.0, 1.0]",
+            "tune.ranges.ccl.lambda_m must be a range [LOW, HIGH] with 0 < LOW < HIGH, "
+            "but is [0.0, 1.0]",
+        ),
         ("lambda_m = [0", "lambda_n = [0", "unknown key of tune.ranges.ccl 'lambda_n'"),
-        ("lambda_m = [0.001, 1.0]", 'distance = ["mse", "huber"]', "a range is [LOW, HIGH]"),
+        ("lambda_m = [0.001, 1.0]", 'distance = ["mse", "huber"]', "must be a range [LOW, HIGH]"),
         (
             "lambda_m = [0.001, 1.0]",
             "alpha = 0.1",
-            "alpha of tune.ranges.ccl is 0.1; its type must be list",
+            "alpha in tune.ranges.ccl must have type list, but is 0.1",
         ),
         ("lambda_m = [0.001, 1.0]", "momentum = [0.5, 2.0]", "momentum"),
     ],
@@ -157,7 +166,7 @@ def test_a_study_searches_and_continues(write, tmp_path, capsys, monkeypatch, ma
     assert listed.count("done      plain, lr") == 6 and listed.count("missing   plain, seed 0") == 1
     assert command.main(flags) == 0
     said = capsys.readouterr().err
-    assert "6 of 7 runs are there already" in said and "1/1 plain, seed 0" in said
+    assert "6 of 7 runs are already finished" in said and "1/1 plain, seed 0" in said
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     assert command.main(flags) == 2
-    assert "needs the package optuna: pip install 'ccl_jax[search]'" in capsys.readouterr().err
+    assert "requires Optuna. Install it with `pip install optuna`." in capsys.readouterr().err

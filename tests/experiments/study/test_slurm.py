@@ -38,7 +38,7 @@ def test_a_study_is_submitted_as_a_job_array(write, commands, tmp_path, capsys):
     argv = ["study", f"--study={write(SMALL)}", *flags, f"--results={tmp_path}/r"]
     assert command.main([*argv, "--rerun=plain"]) == 0
     logs = tmp_path / "r" / "runs" / "slurm"
-    assert capsys.readouterr().out == f"submitted job array 42 of 20; logs are in {logs}\n"
+    assert capsys.readouterr().out == f"Submitted job array 42 of size 20. Logs are in {logs}\n"
     assert (tmp_path / "given").read_text() == f"--parsable {logs}/mine-digits.sh\n"
     script = (logs / "mine-digits.sh").read_text().splitlines()
     assert script[:9] == [
@@ -67,10 +67,7 @@ def test_without_slurm_the_script_is_printed(write, commands, tmp_path, capsys):
     assert command.main(argv) == 2
     said = capsys.readouterr()
     assert said.out.startswith("#!/bin/bash\n") and "srun python -m experiments.study" in said.out
-    assert (
-        said.err.startswith("error: there is no sbatch on this machine")
-        and said.err.count("\n") == 1
-    )
+    assert said.err.startswith("error: sbatch was not found") and said.err.count("\n") == 1
     assert not (tmp_path / "r").exists()
 
 
@@ -79,9 +76,9 @@ def test_what_slurm_refuses_is_one_line(write, commands, tmp_path, capsys):
     argv = ["study", f"--study={write(SMALL)}", f"--results={tmp_path}/r"]
     assert command.main([*argv, "--slurm=--partition=x"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith("sbatch: error: invalid partition; change the options in --slurm")
+    assert line.endswith("sbatch: error: invalid partition. Check the options in --slurm.")
     assert command.main([*argv, "--jobs=3"]) == 2
-    assert "jobs are those of --slurm" in capsys.readouterr().err
+    assert "--jobs requires --slurm" in capsys.readouterr().err
 
 
 # What an array's jobs are told of themselves. SLURM_JOB_ID is the array's own in one of them.
@@ -119,7 +116,7 @@ def test_a_job_is_queued_again_that_saved_before_its_time_limit(
     )
     assert done.returncode == code
     assert (tmp_path / "said").read_text() == requeued
-    assert ("before the first new checkpoint" in done.stderr) == (code == 138 and not requeued)
+    assert ("No checkpoint was saved within" in done.stderr) == (code == 138 and not requeued)
 
 
 def test_a_job_has_no_variables_of_the_one_that_submits_it(commands, tmp_path, monkeypatch):

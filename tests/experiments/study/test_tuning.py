@@ -158,7 +158,7 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     assert {(job.method, job.config.lr) for job in jobs} == {("plain", 0.1), ("ccl", 0.1)}
     assert len(jobs) == 4 and {job.config.validation for job in jobs} == {0.0}
     told = tuning.table_of_tuning(plan, close)[1][1][-1]
-    assert told == "yes; not clearly ahead of lr 0.1 (1.50 points, seeds' spread 12.02)"
+    assert told == "yes; not clearly ahead of lr 0.1 (1.50 points, standard deviation 12.02)"
     both = [*plan.jobs(tuning.choices(plan, close)), *jobs]
     close |= {job.identity: fake_record(job.config) for job in both}
     header, rows = tuning.table_of_runners_up(plan, close)
@@ -223,17 +223,20 @@ def test_multiples_of_the_rate_that_a_method_has_and_methods_that_are_not_tuned(
         ("keep = 0.0", "tune.keep is 0.0; it must be in (0, 1]"),
         ("each = [['a']]", "unknown axis \"['a']\""),
         ("[tune.same_lr]\nccl = 1", "unknown method '1'"),
-        ("epochs = 0.5", "epochs of tune is 0.5; its type must be int"),
-        ("eval_every = 0.5", "eval_every of tune is 0.5; its type must be int"),
+        ("epochs = 0.5", "epochs in tune must have type int, but is 0.5"),
+        ("eval_every = 0.5", "eval_every in tune must have type int, but is 0.5"),
         ("[tune.options.col]\na = {}", "unknown method 'col': did you mean 'ccl'"),
-        ("[tune.options.ccl]", "tune.options.ccl is {}; it must be a table LABEL"),
+        ("[tune.options.ccl]", "tune.options.ccl must be a table of LABEL = {settings}, but is {}"),
         ("[tune.options.ccl]\na = { lambda = 1 }", "unknown key of tune.options.ccl.a 'lambda'"),
         ("[tune.options.ccl]\na = {}\nb = {}", "'a' and 'b' have the same settings"),
-        ('[tune.same_lr]\nccl = "ccl"', "tune.same_lr.ccl = 'ccl': one is tuned, and the other"),
+        (
+            '[tune.same_lr]\nccl = "ccl"',
+            "tune.same_lr.ccl = 'ccl' is invalid: ccl must be a tuned method",
+        ),
         ('[tune.same_lr]\nccl = "plan"', "unknown method 'plan'"),
-        ('methods = ["ccl"]\n[tune.same_lr]\nccl = "plain"', "one is tuned, and the other not"),
+        ('methods = ["ccl"]\n[tune.same_lr]\nccl = "plain"', "plain must be a tuned method"),
         ('methods = ["col"]', "unknown method 'col': did you mean 'ccl'"),
-        ("lr_times = [1]", "tune needs lr = [...] or lr_times = [...]"),
+        ("lr_times = [1]", "[tune] requires either lr = [...] or lr_times = [...]"),
     ],
 )
 def test_what_cannot_be_tuned_is_said(load, more, message):
@@ -285,10 +288,12 @@ def test_parts_of_a_study(load):
     tuned = catalogue.load("main_table").part(["Dyck 32"])
     assert {job.cell for job in tuned.tuning_jobs()} == {("ring 16", "alpha 0.1")}
     with pytest.raises(
-        ValueError, match="'ring 17' is in no label of main_table on cifar10; they are"
+        ValueError, match=r"'ring 17' matches no label of main_table on cifar10\. The labels"
     ):
         study.part(["ring 17"])
-    with pytest.raises(ValueError, match="no cell of main_table has all of: ring 16; ring 32"):
+    with pytest.raises(
+        ValueError, match=r"No grid point of main_table matches all .*ring 16; ring 32"
+    ):
         study.part(["ring 16", "ring 32"])
     # A cell has something of each; a method is one of them.
     part = study.part(["RelaySGD (chain)", "alpha 0.1", "DSGDm-N", "ring 16"])
