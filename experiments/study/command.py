@@ -276,7 +276,7 @@ def duration(seconds: float) -> str:
 def define() -> flags.FlagValues:
     """The flags that study and report share."""
     data = "dataset of the study, or a comma-separated list that is processed in order"
-    seeds = "comma-separated seeds, such as 0,1,2; default: those in the plan"
+    seeds = "comma-separated seeds, such as 0,1,2; default: as in the plan"
     epochs = "number of epochs of every run; default: as in the plan"
     only = (
         'keep only the grid points or methods whose label contains this text, such as "ring 16"; '

@@ -107,7 +107,7 @@ def test_published_accuracies():
 def test_a_published_run_is_described(capsys):
     assert presets.main(["presets", "--preset=dpa2026/fmnist-ring16-0.01/mt"]) == 0
     text = capsys.readouterr().out
-    assert text.startswith("MT of Ghaderyan & Werner, NeurIPS 2026, arXiv:2611.16871.")
+    assert text.startswith("MT from Ghaderyan & Werner, NeurIPS 2026, arXiv:2611.16871.")
     assert "python -m experiments.fmnist --preset=dpa2026/fmnist-ring16-0.01/mt --seeds=3" in text
     assert "--algorithm=momentum-tracking" in text and "--hparam=start=global" in text
     assert "82.09 ± 4.79  after the last epoch (LE)" in text
