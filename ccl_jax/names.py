@@ -35,7 +35,7 @@ def look_up_own(kind: str, name: str, table: Mapping[str, T]) -> T:
     try:
         return look_up(kind, name, table)
     except ValueError as error:
-        own = "One of your own needs to be registered in a file that is given as --extension=FILE."
+        own = f"A custom {kind} has to be registered in a file that you pass as --extension=FILE."
         raise ValueError(f"{error} {own}") from None
 
 
@@ -83,7 +83,7 @@ def check_free(kind: str, name: str, module: str, table: Mapping[str, object]) -
     """
     there = getattr(table.get(name), "__module__", module)
     if there != module:
-        raise ValueError(f"{kind} {name!r} is there already, in {there}; take another name")
+        raise ValueError(f"{kind} {name!r} is already registered by {there}. Choose another name.")
 
 
 def shortest_ends(paths: Sequence[Path]) -> list[str]:

@@ -107,7 +107,9 @@ def check_option(what: str, name: str, value: Any, default: Any, annotation: Any
     else:
         good = default is None or isinstance(value, type(default))
         allowed = (
-            "a name" if isinstance(default, str) else f"of the kind of its default, {default!r}"
+            "a name"
+            if isinstance(default, str)
+            else f"of the same type as its default, {default!r}"
         )
     if not good:
         raise ValueError(f"{name} of {what} is {value!r}; it must be {allowed}")

@@ -77,8 +77,8 @@ _KINDS: dict[object, tuple[type, str]] = {
     bool: (bool, "True or False"),
     int: (numbers.Integral, "a whole number"),
     float: (numbers.Real, "a number"),
-    str: (str, "a text"),
-    tuple[str, ...]: (tuple, "texts"),
+    str: (str, "a string"),
+    tuple[str, ...]: (tuple, "a sequence of strings"),
     types.NoneType: (types.NoneType, "None"),
 }
 _NUMBERS = {int, float}
@@ -189,8 +189,8 @@ def local_path(text: str, setting: str = "") -> str:
         return text
     if remote := _REMOTE.search(text):
         raise ValueError(
-            f"{text!r} is not a path on this machine; {remote.group()} cannot be read or written: give "
-            "the path of a file system that is mounted here"
+            f"{text!r} is not a path on this machine, and {remote.group()} is not supported. Pass "
+            "a path on a file system that is mounted here."
         )
     return _HOME.sub(_home, text)
 
@@ -199,7 +199,7 @@ def _home(found: re.Match[str]) -> str:
     path = os.path.expanduser(found.group())
     if path.startswith("~"):
         raise ValueError(
-            f"{found.string!r}: the home directory {found.group()} is not known; write "
-            f"./{found.group()} for a folder of that name"
+            f"{found.string!r}: the home directory {found.group()} is not known. For a folder of "
+            f"that name, write ./{found.group()}."
         )
     return path

@@ -26,7 +26,9 @@ def check_callable(what: str, function: Callable[..., Any], *arguments: str) -> 
         signature.bind(*arguments)
     except TypeError as error:
         given = ", ".join(arguments)
-        raise ValueError(f"{what} is called with ({given}) and does not fit: {error}") from None
+        raise ValueError(
+            f"{what} must accept the arguments ({given}), but its signature does not match: {error}"
+        ) from None
 
 
 def options(
@@ -49,7 +51,7 @@ def options(
     for name, default in found.items():
         if default is inspect.Parameter.empty:
             raise ValueError(
-                f"{name} of {what} has no default; write {name}=VALUE where it is defined"
+                f"{name} of {what} has no default; write {name}=VALUE in its signature"
             )
     return found
 

@@ -332,7 +332,7 @@ _INSTEAD = {
     "check_unchanged": "ccl_jax.runs.provenance.check_unchanged",
     "claim": "ccl_jax.runs.sweep.train_all",
     "clip_per_agent": "ccl_jax.algorithms.base.clip",
-    "CrossFeatures": "what ccl_jax.losses.collect returns",
+    "CrossFeatures": "the result of ccl_jax.losses.collect",
     "dense": "ccl_jax.network.mixing.dense",
     "exchange": "ccl_jax.losses.collect",
     "read_images_and_labels": "ccl_jax.data.sets.idx.read",
@@ -351,7 +351,7 @@ _INSTEAD = {
     "seeds_of": "ccl_jax.runs.sweep.by_seed",
     "sparse_is_cheaper": "ccl_jax.network.mixing.choose",
     "subtract": "optax.tree.sub",
-    "with_network_memory": "done by ccl_jax.training.init_state",
+    "with_network_memory": "ccl_jax.training.init_state",
 }
 
 

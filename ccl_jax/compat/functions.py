@@ -132,8 +132,8 @@ def scalars(
                 if broken is not None:
                     broken.close()
             print(
-                f"warning: the TensorBoard log {path} ends here, as it cannot be written "
-                f"({error.strerror}); metrics.jsonl has all metrics",
+                f"warning: TensorBoard logging has stopped because {path} cannot be written "
+                f"({error.strerror}). All metrics are still saved in metrics.jsonl.",
                 file=sys.stderr,
             )
 
@@ -258,8 +258,8 @@ def check_md5(path: Path, *expected: str) -> None:
     found = hashlib.md5(path.read_bytes()).hexdigest()
     if found not in expected:
         raise ValueError(
-            f"{path}: MD5 {found}, published is {' or '.join(expected)}: it is damaged or another "
-            "version; download it again."
+            f"{path} has MD5 {found}, but the published checksum is {' or '.join(expected)}. The "
+            "file is corrupt or another version; download it again."
         )
 
 

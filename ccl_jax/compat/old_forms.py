@@ -39,7 +39,7 @@ def warn(old: str, new: str, stacklevel: int = 3) -> None:
     # The warning points at the program, however many of our own functions the call passed through.
     while frame is not None and (level < stacklevel or _is_ours(frame)):
         frame, level = frame.f_back, level + 1
-    warnings.warn(f"{old} is now {new}", DeprecationWarning, stacklevel=level)
+    warnings.warn(f"{old} is deprecated; use {new} instead.", DeprecationWarning, stacklevel=level)
 
 
 def _is_ours(frame: types.FrameType) -> bool:
@@ -150,7 +150,9 @@ class Round(today.Round):
             return values
         if (sent := self.sent(values)) is not None:
             return sent
-        warn("an exchange of bare arrays", "one of what `send(name, values)` returns", stacklevel=4)
+        warn(
+            "Exchanging plain arrays", "the message returned by `send(name, values)`", stacklevel=4
+        )
         new = [x for x in jax.tree.leaves(values) if self._at(x) is None]
         if len(new) == len(jax.tree.leaves(values)):
             new = values
@@ -313,7 +315,7 @@ def _positional_config(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[s
     warn(
         f"Config with {len(args)} positional settings (read in the order of release {release}, "
         f"in which the last one is {last})",
-        "called with keyword arguments",
+        "keyword arguments",
     )
     return {**named, **kwargs}
 

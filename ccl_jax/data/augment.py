@@ -188,7 +188,8 @@ def make(name: str, size: tuple[int, int] | None = None) -> Augmentation:
     make_it = look_up("augmentation", name, _AUGMENTATIONS)
     if name == FLIP_TURN and size and size[0] != size[1]:
         raise ValueError(
-            f"augment is {name}, which needs square images; these have {size[0]} x {size[1]} pixels"
+            f"--augment={name} requires square images, but the images are {size[0]} x {size[1]} "
+            "pixels. Choose another augmentation, such as flip-crop."
         )
     return make_it(size)
 

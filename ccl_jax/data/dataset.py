@@ -84,14 +84,14 @@ class Dataset:
         _check(self, len(train), len(test))
         if train.shape[1:] != test.shape[1:]:
             raise ValueError(
-                f"{self.name}: training images are {train.shape[1:]}, test images {test.shape[1:]}: "
-                "both must have one shape."
+                f"{self.name}: training images have shape {train.shape[1:]}, but test images have "
+                f"shape {test.shape[1:]}. Resize them to the same shape."
             )
         users = self.users
         if users is not None and (users.shape != (len(train),) or users.dtype.kind not in "iuUS"):
             raise ValueError(
-                f"{self.name}: users is {users.dtype} {users.shape}, expected integers or texts "
-                f"[{len(train)}], one a training image."
+                f"{self.name}: users is {users.dtype} {users.shape}, expected {len(train)} "
+                "integers or strings, one per training image."
             )
 
     @property
@@ -134,16 +134,21 @@ def check_images(subject: str, images: np.ndarray) -> None:
     """
     found = f"{subject} {images.dtype} {images.shape}"
     if images.dtype != np.uint8 or images.ndim != 4:
-        remedy = {2: ": reshape each row", 5: "; of volumes, save the slices"}.get(images.ndim, "")
+        remedy = {
+            2: ". Reshape each row into an image",
+            5: ". Volumes are not supported: save their slices as separate images",
+        }.get(images.ndim, "")
         if images.dtype.kind == "f":
-            remedy = ": bring them to 0 to 255 and round them"
-        raise ValueError(f"{found}, expected uint8 [n, H, W, C] with pixels of 0 to 255{remedy}.")
+            remedy = ". Rescale the pixels, round them and convert them to uint8"
+        raise ValueError(f"{found}, expected uint8 [n, H, W, C] with pixels from 0 to 255{remedy}.")
     if 0 in images.shape:
-        raise ValueError(f"{found}, which has no pixels: expected [n, H, W, C], none of them 0.")
+        raise ValueError(
+            f"{found}, which is empty. Provide an array [n, H, W, C] with no axis of size 0."
+        )
     if channels_come_first(images.shape[1:]):
         raise ValueError(
-            f"{found}, which looks like [n, C, H, W], with {images.shape[1]} channels first: expected "
-            "[n, H, W, C]; transpose(0, 2, 3, 1) brings it there."
+            f"{found}, which looks like [n, C, H, W] with {images.shape[1]} channels first. "
+            "Convert it to [n, H, W, C] with transpose(0, 2, 3, 1)."
         )
 
 
@@ -218,8 +223,8 @@ class StreamedDataset:
         _check(self, len(self.train_labels), len(self.test_labels))
         if self.stored_side < max(self.image_shape[:2]):
             raise ValueError(
-                f"{self.name}: stored_side is {self.stored_side}, it must be at least the image's "
-                f"{max(self.image_shape[:2])}."
+                f"{self.name}: stored_side is {self.stored_side}, but it must be at least the "
+                f"image size, {max(self.image_shape[:2])}."
             )
 
     @property
@@ -269,8 +274,9 @@ def hold_out(dataset: AnyDataset, fraction: float, seed: int) -> AnyDataset:
     held = round(fraction * size)
     if not 0 < held < size:
         raise ValueError(
-            f"{dataset.name}: holding out {fraction} of {size} {unit} leaves {size - held} "
-            f"to train and {held} to evaluate on; both must be at least 1."
+            f"{dataset.name}: holding out {fraction} of {size} {unit} leaves {size - held} for "
+            f"training and {held} for evaluation. Choose a --validation fraction that leaves at "
+            "least 1 for each."
         )
     is_held = np.isin(unit_of_image, generator(Stream.HOLD_OUT, seed).permutation(size)[:held])
     return dataset.select(np.flatnonzero(~is_held), np.flatnonzero(is_held))
@@ -293,8 +299,8 @@ def drawn_for_test(labels: np.ndarray) -> np.ndarray:
         chosen[order[: number if len(members) > 1 else 0]] = True
     if not chosen.any():
         raise ValueError(
-            f"there are no test images, and none can be taken from {len(labels)} training images of as "
-            "many classes: each class needs two."
+            f"there are no test images, and none can be held out because each of the {len(labels)} "
+            "training images has a different class. Check the labels, or add images."
         )
     return chosen
 
@@ -302,27 +308,27 @@ def drawn_for_test(labels: np.ndarray) -> np.ndarray:
 def no_test_images_note(place: object) -> str:
     """What to tell a user whose set, at `place`, was divided by `drawn_for_test`."""
     return (
-        f"{place} has no test images: {TEST_PART:.0%} of each class, drawn with seed {TEST_SEED} in "
-        "every run, are for testing."
+        f"{place} has no test images, so {TEST_PART:.0%} of each class is held out for testing "
+        f"(with seed {TEST_SEED}, the same in every run)."
     )
 
 
 def take(dataset: AnyDataset, size: int, seed: int) -> AnyDataset:
     """A random part of the training images, so many of them; the test images stay."""
-    there = len(dataset.train_labels)
-    return dataset.select(_drawn(f"train_samples is {size}; {dataset.name}", size, there, seed))
+    there, images = len(dataset.train_labels), f"training images of {dataset.name}"
+    return dataset.select(_drawn("--train_samples", images, size, there, seed))
 
 
 def take_test(dataset: AnyDataset, size: int) -> AnyDataset:
     """A random part of the test images, the same in every run; the training images stay."""
-    there, asked = len(dataset.test_labels), f"test_samples is {size}; {dataset.name}"
-    return dataset.select_test(_drawn(asked, size, there, TEST_SEED, 1))
+    there, images = len(dataset.test_labels), f"test images of {dataset.name}"
+    return dataset.select_test(_drawn("--test_samples", images, size, there, TEST_SEED, 1))
 
 
-def _drawn(asked: str, size: int, there: int, *seed: int) -> np.ndarray:
+def _drawn(flag: str, images: str, size: int, there: int, *seed: int) -> np.ndarray:
     """Positions of so many of the images that are there, in order."""
     if not 1 <= size <= there:
-        raise ValueError(f"{asked} has 1 to {there} to take")
+        raise ValueError(f"{flag} must be 1 to {there}, the number of {images}, got {size}.")
     return np.sort(generator(Stream.TAKE, *seed).permutation(there)[:size])
 
 
@@ -391,20 +397,23 @@ def _check(dataset: Dataset | StreamedDataset, train: int, test: int) -> None:
     ):
         if labels.dtype != np.int32 or labels.shape != (number,) or labels.size == 0:
             raise ValueError(
-                f"{name}: {split} labels are {labels.dtype} {labels.shape}, expected int32 [{number}], "
-                "one an image and at least one."
+                f"{name}: {split} labels are {labels.dtype} {labels.shape}, expected int32 "
+                f"[{number}]: one label per image, and at least one image."
             )
         if labels.min() < 0 or labels.max() >= classes:
             raise ValueError(
-                f"{name}: {split} labels go from {labels.min()} to {labels.max()}, expected 0 to "
-                f"{classes - 1}."
+                f"{name}: {split} labels range from {labels.min()} to {labels.max()}, expected 0 "
+                f"to {classes - 1}."
             )
     means, stds, channels = len(dataset.mean), len(dataset.std), dataset.image_shape[2]
     if not means == stds == channels:
         raise ValueError(
-            f"{name}: {means} means and {stds} stds for {channels} channels: give one of each a channel."
+            f"{name}: got {means} means and {stds} stds for {channels} channels. Pass one mean and "
+            "one std per channel."
         )
     if min(dataset.std) <= 0 or dataset.scale <= 0:
-        raise ValueError(f"{name}: std {dataset.std} and scale {dataset.scale} must be above 0.")
+        raise ValueError(f"{name}: std {dataset.std} and scale {dataset.scale} must be positive.")
     if (named := len(dataset.class_names)) != classes:
-        raise ValueError(f"{name}: {named} class names for {classes} classes.")
+        raise ValueError(
+            f"{name}: got {named} class names for {classes} classes. Pass one name per class."
+        )

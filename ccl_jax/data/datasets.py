@@ -178,14 +178,17 @@ def load(
         ("verify_checksums", verify_checksums or None, checked),
     ):
         if value is not None and kind not in takers:
-            raise ValueError(f"{name}: {option} is for {', '.join(takers)}; leave it out.")
+            raise ValueError(
+                f"--{option} does not apply to the dataset {name}, only to {', '.join(takers)}. "
+                "Omit the flag."
+            )
     check_image_size(image_size)
     place = None if data_dir is None else pathlib.Path(os.path.expanduser(data_dir))
     allowed = download and fetch.is_allowed()
     if place is not None and not place.exists():
         # Where the parent is missing, too, the path has a typing error, as a rule.
         if not (allowed and source.download and place.parent.is_dir()):
-            raise ValueError(f"{place}: data_dir does not exist.")
+            raise ValueError(f"--data_dir={place} does not exist. Check the path.")
         place.mkdir(exist_ok=True)
     request = Request(
         *(name, place, image_size, verify_checksums),
@@ -204,7 +207,8 @@ def load(
             raise
         if not allowed:
             raise FilesMissing(
-                f"{error} Or allow its download: leave out --nodownload and {fetch.SWITCH}=0."
+                f"{error} Downloads are disabled; to enable them, omit --nodownload and unset "
+                f"{fetch.SWITCH}."
             ) from None
     if found is None and source.download is not None:
         place = place or fetch.cache()
@@ -212,7 +216,7 @@ def load(
         found = source.load(dataclasses.replace(request, data_dir=place))
     if not isinstance(found, Dataset | StreamedDataset):
         raise ValueError(
-            f"{name}: its loader returns {type(found).__name__}; it must return a Dataset or a "
+            f"The loader of {name} returned {type(found).__name__}; it must return a Dataset or a "
             "StreamedDataset."
         )
     return found
@@ -221,7 +225,7 @@ def load(
 def check_image_size(image_size: int | None) -> None:
     """Raises ValueError unless the size is None or a plausible number of pixels."""
     if image_size is not None and not 1 <= image_size <= 4096:
-        raise ValueError(f"image_size must be 1 to 4096 pixels, got {image_size}.")
+        raise ValueError(f"--image_size must be 1 to 4096 pixels, got {image_size}.")
 
 
 def _search(source: Source, request: Request) -> Dataset | StreamedDataset:
@@ -251,8 +255,8 @@ def size_note(dataset: Dataset | StreamedDataset) -> str | None:
         return None
     numbers = "{:,} training and {:,} test images".format
     return (
-        f"{dataset.name}: found {numbers(*found)}, the published set has {numbers(*published)}: "
-        "this is a part of it, or not whole."
+        f"{dataset.name}: found {numbers(*found)}, but the published dataset has "
+        f"{numbers(*published)}. This copy is a subset, incomplete or another version."
     )
 
 
@@ -279,13 +283,17 @@ def decode_all(
         decoded = list(pool.map(decode, range(number)))
     if bad := [index for index, found in enumerate(decoded) if isinstance(found, Exception)]:
         more = ", ".join(map(name, bad[1:10]))
-        others = f", and {len(bad) - 1} more ({more}{', ...' if bad[10:] else ''})" if more else ""
-        raise ValueError(f"{name(bad[0])}: {decoded[bad[0]]}: mend or remove it{others}.")
+        others = (
+            f" The same applies to {len(bad) - 1} more: {more}{', ...' if bad[10:] else '.'}"
+            if more
+            else ""
+        )
+        raise ValueError(f"{name(bad[0])}: {decoded[bad[0]]}. Repair or remove this image.{others}")
     for index, pixels in enumerate(decoded):
         if pixels.shape != decoded[0].shape:
             raise ValueError(
-                f"{name(index)}: has the shape {pixels.shape}, others have {decoded[0].shape}: it is of "
-                "another set."
+                f"{name(index)} has the shape {pixels.shape}, but other images have "
+                f"{decoded[0].shape}. Remove images that do not belong to this dataset."
             )
     return np.stack(decoded)
 
@@ -323,8 +331,8 @@ def overlap_note(place: object, shared: int, test: Sized) -> tuple[str, ...]:
     if not shared:
         return ()
     return (
-        f"{place}: {shared:,} of {len(test):,} test images are also training images: accuracy on "
-        "them does not show how the model does on new images.",
+        f"{place}: {shared:,} of {len(test):,} test images are also training images. The test "
+        "accuracy may be too optimistic.",
     )
 
 

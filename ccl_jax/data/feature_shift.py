@@ -48,8 +48,8 @@ def parse(text: str) -> Shift:
         value = np.nan
     if not 0 <= value <= 100:
         raise ValueError(
-            f"feature_shift {text!r} is not of the form {kind}:STRENGTH with a strength of 0 to 100, "
-            f"as {kind}:0.5."
+            f"--feature_shift={text} is invalid. Pass {kind}:STRENGTH with a strength from 0 to "
+            f"100, for example {kind}:0.5."
         )
     return Shift(kind, value)
 

@@ -38,8 +38,8 @@ LONGEST_WAIT_SECONDS = 120.0  # If a server asks to wait longer (Retry-After), t
 _BLOCK_BYTES = 2**16  # Of what a server sent before it stalled, less than this is lost.
 
 _ELSEWHERE = (
-    "name another server with --mirror=URL, or get the files yourself and give their folder as "
-    "--data_dir"
+    "another server with --mirror=URL, or download the files manually and pass their folder as "
+    "--data_dir."
 )
 
 
@@ -95,14 +95,17 @@ def _user_cache() -> Path:
     # One that is not absolute is to be ignored, by the specification of that variable.
     found = Path(given if os.path.isabs(given) else os.path.expanduser("~/.cache"))
     if not found.is_absolute():
-        raise ValueError("there is no home directory to download to: give a folder as --data_dir")
+        raise ValueError("There is no home directory to download to. Pass a folder as --data_dir.")
     return found
 
 
 def check_mirror(mirror: str) -> None:
     """Raises ValueError unless `mirror` is the address of a web server."""
     if urlsplit(mirror).scheme not in ("http", "https") or not urlsplit(mirror).netloc:
-        raise ValueError(f"mirror is {mirror!r}; it must be an address such as https://HOST/FOLDER")
+        raise ValueError(
+            f"The mirror {mirror!r} is not an HTTP or HTTPS address. Set --mirror or {MIRROR} to a "
+            "URL such as https://HOST/FOLDER."
+        )
 
 
 def fetch(
@@ -161,8 +164,9 @@ def _lock(path: Path, what: str, progress: bool) -> Iterator[None]:
                 fcntl.flock(file, fcntl.LOCK_EX)
         except OSError as error:
             raise ValueError(
-                f"{path}: this file system has no file locks ({error.strerror}), so several processes "
-                "could write one file: give a folder on another one as --data_dir"
+                f"{path} is on a file system without file locks ({error.strerror}), so concurrent "
+                "downloads could corrupt the files. Pass a folder on another file system as "
+                "--data_dir."
             ) from error
         yield
 
@@ -221,8 +225,9 @@ def _fetch_from(url: str, file: File, path: Path, bar: tqdm) -> None:
             # What an earlier run left may be of another file.
             if not continued:
                 raise ValueError(
-                    f"{url}: SHA-256 {found}, published is {file.sha256}: the server has another "
-                    f"version, or the file was changed on its way: {_ELSEWHERE}"
+                    f"{url} has SHA-256 {found}, but the published checksum is {file.sha256}. The "
+                    "server has another version, or the file was corrupted in transit. Select "
+                    f"{_ELSEWHERE}"
                 )
             continued = False
         try:
@@ -234,10 +239,10 @@ def _fetch_from(url: str, file: File, path: Path, bar: tqdm) -> None:
             if error.wait_seconds is not None:
                 wait = error.wait_seconds
             if failures >= TRIES or wait > LONGEST_WAIT_SECONDS:
-                again = "run the same command again to continue"
-                raise ValueError(f"{url}: {error}: {again}, {_ELSEWHERE}") from error
+                again = "Run the same command again to resume the download"
+                raise ValueError(f"{url}: {error}. {again}, select {_ELSEWHERE}") from error
             if not bar.disable:
-                bar.write(f"{url}: {error}; next try in {wait:.0f} s", file=sys.stderr)
+                bar.write(f"{url}: {error}; retrying in {wait:.0f} s", file=sys.stderr)
             time.sleep(wait)
 
 
@@ -264,18 +269,18 @@ def _receive(url: str, file: File, path: Path, bar: tqdm) -> None:
                 start = 0
             elif start and not given.startswith(f"bytes {start}-"):
                 _drop(path, bar)  # The server has less of the file than is here.
-                raise _Failure("cannot continue a part of the file")
+                raise _Failure("the server cannot resume the partial download")
             # As it is sent: some servers declare the compression of an archive as one of the transfer.
             blocks = reply.raw.stream(_BLOCK_BYTES, decode_content=False)
             first = next(blocks, b"")
             if start == 0 and first.lstrip()[:1] == b"<":
                 raise ValueError(
-                    f"{url}: the server sent a web page and not the file, such as the login page of a "
-                    f"network: open the address in a browser to see it, {_ELSEWHERE}"
+                    f"{url}: the server sent a web page instead of the file, possibly a network "
+                    f"login page. Open the URL in a browser to check, select {_ELSEWHERE}"
                 )
             other_size = ValueError(
-                f"{url}: the server has a file of another size than the published one, "
-                f"{file.size:,} bytes: {_ELSEWHERE}"
+                f"{url}: the file on the server does not have the published size of {file.size:,} "
+                f"bytes. Select {_ELSEWHERE}"
             )
             whole = given.rpartition("/")[2]  # "*" if it is not known.
             if whole.isdecimal() and int(whole) != file.size:
@@ -294,11 +299,13 @@ def _receive(url: str, file: File, path: Path, bar: tqdm) -> None:
             cause = cause.__context__
         # An address or a certificate that is not accepted stays so.
         if isinstance(cause, requests.TooManyRedirects | ValueError):
-            raise ValueError(f"{url}: {cause}: {_ELSEWHERE}") from error
+            raise ValueError(
+                f"{url}: the download failed ({cause}). Select {_ELSEWHERE}"
+            ) from error
         raise _Failure(f"the connection failed ({cause})") from error
     # A server may send less than it was asked for, in a part that is whole (RFC 9110, 15.3.7).
     if _size(path) < file.size and not (is_part and _size(path) > start):
-        raise _Failure(f"the connection broke off after {_size(path):,} of {file.size:,} bytes")
+        raise _Failure(f"the connection closed after {_size(path):,} of {file.size:,} bytes")
 
 
 def _check_status(url: str, reply: "requests.Response") -> None:
@@ -308,11 +315,11 @@ def _check_status(url: str, reply: "requests.Response") -> None:
     if reply.ok or status == http.HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
         return
     name = http.client.responses.get(status, reply.reason or "")
-    said = f"the server answered {status} {name}".strip()
+    said = f"the server returned {status} {name}".strip()
     if status not in (408, 425, 429) and status < 500:
-        raise _NotGiven(f"{url}: {said}: {_ELSEWHERE}")
+        raise _NotGiven(f"{url}: {said}. Select {_ELSEWHERE}")
     wait = Retry().get_retry_after(reply.raw)
-    raise _Failure(said + (f" and asks to wait {wait:.0f} s" if wait is not None else ""), wait)
+    raise _Failure(said + (f" and asked to wait {wait:.0f} s" if wait is not None else ""), wait)
 
 
 def sha256(path: Path) -> str:

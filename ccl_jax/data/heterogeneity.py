@@ -33,7 +33,8 @@ def quantity_skew(partition: Partition, alpha: float, seed: int, min_samples: in
     q = rng.dirichlet(np.full(partition.agents, alpha))
     if not np.isfinite(q).all() or q.max() <= 0:
         raise ValueError(
-            f"quantity_alpha {alpha} is too small to be drawn from: take a larger one."
+            f"--quantity_alpha={alpha} is too small to sample from the Dirichlet distribution. Use "
+            "a larger value."
         )
     wanted = np.maximum(np.round(partition.sizes * q / q.max()).astype(int), min_samples)
     kept = [
@@ -53,9 +54,9 @@ def label_noise(
     """
     rates = np.asarray(rates, float)
     if rates.shape != (partition.agents,) or not ((rates >= 0) & (rates <= 1)).all():
-        raise ValueError(f"label noise needs a rate in [0, 1] for each agent, got {rates}.")
+        raise ValueError(f"Label noise requires one rate in [0, 1] per agent, got {rates}.")
     if num_classes < 2:
-        raise ValueError("label noise needs at least 2 classes.")
+        raise ValueError("Label noise requires at least 2 classes. Omit --label_noise.")
     noisy = np.array(labels)
     for agent, (held, rate) in enumerate(zip(partition.indices, rates, strict=True)):
         rng = generator(Stream.HETEROGENEITY, seed, 1, agent)
@@ -74,8 +75,8 @@ def noise_rates(text: str, agents: int) -> np.ndarray:
         first = last = np.nan
     if not (0 <= first <= 1 and 0 <= last <= 1):
         raise ValueError(
-            f"label_noise is {text!r}; it must be a rate in [0, 1] such as 0.1, or two such as "
-            "0:0.4, for the first and the last agent."
+            f"--label_noise has the invalid value {text!r}. Pass a rate in [0, 1] such as 0.1, or "
+            "the rates of the first and the last agent, such as 0:0.4."
         )
     return np.linspace(first, last, agents)
 
@@ -113,18 +114,18 @@ def _numbers_of_classes(first: Dataset, other: Dataset) -> np.ndarray:
     names = {name: number for number, name in enumerate(own)}
     if sorted(names) != sorted(others):
         odd = sorted(set(own) ^ set(others))
-        wrong = f"only one has {_listed(odd)}" if odd else "a name is there twice"
+        wrong = f"not shared: {_listed(odd)}" if odd else "a class name is duplicated"
         raise ValueError(
-            f"domains need the same classes by name: {first.name} has {_listed(own)} and "
-            f"{other.name} has {_listed(others)}, {wrong}: rename the class folders, or give "
-            "class_names in the .npz."
+            f"All domains must have the same class names, but {first.name} has {_listed(own)} and "
+            f"{other.name} has {_listed(others)} ({wrong}). Rename the class folders, or set "
+            "class_names in the .npz file."
         )
     return np.array([names[name] for name in others], np.int32)
 
 
 def _listed(names: Sequence[str]) -> str:
     """As many names as fit into a line."""
-    return ", ".join(names[:12]) + (f" ... ({len(names)} in all)" if len(names) > 12 else "")
+    return ", ".join(names[:12]) + (f", ... ({len(names)} in total)" if len(names) > 12 else "")
 
 
 def _like(first: Dataset, other: Dataset, pixels: np.ndarray) -> np.ndarray:
@@ -134,13 +135,15 @@ def _like(first: Dataset, other: Dataset, pixels: np.ndarray) -> np.ndarray:
     height, width, channels = first.image_shape
     if height != width:
         raise ValueError(
-            f"{first.name}: its images must be square to have other domains beside it."
+            f"--domain requires square images, but the images of {first.name} are {height} x "
+            f"{width} pixels. Crop or resize them."
         )
     if pixels.shape[3] != channels:
         if {pixels.shape[3], channels} != {1, 3}:
             raise ValueError(
-                f"{other.name}: its images have {pixels.shape[3]} channels, those of {first.name} "
-                f"{channels}; only grey and colour, 1 and 3, are made alike."
+                f"The images of {other.name} have {pixels.shape[3]} channels, but the images of "
+                f"{first.name} have {channels}. Only greyscale and RGB are converted "
+                "automatically; save both datasets with the same channels."
             )
         # Grey is the mean of the colours; a grey image has all colours alike.
         mean = pixels.mean(axis=3, keepdims=True).round().astype(np.uint8)

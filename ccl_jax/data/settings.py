@@ -16,47 +16,53 @@ class DataSettings:
 
     dataset: str = setting(
         "digits",
-        f"{listed(datasets.names())}. Your own: folder, folder-full (streamed), npz, table. Of the "
-        "Hugging Face Hub: hub:OWNER/NAME",
+        f"dataset name: {listed(datasets.names())}. For your own data, use folder, folder-full "
+        "(streamed), npz or table with --data_dir; for the Hugging Face Hub, hub:OWNER/NAME",
     )
     data_dir: str | None = setting(
         None,
-        "dataset directory, also for downloads; default: the usual places, else ~/.cache/ccl_jax/data",
+        "directory or file with the dataset, and the destination of downloads; default: search "
+        "the standard dataset directories, then download to ~/.cache/ccl_jax/data",
         may_differ=True,
     )
     partition: str = setting(
         "dirichlet",
-        f"data partition: {listed(partitions.NAMES)}; dirichlet is the published one, users needs an "
-        "array users in an npz, sites folders DIR/<site>/<class>/",
+        f"how the training data are divided among the agents: {listed(partitions.NAMES)}; "
+        "dirichlet is the split of the CCL paper, users requires a user for each image (the users "
+        "array of an .npz file), sites requires folders DIR/<site>/<class>/ or --site_column",
     )
     alpha: float = setting(
         0.1,
-        "Dirichlet concentration, > 0; small is heterogeneous",
+        "Dirichlet concentration of the label distribution, > 0; smaller values are more "
+        "heterogeneous",
         ranges.POSITIVE,
     )
     classes_per_agent: int = setting(
-        2, "classes per agent, with --partition=classes", ranges.at_least(1)
+        2, "number of classes per agent with --partition=classes", ranges.at_least(1)
     )
     shards_per_agent: int = setting(
-        2, "shards per agent, with --partition=shards", ranges.at_least(1)
+        2, "number of shards per agent with --partition=shards", ranges.at_least(1)
     )
     quantity_alpha: float | None = setting(
         None,
-        "Dirichlet concentration of the numbers of samples, > 0; default: no samples left out",
+        "Dirichlet concentration of the agents' sample counts, > 0; smaller values discard more "
+        "samples and make the counts more uneven; default: keep all samples",
         ranges.POSITIVE,
     )
     feature_shift: tuple[str, ...] = setting(
         (),
-        "per-agent image transformation KIND:STRENGTH, as rotation:0.5; kinds: rotation, colour, blur, "
-        "noise; repeatable",
+        "per-agent image transformation KIND:STRENGTH, for example rotation:0.5; KIND is "
+        "rotation, colour, blur or noise; repeatable",
     )
     label_noise: str = setting(
-        "0", "fraction of wrong labels; 0:0.4 grows from the first agent to the last"
+        "0",
+        "fraction of training labels to replace with wrong ones; a range such as 0:0.4 increases "
+        "linearly from the first agent to the last",
     )
     domain: tuple[str, ...] = setting(
         (),
-        "another dataset with the same classes, NAME or NAME:PATH; each agent holds samples of one; "
-        "folder:PATH may contain several domains; repeatable",
+        "additional dataset with the same classes, NAME or NAME:PATH; each agent trains on one "
+        "domain; folder:PATH may contain one subfolder per domain; repeatable",
     )
     validation: float = setting(
         0.0,
@@ -65,52 +71,58 @@ class DataSettings:
     )
     train_samples: int | None = setting(
         None,
-        "number of training images, of each domain, chosen by the seed; default: all",
+        "number of training images to use per domain, sampled with --seed; default: all",
         ranges.at_least(1),
     )
-    renumber_labels: bool = setting(False, "leave out classes without images")
+    renumber_labels: bool = setting(
+        False, "remove classes that have no images and renumber the remaining classes"
+    )
     image_size: int | None = setting(
         None,
-        "image side in pixels, for datasets of image files; default: 32, streamed 224",
+        "height and width in pixels to which image files are resized; default: 32, 224 for "
+        "streamed datasets, or the input size of a pretrained model",
     )
     verify_checksums: bool = setting(
         False, "compare dataset files with their published checksums", may_differ=True
     )
     workers: int = setting(
         16,
-        "image decoding threads, for streamed datasets",
+        "number of image decoding threads for streamed datasets",
         ranges.at_least(1),
         may_differ=True,
     )
     max_unreadable: int = setting(
         10,
-        "unreadable images to skip before a run fails, for streamed datasets",
+        "number of unreadable images that a streamed dataset may skip before the run fails",
         ranges.at_least(0),
         may_differ=True,
     )
     test_samples: int | None = setting(
         None,
-        "number of test images, of each domain, the same in every run; default: all",
+        "number of test images to use per domain, the same in every run; default: all",
         ranges.at_least(1),
     )
     download: bool = setting(
         True,
-        f"download missing files of {listed(datasets.downloadable())}",
+        f"download missing files of {listed(datasets.downloadable())} and Hugging Face Hub datasets",
         may_differ=True,
     )
     mirror: str | None = setting(
         None,
-        "download server URL; default: $CCL_MIRROR, else the published servers",
+        "URL of an alternative download server; default: $CCL_MIRROR, or the original servers",
         may_differ=True,
     )
     labels: str | None = setting(
         None,
-        "where the labels of your own images are: a file, folders, or what the levels of folders are, "
-        "as site/class; default: found",
+        "source of the labels of your own images: the path of a label file, folders (folder "
+        "names), names (file name prefixes), or a folder layout such as site/class; default: "
+        "auto-detect",
         may_differ=True,
     )
     label_column: str | None = setting(
-        None, "column with the labels in a file of labels; default: found", may_differ=True
+        None,
+        "name of the label column in a label file or table; default: auto-detect",
+        may_differ=True,
     )
     group_column: str | None = setting(
         None,

@@ -101,8 +101,8 @@ def assign(local: LocalRank) -> list[int] | None:
     each = gpus // local.size
     if not each:
         raise ValueError(
-            f"{local.size} processes on this host would share {gpus} GPU{'s' * (gpus > 1)}; start at "
-            "most one process per GPU, or set JAX_PLATFORMS=cpu"
+            f"{local.size} processes on this host would share {gpus} GPU{'s' * (gpus > 1)}. Start "
+            "at most one process per GPU, or set JAX_PLATFORMS=cpu."
         )
     return list(range(each * local.rank, each * (local.rank + 1)))
 

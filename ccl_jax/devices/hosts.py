@@ -74,8 +74,9 @@ def join(
     given = (coordinator, num_processes, process_id)
     if find and given != (None, None, None):
         raise ValueError(
-            "distributed finds coordinator, num_processes and process_id by itself; give those or "
-            "distributed, not both"
+            "--distributed detects the cluster automatically and cannot be combined with "
+            "--coordinator, --num_processes or --process_id. Pass either --distributed or all "
+            "three flags."
         )
     if not find:
         if given == (None, None, None):
@@ -91,7 +92,7 @@ def join(
         _offer(own_address(coordinator))
     local = gpus.local_rank(*given)
     device_ids = gpus.assign(local)
-    where = coordinator or "their coordinator"
+    where = coordinator or "the coordinator"
     # JAX would abort, with a stack trace: our own clock runs out before that.
     clock = threading.Timer(timeout_seconds, _give_up, [where, timeout_seconds])
     clock.daemon = True
@@ -265,7 +266,7 @@ def check_equal(told: Mapping[str, Mapping[str, Any]]) -> None:
         differ += [f"{name} is {', '.join(odd)} and {usual} elsewhere"] if odd else []
     if differ:
         raise ValueError(
-            f"{'; '.join(differ)}; start all with the same settings, files and versions"
+            f"{'; '.join(differ)}. Start all processes with the same settings, files and versions."
         )
 
 
@@ -310,7 +311,7 @@ def together() -> Iterator[None]:
         raise failure
     if len(failed):
         who = f"site {failed[0]}" if _sites else "another process"
-        raise ValueError(f"{who} has failed; its own message says why")
+        raise ValueError(f"{who} has failed. See its error message for the cause.")
 
 
 def leave(code: int) -> None:
@@ -346,28 +347,34 @@ def _explained(error: Exception, where: str, find: bool) -> Exception:
     """An error of `jax.distributed.initialize` as one line, with what to do."""
     said = " ".join(str(error).split())
     if "must be called before" in said:
-        return ValueError("hosts can be joined only before JAX has started")
+        return ValueError(
+            "The processes cannot be connected because JAX is already initialized. Call "
+            "hosts.join before any JAX computation."
+        )
     if isinstance(
         error, jax.errors.JaxRuntimeError
     ):  # By its coordinator, not by what looks for one.
-        return ConnectionError(
-            f"no coordinator can be started at {where} ({said}); give another port, to all processes, "
-            "and process_id 0 to one of them alone"
-        )
+        return _no_coordinator(where, said)
     if not find:
-        return ValueError(f"the processes at {where} cannot be joined: {said}")
-    by_hand = "give coordinator, num_processes and process_id"
+        return ValueError(f"Cannot connect to the other processes at {where}: {said}")
+    by_hand = "pass --coordinator, --num_processes and --process_id instead"
     if isinstance(error, ValueError):
         first = ""
         if "SLURM_JOB_ID" in os.environ and "SLURM_STEP_NODELIST" not in os.environ:
-            first = "start the processes by srun, or "
+            first = "start them with srun, or "
         elif "KUBERNETES_SERVICE_HOST" in os.environ and not importlib.util.find_spec("kubernetes"):
-            first = "pip install 'jax[k8s]', or "
-        return ValueError(f"distributed finds no cluster here ({said}); {first}{by_hand}")
+            first = "run `pip install 'jax[k8s]'`, or "
+        return ValueError(
+            f"--distributed did not detect a cluster ({said}). To connect the processes, "
+            f"{first}{by_hand}."
+        )
     # On Kubernetes JAX says what the job lacks, and how to add it.
     said = said if isinstance(error, RuntimeError) else f"{type(error).__name__}: {said}"
     why = f" ({str(error.__cause__).splitlines()[0]})" if str(error.__cause__ or "") else ""
-    return ValueError(f"distributed cannot join this cluster: {said}{why}; fix that, or {by_hand}")
+    return ValueError(
+        f"--distributed cannot join this cluster: {said.rstrip('.')}{why}. Fix the cluster "
+        f"configuration, or {by_hand}."
+    )
 
 
 def _check_port(coordinator: str) -> None:
@@ -386,8 +393,8 @@ def _check_port(coordinator: str) -> None:
 
 def _no_coordinator(where: str, why: str) -> ConnectionError:
     return ConnectionError(
-        f"no coordinator can be started at {where} ({why}); give another port, to all processes, and "
-        "process_id 0 to one of them alone"
+        f"The coordinator cannot be started at {where} ({why}). Pass another port in --coordinator "
+        "to all processes, and check that only one process has --process_id=0."
     )
 
 
@@ -408,10 +415,14 @@ def _own_signals() -> Iterator[None]:
 def _give_up(where: str, seconds: int) -> None:
     # gRPC, by which JAX talks, goes by them even to hosts nearby.
     proxies = [name for name in os.environ if name.lower() in _PROXIES]
-    unset = f"; unset {' and '.join(proxies)}, or name the coordinator in no_proxy" * bool(proxies)
+    unset = (
+        f" A proxy may block the connection: unset {' and '.join(proxies)}, or add the "
+        "coordinator's host to no_proxy."
+    ) * bool(proxies)
     print(
-        f"error: not all processes found each other at {where} within {seconds} seconds; check that "
-        f"all were started, with the same coordinator, and that it can be reached{unset}",
+        f"error: Not all processes connected to {where} within {seconds} seconds. Check that all "
+        "processes were started with the same --coordinator and can reach it, or increase "
+        f"--join_seconds.{unset}",
         file=sys.stderr,
         flush=True,
     )
@@ -427,21 +438,21 @@ def _check(coordinator: str | None, num_processes: int | None, process_id: int |
     missing = [name for name, value in names.items() if value is None]
     if missing:
         raise ValueError(
-            f"{' and '.join(missing)} must be given too; several processes need all of "
-            f"{', '.join(names)}"
+            "A multi-process run requires --coordinator, --num_processes and --process_id. Also "
+            f"pass --{' and --'.join(missing)}."
         )
     host, _, port = coordinator.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 2**16:
         raise ValueError(
-            f"coordinator is {coordinator!r}; it must be HOST:PORT with a port of 1 to 65535, as "
-            "localhost:9911"
+            f"--coordinator={coordinator} is invalid. Pass HOST:PORT with a port from 1 to 65535, "
+            "for example localhost:9911."
         )
     if num_processes < 1:
-        raise ValueError(f"num_processes is {num_processes}; it must be at least 1")
+        raise ValueError(f"--num_processes must be at least 1, got {num_processes}.")
     if not 0 <= process_id < num_processes:
         raise ValueError(
-            f"process_id is {process_id}; it must be 0 to {num_processes - 1}, one for each of "
-            f"num_processes {num_processes}"
+            f"--process_id must be 0 to {num_processes - 1} with --num_processes={num_processes}, "
+            f"got {process_id}."
         )
 
 

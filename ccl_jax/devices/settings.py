@@ -15,20 +15,28 @@ class DeviceSettings:
 
     devices: int = setting(
         0,
-        "number of devices for the agents; 0: as many as are fastest and divide the agents",
+        "number of devices to shard the agents over; 0 chooses a divisor of --agents automatically",
         ranges.at_least(0),
     )
     batch_devices: int = setting(
         1,
-        "number of devices for the batch of an agent",
+        "number of devices to shard each agent's batch over",
         ranges.at_least(1),
     )
-    spmd: str = setting("shard_map", f"parallel transformation: {listed(parallel.FORMS)}")
+    spmd: str = setting(
+        "shard_map", f"JAX transformation that shards the training step: {listed(parallel.FORMS)}"
+    )
     coordinator: str | None = setting(
         None,
-        "HOST:PORT of process 0, for several processes with a shared --workdir",
+        "HOST:PORT of process 0 in a multi-process run; all processes must share --workdir",
     )
-    num_processes: int | None = setting(None, "number of processes")
-    process_id: int | None = setting(None, "number of this process, from 0")
-    distributed: bool = setting(False, "let JAX find the other processes (Slurm, Cloud TPU ...)")
-    join_seconds: int = setting(300, "seconds to wait for other processes", ranges.at_least(1))
+    num_processes: int | None = setting(None, "total number of processes, with --coordinator")
+    process_id: int | None = setting(
+        None, "index of this process, starting at 0, with --coordinator"
+    )
+    distributed: bool = setting(
+        False, "detect the other processes automatically (Slurm, Open MPI, Kubernetes or Cloud TPU)"
+    )
+    join_seconds: int = setting(
+        300, "seconds to wait for all processes to connect", ranges.at_least(1)
+    )

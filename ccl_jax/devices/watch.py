@@ -92,16 +92,16 @@ class Watch:
                 connection.sendall(sign)
 
     def _listen(self, other: int, connection: socket.socket) -> None:
-        gone, how = other, "has ended"
+        gone, how = other, "has disconnected"
         try:
             while (sign := connection.recv(1)) == _ALIVE:
                 pass
             if sign == _BYE:
                 return
             if sign:
-                gone, how = int.from_bytes(sign), "is gone"
+                gone, how = int.from_bytes(sign), "has disconnected"
         except TimeoutError:
-            how = f"has not answered for {SILENT_SECONDS:.0f} seconds"
+            how = f"has not responded for {SILENT_SECONDS:.0f} seconds"
         except OSError:
             pass
         self._give_up(gone, how)
@@ -112,12 +112,18 @@ class Watch:
             return
         self._send(bytes([gone]))
         time.sleep(OWN_WORDS_SECONDS)
-        who = f"{self._names[gone]} {how}, and no site can go on alone; when it is back"
+        who = (
+            f"{self._names[gone]} {how}, and training requires all sites. When it is available "
+            "again"
+        )
         if gone == self._site:
-            who = "the other sites have ended, as this one did not answer them; when it does"
+            who = (
+                "The other sites have stopped because this site did not respond. When it is "
+                "reachable again"
+            )
         with contextlib.suppress(OSError, ValueError):  # Who started this may have left.
             below = "\n" * sys.stderr.isatty()  # A progress bar.
-            text = f"{below}error: {who}, start all again with --resume"
+            text = f"{below}error: {who}, restart all sites with --resume."
             print(text, file=sys.stderr, flush=True)
         os._exit(1)
 

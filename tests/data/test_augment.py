@@ -48,7 +48,7 @@ def test_flip_turn_shows_each_of_eight_orientations_as_often():
 
 
 def test_images_that_are_not_square_cannot_be_turned():
-    with pytest.raises(ValueError, match="needs square images; these have 3 x 4 pixels"):
+    with pytest.raises(ValueError, match="requires square images, but the images are 3 x 4 pixels"):
         augment.make("flip-turn", (3, 4))
 
 

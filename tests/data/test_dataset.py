@@ -37,24 +37,24 @@ TOY = Dataset(
     [
         ({"train_images": np.zeros((4, 8, 8, 1), np.float32)}, "train images are float32"),
         ({"train_images": np.zeros((4, 8, 8), np.uint8)}, r"uint8 \(4, 8, 8\), expected .*C\]"),
-        ({"train_images": np.zeros((4, 0, 8, 1), np.uint8)}, "train images .* has no pixels"),
-        ({"test_images": np.zeros((2, 8, 8, 0), np.uint8)}, "test images .* has no pixels"),
+        ({"train_images": np.zeros((4, 0, 8, 1), np.uint8)}, "train images .* is empty"),
+        ({"test_images": np.zeros((2, 8, 8, 0), np.uint8)}, "test images .* is empty"),
         (
             {"train_images": np.zeros((4, 3, 32, 32), np.uint8)},
-            r"train images are uint8 \(4, 3, 32, 32\), .* with 3 channels first: .*transpose",
+            r"train images are uint8 \(4, 3, 32, 32\), .* with 3 channels first\. .*transpose",
         ),
         ({"test_images": np.zeros((2, 13, 64, 48), np.uint8)}, "with 13 channels first"),
-        ({"test_images": np.zeros((2, 8, 9, 1), np.uint8)}, "one shape"),
+        ({"test_images": np.zeros((2, 8, 9, 1), np.uint8)}, "the same shape"),
         ({"train_labels": np.zeros(3, np.int32)}, r"train labels are int32 \(3,\)"),
         ({"train_labels": np.zeros(4)}, "train labels are float64"),
         ({"train_labels": np.full(4, 2**32)}, "train labels are int64"),
         (
             {"test_labels": np.array([0, 2], np.int32)},
-            "test labels go from 0 to 2, expected 0 to 1",
+            "test labels range from 0 to 2, expected 0 to 1",
         ),
         ({"train_labels": np.full(4, -1, np.int32)}, "from -1 to -1"),
         ({"mean": (0.5, 0.5)}, "2 means and 1 stds for 1 channels"),
-        ({"std": (0.0,)}, "above 0"),
+        ({"std": (0.0,)}, "must be positive"),
         ({"class_names": ("one",)}, "1 class names for 2 classes"),
     ],
 )
@@ -155,7 +155,9 @@ def test_a_part_of_the_training_images_is_taken():
     stream = take(StreamedDataset("s", Store(), Store(), shape, 2, 10, *constants), 4, seed=0)
     assert len(set(stream.train.labels)) == 4 and len(stream.test.labels) == 10
     assert [stream.train.read(i) for i in range(4)] == [bytes([n]) for n in stream.train.labels]
-    with pytest.raises(ValueError, match="train_samples is 1438; digits has 1 to 1437 to take"):
+    with pytest.raises(
+        ValueError, match=r"--train_samples must be 1 to 1437, .* of digits, got 1438"
+    ):
         take(digits, 1438, seed=0)
 
 
@@ -172,7 +174,7 @@ def test_a_part_of_the_test_images_is_taken():
     stream = take_test(StreamedDataset("s", Store(), Store(), shape, 2, 10, *constants), 4)
     assert len(set(stream.test.labels)) == 4 and len(stream.train.labels) == 10
     assert [stream.test.read(i) for i in range(4)] == [bytes([n]) for n in stream.test.labels]
-    with pytest.raises(ValueError, match="test_samples is 361; digits has 1 to 360 to take"):
+    with pytest.raises(ValueError, match=r"--test_samples must be 1 to 360, .* of digits, got 361"):
         take_test(digits, 361)
 
 
@@ -193,7 +195,7 @@ def test_what_is_held_out_is_of_the_part_that_was_taken():
 
 @pytest.mark.parametrize("fraction", [0.0, 1.0, 1e-6])
 def test_nothing_to_train_or_evaluate_on(fraction):
-    with pytest.raises(ValueError, match="both must be at least 1"):
+    with pytest.raises(ValueError, match="at least 1 for each"):
         hold_out(datasets.load("digits"), fraction, seed=0)
 
 

@@ -17,7 +17,8 @@ def test_a_dataset_of_ones_own(registries, tmp_path):
     assert len(datasets.load("mine", str(tmp_path)).train_labels) == 3
     assert asked == [datasets.Request("mine", tmp_path, None, False)]
     with pytest.raises(
-        ValueError, match=r"mine: image_size is for elpv, .*table, .*imagenette, .* leave it out"
+        ValueError,
+        match=r"--image_size .* mine, only to elpv, .*table, .*imagenette, .* Omit the flag",
     ):
         datasets.load("mine", image_size=8)
     datasets.register("mine", sized=True)(load_mine)
@@ -35,17 +36,17 @@ def test_a_dataset_of_ones_own(registries, tmp_path):
         (
             "digits",
             lambda request: None,
-            "dataset 'digits' is there already, in ccl_jax.data.sets.digits",
+            "dataset 'digits' is already registered by ccl_jax.data.sets.digits",
         ),
         (
             "mine",
             lambda: None,
-            r"the loader of dataset mine is called with \(request\) and does not",
+            r"the loader of dataset mine must accept the arguments \(request\), but",
         ),
         (
             "mine",
             lambda request: (1, 2),
-            "mine: its loader returns tuple; it must return a Dataset",
+            "loader of mine returned tuple; it must return a Dataset",
         ),
     ],
 )
@@ -89,8 +90,9 @@ def test_sets_that_are_not_as_published_are_noted(name, train, test):
     assert datasets.size_note(blank(name, train, test)) is None
     for found in ((train - 1, test), (train, test - 1), (train + 1, test)):
         assert datasets.size_note(blank(name, *found)) == (
-            f"{name}: found {found[0]:,} training and {found[1]:,} test images, the published set "
-            f"has {train:,} training and {test:,} test images: this is a part of it, or not whole."
+            f"{name}: found {found[0]:,} training and {found[1]:,} test images, but the published "
+            f"dataset has {train:,} training and {test:,} test images. This copy is a subset, "
+            "incomplete or another version."
         )
 
 

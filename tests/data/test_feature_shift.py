@@ -63,7 +63,7 @@ def test_degrees_cover_what_is_asked():
 
 @pytest.mark.parametrize("text", ["rotation", "rotation:", "blur:-1", "noise:lots", "blur:1e9"])
 def test_unclear_shifts_are_named(text):
-    with pytest.raises(ValueError, match="is not of the form"):
+    with pytest.raises(ValueError, match=r"is invalid. Pass .*:STRENGTH"):
         feature_shift.parse(text)
     with pytest.raises(ValueError, match="unknown feature_shift 'rotate': did you mean 'rotation'"):
         feature_shift.parse("rotate:1")

@@ -237,7 +237,7 @@ def test_it_waits_as_long_as_the_server_asks(server, cifar10, monkeypatch, capsy
     server.faults = [status(429, Retry_After=7), status(503), status(500)]
     check_cifar10(datasets.load("cifar10"))
     assert waited == [7, 0.02, 0.04]
-    said = "429 Too Many Requests and asks to wait 7 s; next try in 7 s"
+    said = "429 Too Many Requests and asked to wait 7 s; retrying in 7 s"
     assert said in capsys.readouterr().err
 
 
@@ -247,21 +247,21 @@ NOT_THE_FILE = bytes(100)
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        (status(404), "the server answered 404 Not Found: name another server with --mirror=URL"),
-        (status(403), "the server answered 403 Forbidden: name another"),
-        (status(503), "the server answered 503 Service Unavailable: run the same command again"),
+        (status(404), "the server returned 404 Not Found. Select another server with --mirror=URL"),
+        (status(403), "the server returned 403 Forbidden. Select another"),
+        (status(503), "the server returned 503 Service Unavailable. Run the same command again"),
         (
             status(429, Retry_After=3600),
-            "429 Too Many Requests and asks to wait 3600 s: run the same",
+            "429 Too Many Requests and asked to wait 3600 s. Run the same",
         ),
         (
             page(),
-            "sent a web page and not the file, such as the login page .*: open the address in a",
+            "sent a web page instead of the file, possibly a network login page. Open the URL in a",
         ),
-        (redirect("/login"), "sent a web page and not the file, such as the login page"),
-        (redirects_to_itself, r"Exceeded 30 redirects\.: name another"),
-        (page(NOT_THE_FILE), "a file of another size than the published one, [0-9,]+ bytes: name"),
-        (stalls, r"the connection failed \(timed out\): run the same command again to continue"),
+        (redirect("/login"), "sent a web page instead of the file, possibly a network login page"),
+        (redirects_to_itself, r"Exceeded 30 redirects\.\)\. Select another"),
+        (page(NOT_THE_FILE), "does not have the published size of [0-9,]+ bytes. Select"),
+        (stalls, r"the connection failed \(timed out\)\. Run the same command again to resume"),
     ],
 )
 def test_a_server_that_never_sends_the_file(server, cifar10, tmp_path, fault, message, monkeypatch):
@@ -283,7 +283,9 @@ def test_a_server_that_never_sends_the_file(server, cifar10, tmp_path, fault, me
 
 def test_a_file_that_was_changed(server, cifar10, tmp_path):
     server.files[ARCHIVE] = cifar10[:-1] + b"x"
-    with pytest.raises(ValueError, match=r"SHA-256 \w+, published is \w+: the server has another"):
+    with pytest.raises(
+        ValueError, match=r"SHA-256 \w+, but the published checksum is \w+\. The server has another"
+    ):
         datasets.load("cifar10", progress=False)
     assert not list(tmp_path.glob("cache/ccl_jax/data/**/*.tar.gz"))
 
@@ -293,7 +295,7 @@ def test_nobody_answers(server, cifar10):
         closed.bind(("127.0.0.1", 0))
         address = f"http://127.0.0.1:{closed.getsockname()[1]}"
         with pytest.raises(
-            ValueError, match=rf"^{address}/.*: the connection failed .*refused\): run"
+            ValueError, match=rf"^{address}/.*: the connection failed .*refused\)\. Run"
         ):
             datasets.load("cifar10", mirror=address, progress=False)
 
@@ -309,7 +311,7 @@ def test_an_encrypted_connection_that_breaks_off_is_tried_again(server, cifar10)
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Closes) as closes:
         threading.Thread(target=closes.serve_forever, args=(0.01,), daemon=True).start()
         address = f"https://127.0.0.1:{closes.server_address[1]}"
-        with pytest.raises(ValueError, match=r"gz: the connection failed \(.*SSL.*\): run the"):
+        with pytest.raises(ValueError, match=r"gz: the connection failed \(.*SSL.*\)\. Run the"):
             datasets.load("cifar10", mirror=address, progress=False)
         closes.shutdown()
     assert len(asked) == fetch.TRIES
@@ -329,7 +331,7 @@ def test_a_web_page_does_not_replace_what_is_there(server, cifar10, tmp_path, fa
     (folder := tmp_path / "data/.cifar10.partial").mkdir(parents=True)
     (folder / "cifar-10-binary.tar.gz").write_bytes(cifar10[:50])
     server.faults = [fault]
-    with pytest.raises(ValueError, match=r"a web page|of another size"):
+    with pytest.raises(ValueError, match=r"a web page|not have the published size"):
         datasets.load("cifar10", tmp_path / "data", progress=False)
     check_cifar10(datasets.load("cifar10", tmp_path / "data", progress=False))
     assert [part for _, part in server.asked] == ["bytes=50-", "bytes=50-"]
@@ -353,7 +355,7 @@ def test_into_data_dir(server, cifar10, tmp_path):
         (tmp_path / f"new/weather/{name}.csv").write_text("day,degrees\n1,20\n")
     check_cifar10(datasets.load("cifar10", tmp_path / "new", progress=False))
     check_cifar10(datasets.load("cifar10", tmp_path / "new", download=False))
-    with pytest.raises(ValueError, match="absent/new: data_dir does not exist"):
+    with pytest.raises(ValueError, match=r"--data_dir=.*absent/new does not exist"):
         datasets.load("cifar10", tmp_path / "absent/new")
     # CIFAR-100 goes beside it, but not beside what may be CIFAR-100 in another form.
     server.faults = [status(404)] * 2
@@ -361,7 +363,7 @@ def test_into_data_dir(server, cifar10, tmp_path):
         datasets.load("cifar100", tmp_path / "new", progress=False)
     (tmp_path / "new/own.arrow").touch()
     (tmp_path / "new/cifar10").rename(tmp_path / "moved")
-    with pytest.raises(ValueError, match=r"own\.arrow, .* or leave data_dir out to download it"):
+    with pytest.raises(ValueError, match=r"own\.arrow, .* or omit --data_dir to download them"):
         datasets.load("cifar100", tmp_path / "new")
     assert len(server.asked) == 3
 
@@ -382,7 +384,7 @@ def test_fashion_mnist_of_four_files(server, publish, monkeypatch, tmp_path):
     publish("fmnist", *(gzip.compress(idx_bytes(part)) for part in parts))
     # The second file fails for good: the first one is kept, and is not taken for half of a set.
     server.faults = [None, status(404)]
-    with pytest.raises(ValueError, match=r"train-labels-idx1-ubyte\.gz: the server answered 404"):
+    with pytest.raises(ValueError, match=r"train-labels-idx1-ubyte\.gz: the server returned 404"):
         datasets.load("fmnist", progress=False)
     dataset = datasets.load("fmnist", progress=False)
     np.testing.assert_array_equal(dataset.train_images[..., 0], images[:3])
@@ -422,7 +424,7 @@ def test_mnist_and_fashion_mnist_are_told_apart(server, publish, tmp_path, monke
     found = datasets.load("mnist", tmp_path / "data", progress=False)
     np.testing.assert_array_equal(found.train_images, digits.train_images)
     np.testing.assert_array_equal(found.test_labels, digits.test_labels)
-    with pytest.raises(ValueError, match=r"data/mnist: holds MNIST, .*--dataset=mnist reads"):
+    with pytest.raises(ValueError, match=r"data/mnist contains MNIST, .*Pass --dataset=mnist"):
         datasets.load("fmnist", tmp_path / "data/mnist")
 
     bright = gzip.compress(idx_bytes(255 - digits.train_images.squeeze()))
@@ -430,11 +432,11 @@ def test_mnist_and_fashion_mnist_are_told_apart(server, publish, tmp_path, monke
     clothes = datasets.load("fmnist", tmp_path / "data", progress=False)
     np.testing.assert_array_equal(clothes.train_images, 255 - digits.train_images)
     with pytest.raises(
-        ValueError, match=r"data/fashion-mnist: holds Fashion-MNIST, .*--dataset=fmnist"
+        ValueError, match=r"data/fashion-mnist contains Fashion-MNIST, .*--dataset=fmnist"
     ):
         datasets.load("mnist", tmp_path / "data/fashion-mnist")
     with pytest.raises(
-        ValueError, match=r"^MNIST needs .*; no data_dir is given\. Give the folder"
+        ValueError, match=r"^MNIST requires .* --data_dir is not set\. Pass the folder"
     ):
         datasets.load("mnist", download=False)
 
@@ -481,17 +483,17 @@ def test_many_at_the_same_time_download_once(server, cifar10, tmp_path):
 
 
 def test_switched_off(server, cifar10, monkeypatch, tmp_path):
-    with pytest.raises(ValueError, match="no data_dir is given"):
+    with pytest.raises(ValueError, match="--data_dir is not set"):
         datasets.load("cifar10", download=False)
-    with pytest.raises(ValueError, match="new: data_dir does not exist"):
+    with pytest.raises(ValueError, match=r"--data_dir=.*new does not exist"):
         datasets.load("cifar10", tmp_path / "new", download=False)
     monkeypatch.setenv("CCL_DOWNLOAD", "0")
-    with pytest.raises(ValueError, match="no data_dir is given"):
+    with pytest.raises(ValueError, match="--data_dir is not set"):
         datasets.load("cifar10")
     # It may not be downloaded by anybody.
     monkeypatch.setenv("CCL_DOWNLOAD", "1")
     with pytest.raises(
-        ValueError, match=r"no data_dir is given: get it from https://image-net\.org"
+        ValueError, match=r"--data_dir is not set\. Download it from https://image-net\.org"
     ):
         datasets.load("imagenet")
     assert not server.asked
@@ -516,7 +518,5 @@ def test_settings_of_a_run(server, cifar10, monkeypatch, capsys):
     config = Config(dataset="cifar10", mirror=server.url, agents=1, batch_size=1, quiet=True)
     assert run_data.load(config).partition.sizes.sum() == 5
     assert capsys.readouterr().err == ""
-    with pytest.raises(
-        ValueError, match="mirror is 'here'; it must be an address such as https://"
-    ):
+    with pytest.raises(ValueError, match=r"mirror 'here' is not an HTTP .* URL such as https://"):
         dataclasses.replace(config, mirror="here")

@@ -99,7 +99,7 @@ def test_noise_rates():
     np.testing.assert_allclose(heterogeneity.noise_rates("0.1", 3), [0.1, 0.1, 0.1])
     np.testing.assert_allclose(heterogeneity.noise_rates("0:0.4", 3), [0, 0.2, 0.4])
     for text in ("", "much", "1.5", "0:2", "nan", "0.1:0.2:0.3"):
-        with pytest.raises(ValueError, match="label_noise is"):
+        with pytest.raises(ValueError, match="--label_noise has the invalid value"):
             heterogeneity.noise_rates(text, 3)
     with pytest.raises(ValueError, match="rate in"):
         heterogeneity.label_noise(LABELS, partition.iid(LABELS, 2, 0), [0.1, 1.1], 5, 0)
@@ -122,10 +122,10 @@ def test_join_brings_all_to_the_first_ones_shape():
     colours.train_images[:] = [30, 60, 90]
     whole, _ = heterogeneity.join([toy("grey", (8, 8, 1)), colours])
     np.testing.assert_array_equal(whole.train_images[40:], 60)
-    with pytest.raises(ValueError, match="must be square"):
+    with pytest.raises(ValueError, match="requires square images"):
         heterogeneity.join([grey, first])
     with pytest.raises(
-        ValueError, match="alpha: its images have 4 channels, those of first 3; only"
+        ValueError, match=r"of alpha have 4 channels, but the images of first have 3. Only"
     ):
         heterogeneity.join([first, toy("alpha", (8, 8, 4))])
 
@@ -158,21 +158,19 @@ def test_classes_are_joined_by_their_names():
     [
         (
             ["ant", "bed"],
-            "first has ant, bed, cow and other has ant, bed, only one has cow: rename",
+            "first has ant, bed, cow and other has ant, bed .not shared: cow.. Rename",
         ),
-        (["ant", "bed", "elk"], "only one has cow, elk: "),
-        (["ant", "bed", "cow", "elk"], "only one has elk: "),
-        (["ant", "bed", "bed"], "only one has cow: "),
-        (["ant", "bed", "cow", "cow"], "a name is there twice: "),
+        (["ant", "bed", "elk"], "not shared: cow, elk[)]"),
+        (["ant", "bed", "cow", "elk"], "not shared: elk[)]"),
+        (["ant", "bed", "bed"], "not shared: cow[)]"),
+        (["ant", "bed", "cow", "cow"], "a class name is duplicated[)]"),
     ],
 )
 def test_classes_of_other_names_are_not_joined(classes, message):
     first, other = named("first", ["ant", "bed", "cow"]), named("other", classes)
     with pytest.raises(ValueError, match=message):
         heterogeneity.join([first, other])
-    with pytest.raises(
-        ValueError, match="domains need the same classes by name: other has ant, bed"
-    ):
+    with pytest.raises(ValueError, match="must have the same class names, but other has ant, bed"):
         heterogeneity.join([other, first])
 
 

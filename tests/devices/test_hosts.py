@@ -257,8 +257,8 @@ def test_processes_ask_for_their_devices_first_and_refuse_to_train_apart(tmp_pat
         assert process.returncode == 0, error
         assert out.splitlines()[-2:] == [
             "4",
-            "lr is 0.2 at process 1 and 0.1 elsewhere; start all with the same settings, files and "
-            "versions",
+            "lr is 0.2 at process 1 and 0.1 elsewhere. Start all processes with the same "
+            "settings, files and versions.",
         ]
 
 
@@ -305,9 +305,9 @@ def test_who_does_not_find_the_others_says_so(monkeypatch):
     out, error = process.communicate(timeout=60)
     assert (process.returncode, out) == (1, "")
     last = error.splitlines()[-1]
-    assert last.startswith("error: not all processes found each other at localhost:")
+    assert last.startswith("error: Not all processes connected to localhost:")
     assert "within 1 seconds" in last
-    assert last.endswith("unset http_proxy, or name the coordinator in no_proxy")
+    assert last.endswith("unset http_proxy, or add the coordinator's host to no_proxy.")
 
 
 KUBERNETES = """To enable automatic bootstrap in a K8s cluster, jobs
@@ -319,27 +319,30 @@ ERRORS = {
     "kubernetes": (
         RuntimeError(KUBERNETES),
         "KUBERNETES_SERVICE_HOST",
-        'jobs must be indexed by setting `completionMode: "Indexed"`.; fix that, or give coordinator',
+        'jobs must be indexed by setting `completionMode: "Indexed"`. Fix the cluster '
+        "configuration, or pass --coordinator",
     ),
     "kubernetes, no job": (
         KeyError("job-name"),
         "KUBERNETES_SERVICE_HOST",
-        "KeyError: 'job-name'; fix that, or give coordinator",
+        "KeyError: 'job-name'. Fix the cluster configuration, or pass --coordinator",
     ),
     "kubernetes, no package": (
         NO_CLUSTER,
         "KUBERNETES_SERVICE_HOST",
-        "(coordinator_address should be defined.); pip install 'jax[k8s]', or give coordinator",
+        "(coordinator_address should be defined.). To connect the processes, run `pip install "
+        "'jax[k8s]'`, or pass --coordinator",
     ),
     "slurm, without srun": (
         NO_CLUSTER,
         "SLURM_JOB_ID",
-        "(coordinator_address should be defined.); start the processes by srun, or give coordinator",
+        "(coordinator_address should be defined.). To connect the processes, start them with "
+        "srun, or pass --coordinator",
     ),
     "no cluster": (
         NO_CLUSTER,
         "HOME",
-        "(coordinator_address should be defined.); give coordinator",
+        "(coordinator_address should be defined.). To connect the processes, pass --coordinator",
     ),
 }
 
@@ -360,7 +363,7 @@ def test_a_coordinator_that_jax_cannot_start_is_said(monkeypatch):
     error = jax.errors.JaxRuntimeError("UNKNOWN: Failed to start RPC server")
     monkeypatch.setattr(jax.distributed, "initialize", mock.Mock(side_effect=error))
     with pytest.raises(
-        ConnectionError, match=r"no coordinator can be started .* give another port"
+        ConnectionError, match=r"coordinator cannot be started .* Pass another port"
     ):
         hosts.join(find=True)
 
@@ -391,8 +394,8 @@ def test_a_port_that_is_taken_is_said_before_jax_tries_it():
         with pytest.raises(ConnectionError) as raised:
             hosts.join(place, 2, 0)
     assert str(raised.value) == (
-        f"no coordinator can be started at {place} (Address already in use); give another port, to all "
-        "processes, and process_id 0 to one of them alone"
+        f"The coordinator cannot be started at {place} (Address already in use). Pass another "
+        "port in --coordinator to all processes, and check that only one process has --process_id=0."
     )
 
 
@@ -427,15 +430,27 @@ def test_a_run_keeps_sigterm_also_where_jax_always_takes_it(monkeypatch):
 
 
 REFUSED = [
-    (["--coordinator=localhost:1"], "num_processes and process_id must be given too"),
-    (["--process_id=0"], "coordinator and num_processes must be given too"),
-    (["--coordinator=localhost", "--num_processes=2", "--process_id=0"], "must be HOST:PORT"),
-    (["--coordinator=a:70000", "--num_processes=2", "--process_id=0"], "must be HOST:PORT"),
-    (["--coordinator=a:1", "--num_processes=0", "--process_id=0"], "num_processes is 0"),
-    (["--coordinator=a:1", "--num_processes=2", "--process_id=2"], "process_id is 2; it must be 0"),
+    (["--coordinator=localhost:1"], "Also pass --num_processes and --process_id"),
+    (["--process_id=0"], "Also pass --coordinator and --num_processes"),
+    (
+        ["--coordinator=localhost", "--num_processes=2", "--process_id=0"],
+        "is invalid. Pass HOST:PORT",
+    ),
+    (
+        ["--coordinator=a:70000", "--num_processes=2", "--process_id=0"],
+        "is invalid. Pass HOST:PORT",
+    ),
+    (
+        ["--coordinator=a:1", "--num_processes=0", "--process_id=0"],
+        "--num_processes must be at least 1, got 0",
+    ),
+    (
+        ["--coordinator=a:1", "--num_processes=2", "--process_id=2"],
+        "--process_id must be 0 .* got 2",
+    ),
     (["--coordinator=a:1", "--num_processes=2", "--process_id=-1"], "process_id is -1"),
     (["--coordinator=a:1", "--distributed"], "not both"),
-    (["--coordinator=a:1", "--num_processes=2", "--process_id=1"], "before JAX has started"),
+    (["--coordinator=a:1", "--num_processes=2", "--process_id=1"], "JAX is already initialized"),
     (["--batch_devices=0"], "batch_devices is 0"),
     (["--batch_devices=3"], "batch_devices is 3; it must be a divisor of batch_size 32"),
     (["--batch_devices=2", "--devices=3"], "3 devices cannot be divided by batch_devices 2"),

@@ -25,8 +25,8 @@ def test_a_log_that_cannot_be_written_is_one_warning(place, tmp_path, capsys):
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     reason = "File too large" if place == "a full disk" else "Not a directory"
     assert capsys.readouterr().err == (
-        f"warning: the TensorBoard log {path} ends here, as it cannot be written ({reason}); "
-        "metrics.jsonl has all metrics\n"
+        f"warning: TensorBoard logging has stopped because {path} cannot be written ({reason}). "
+        "All metrics are still saved in metrics.jsonl.\n"
     )
 
 

@@ -25,7 +25,7 @@ def read_bytes(path: pathlib.Path) -> bytes:
         content = path.read_bytes()
         return gzip.decompress(content) if content.startswith(b"\x1f\x8b") else content
     except (OSError, EOFError, zlib.error) as error:
-        raise ValueError(f"{path}: cannot be read ({error}): copy or download it again.") from error
+        raise ValueError(f"{path} cannot be read ({error}). Copy or download it again.") from error
 
 
 @contextlib.contextmanager
@@ -35,7 +35,7 @@ def unpacked(path: pathlib.Path, remedy: str) -> Iterator[pathlib.Path]:
     The error for one that cannot be read ends with the remedy. Errors in the context name the archive.
     """
     if path.stat().st_size > _MOST_BYTES:
-        raise ValueError(f"{path}: is too large for an archive of this set: {remedy}.")
+        raise ValueError(f"{path} is too large to be an archive of this dataset. {remedy}.")
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
         try:
@@ -51,7 +51,8 @@ def unpacked(path: pathlib.Path, remedy: str) -> Iterator[pathlib.Path]:
             with path.open("rb") as file:
                 begins = file.read(10)  # A web page, say, or nothing.
             raise ValueError(
-                f"{path}: cannot be read as an archive ({error}; it begins with {begins!r}): {remedy}."
+                f"{path} cannot be read as an archive ({error}; it begins with {begins!r}). "
+                f"{remedy}."
             ) from error
         # Most have one folder with everything else in it.
         while len(there := [p for p in folder.iterdir() if p.name != "__MACOSX"]) == 1:

@@ -65,7 +65,10 @@ def assemble(
         return Arrays(whole, shown, others[0], classes[1], class_names, users, unused)
     test = drawn_for_test(shown)
     if len(whole) != len(test):
-        raise ValueError(f"{next(iter(images))} has {len(whole)} images and {len(test)} labels")
+        raise ValueError(
+            f"{next(iter(images))} has {len(whole)} images, but there are {len(test)} labels. "
+            "Provide one label per image."
+        )
     if users is not None and users.shape == test.shape:  # Others are for the `Dataset` to refuse.
         users = users[~test]
     split = (whole[~test], shown[~test], whole[test], shown[test])
@@ -83,14 +86,20 @@ def to_shown(
     if pixels.dtype.kind == "f" and pixels.ndim in (3, 4):
         # The run that is shown them knows which value is white.
         if not (pixels.size and np.isfinite(pixels).all()):
-            raise ValueError(f"{path}: {name} has no pixels, or some that are not numbers.")
+            raise ValueError(
+                f"{path}: {name} is empty or contains NaN or infinite values. Provide images with "
+                "finite pixel values."
+            )
         pixels = at_most_white(rows_first(pixels).astype(np.float32))
     else:
         (pixels,) = to_images([f"{path}: {name}"], [pixels])
     if found is not None:
         (found,), class_names = to_labels([f"{path}: {labels_name}"], [found], class_names)
         if len(found) != len(pixels):
-            raise ValueError(f"{path}: has {len(pixels)} images and {len(found)} labels.")
+            raise ValueError(
+                f"{path} has {len(pixels)} images but {len(found)} labels. Provide one label per "
+                "image."
+            )
     return Shown(pixels, found, None if class_names is None else tuple(class_names))
 
 
@@ -144,8 +153,8 @@ def _in_eight_bits(subject: str, images: np.ndarray, alike: Sequence[np.ndarray]
     fits = high / white * 255 >= 50 or np.allclose(pixels, exact, rtol=0, atol=1e-3)
     if not (low >= 0 and high <= white and fits):
         raise ValueError(
-            f"{subject} is {images.dtype} with pixels from {low:g} to {high:g}, which do not fit into "
-            "8 bits: bring them to 0 to 255 and round them."
+            f"{subject} is {images.dtype} with pixels from {low:g} to {high:g}, which cannot be "
+            "converted to 8 bits. Rescale them to [0, 255] and round them."
         )
     return pixels.astype(np.uint8)
 
@@ -165,8 +174,8 @@ def to_labels(
     for subject, labels in zip(subjects, arrays, strict=True):
         if labels.dtype.kind not in "iuU" or labels.ndim != 1 or not labels.size:
             raise ValueError(
-                f"{subject} is {labels.dtype} {labels.shape}, expected integers or texts [n], the class "
-                "of each image, or one-hot rows [n, classes]."
+                f"{subject} is {labels.dtype} {labels.shape}, but labels must be integers or "
+                "strings of shape [n], or one-hot rows of shape [n, classes]."
             )
     values, places = np.unique(np.concatenate(arrays), return_inverse=True)
     place_of = lambda k: next(
@@ -179,7 +188,10 @@ def to_labels(
         most = most if names is None else len(names)
     if numbers is not None and numbers.min() < 0:
         least = numbers.argmin()
-        raise ValueError(f"{place_of(least)} must hold classes from 0 on, not {numbers[least]}.")
+        raise ValueError(
+            f"{place_of(least)} contains the negative label {numbers[least]}. Number the classes "
+            "from 0."
+        )
     if numbers is None or numbers.max() >= most:
         texts = list(map(str, (values if numbers is None else numbers).tolist()))
         if names is None:
@@ -187,7 +199,8 @@ def to_labels(
         position = {name: place for place, name in enumerate(names)}
         if odd := [k for k, text in enumerate(texts) if text not in position]:
             raise ValueError(
-                f"{place_of(odd[0])} has the class {texts[odd[0]]!r}, which is not in class_names."
+                f"{place_of(odd[0])} contains the class {texts[odd[0]]!r}, which is not in "
+                "class_names. Correct the label, or add the class."
             )
         numbers = np.array([position[text] for text in texts])
     ends = np.cumsum([len(labels) for labels in arrays])[:-1]

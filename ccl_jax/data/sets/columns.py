@@ -51,7 +51,10 @@ def read_columns(
     if not parts:
         return None
     if len({part.images.shape[1:] for part in parts}) > 1:
-        raise ValueError(f"{files[0]}: has images of another size than the next part.")
+        raise ValueError(
+            f"{files[0]} and the other shards of this table have different image sizes. Use one "
+            "size in all shards."
+        )
     images, labels, users, *_ = zip(*parts, strict=True)
     owners = None if users[0] is None else np.concatenate(users)
     return parts[0]._replace(
@@ -66,7 +69,10 @@ def read_images(path: pathlib.Path, side: int, asked: str | None = None) -> arra
     """
     found = _open(path, asked)
     if found is None:
-        raise ValueError(f"{path}: has no images, neither encoded nor as a column for each pixel.")
+        raise ValueError(
+            f"{path} contains no images. A table needs a column of encoded images or one column "
+            "per pixel."
+        )
     labels = names = None
     if (source := found.source) is not None and found.column(source).null_count == 0:
         labels, names = _values(found.column(source)), found.classes.get(source)
@@ -151,12 +157,19 @@ def _read(
     if source is None or found.column(source).null_count == len(found.rows):
         if not training:
             return None
+        if source is not None:
+            raise ValueError(
+                f"{path}: the label column {source} is empty. Fill in the labels, or select another "
+                "column with --label_column=NAME."
+            )
         raise ValueError(
-            f"{path}: which column has the labels? Call it label, or name it by --label_column=NAME: "
-            f"{', '.join(found.others[:5])}{' ...' if len(found.others) > 5 else ''}."
+            f"{path} has no label column. Name the column label, or pass --label_column=NAME with "
+            f"one of: {', '.join(found.others[:5])}{', ...' if len(found.others) > 5 else '.'}"
         )
     if missing := found.column(source).null_count:
-        raise ValueError(f"{path}: {missing} rows have no label: add it, or remove them.")
+        raise ValueError(
+            f"{path}: {missing} rows have no label. Add the labels, or remove these rows."
+        )
     labels = _values(found.column(source))
     owners = None if users is None else _values(found.column(users))
     if not training and _are_hidden(labels):
@@ -195,7 +208,8 @@ def _decoded(path: pathlib.Path, column: pa.ChunkedArray, side: int | None) -> n
         column = pa.compute.struct_field(column, "bytes")
     if column.null_count:
         raise ValueError(
-            f"{path}: {column.null_count} rows have no image in them, but its path at most."
+            f"{path}: {column.null_count} rows contain no image data. Store the encoded bytes of "
+            "each image in the table; a path is not enough."
         )
     files = column.to_pylist()
     return decode_all(files.__getitem__, lambda row: f"{path} row {row + 1}", len(files), side)
@@ -216,17 +230,21 @@ def _pixels(path: pathlib.Path, table: pa.Table, places: Sequence[int]) -> np.nd
     if side**2 != len(places):
         colours = 3 * math.isqrt(len(places) // 3) ** 2 == len(places)
         why = (
-            "whose order may be colour by colour or pixel by pixel: save them as arrays in a .npz."
+            "which could be RGB images in channels-first or channels-last order. Save the images "
+            "in an .npz file and pass --dataset=npz."
             if colours
-            else "which make no square: remove those that are no pixels."
+            else "which do not form a square image. Remove the numeric columns that are not pixels."
         )
-        raise ValueError(f"{path}: has {len(places)} columns of pixels, {why}")
+        raise ValueError(f"{path} has {len(places)} pixel columns, {why}")
     # As pixel2 comes before pixel10, or 1x2 before 1x10, wherever the columns stand.
     numbers = {k: tuple(map(int, re.findall(r"\d+", table.column_names[k]))) for k in places}
     if len(set(numbers.values())) == len(places):
         places = sorted(places, key=numbers.__getitem__)
     if empty := [table.column_names[k] for k in places if table.column(k).null_count]:
-        raise ValueError(f"{path}: column {empty[0]} has rows without a number.")
+        raise ValueError(
+            f"{path}: the pixel column {empty[0]} has empty cells. Fill them in, or remove these "
+            "rows."
+        )
     floating = any(pa.types.is_floating(table.column(k).type) for k in places)
     pixels = np.empty((table.num_rows, side**2), np.float32 if floating else np.int32)
     for position, k in enumerate(places):
@@ -240,7 +258,7 @@ def _read_parquet(path: pathlib.Path) -> pa.Table:
     except (pa.ArrowException, OSError) as error:
         why = " ".join(str(error).split())
         raise ValueError(
-            f"{path}: is not a whole parquet file ({why}): download it again."
+            f"{path} is truncated or is not a Parquet file ({why}). Download it again."
         ) from error
 
 
@@ -268,11 +286,11 @@ def _read_csv(path: pathlib.Path) -> pa.Table:
             convert,
         )
     except pa.ArrowException as error:
-        raise ValueError(f"{path}: cannot be read ({error}).") from error
+        raise ValueError(f"{path} cannot be read as CSV ({error}). Correct the file.") from error
     if counted and (doubt := _not_labels(table, named[0], named[-1])):
         raise ValueError(
-            f"{path}: its columns have no names, and the first, for labels, {doubt}: name the column "
-            "of labels label."
+            f"{path} has no column names, and its first column does not look like labels: it "
+            f"{doubt}. Add a header row in which the label column is named label."
         )
     return table
 
@@ -281,8 +299,8 @@ def _not_labels(table: pa.Table, first: int, last: int) -> str | None:
     """Why the first column may have no labels; None where it has."""
     one, other = (table.column(k).value_counts().field("counts").to_numpy() for k in (first, last))
     if len(one) == 1:
-        return "has one value only"
+        return "has only one distinct value"
     # The last pixel has many values, or nearly always that of the background.
     if len(other) < len(one) and other.max() < 0.9 * table.num_rows:
-        return f"has {len(one)} values and the last {len(other)}, so that these may be the labels"
+        return f"has {len(one)} distinct values, while the last column has {len(other)}"
     return None

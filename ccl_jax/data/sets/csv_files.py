@@ -41,7 +41,7 @@ def open_csv(path: pathlib.Path) -> Csv:
     rows = [next(csv.reader([line], delimiter=separator), []) for line in lines]
     filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
     if not any(filled):
-        raise ValueError(f"{path}: is empty.")
+        raise ValueError(f"{path} is empty.")
     # Above the table there may be a title. The column of row numbers has no name.
     usual = collections.Counter(filter(None, filled)).most_common(1)[0][0]
     first = next(
@@ -100,5 +100,8 @@ def rows(path: pathlib.Path, found: Csv) -> list[list[str]]:
     begin, last = cells.pop()
     if last != [_END]:
         row = found.text.split("\n")[begin]
-        raise ValueError(f"{path}: a quotation mark is not closed, in the row {row}: close it.")
+        raise ValueError(
+            f"{path} has an unclosed quotation mark in the row {row}. Add the closing quotation "
+            "mark."
+        )
     return [[cell.strip() for cell in row] for _, row in cells if any(map(str.strip, row))]

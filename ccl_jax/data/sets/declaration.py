@@ -86,7 +86,7 @@ class Published:
         """
         place = request.data_dir
         if place is None:
-            raise FilesMissing(self._lacking("no data_dir is given", otherwise=""))
+            raise FilesMissing(self._lacking("--data_dir is not set", otherwise=""))
         found = self._read(request, place)
         notes = [] if found.divided else [no_test_images_note(place)]
         for edition in self.editions:
@@ -103,13 +103,20 @@ class Published:
         train, test = found.train_images[..., grey], found.test_images[..., grey]
         if train.shape[1:] != self.shape:
             there, expected = (" x ".join(map(str, s)) for s in (train.shape[1:], self.shape))
-            raise ValueError(f"{place}: has images of {there}, {self.name} has {expected}.")
+            raise ValueError(
+                f"{place} has images of shape {there}, but {self.name} has {expected}. Check "
+                "--dataset and --data_dir."
+            )
         if self.recognise and (title := self.recognise(train)) != self.title:
             names = [each.name for each in SETS if each.title == title]
-            reads = f"--dataset={names[0]}" if names else "--dataset=npz, from one file of arrays,"
+            reads = (
+                f"Pass --dataset={names[0]}"
+                if names
+                else "Save it as an .npz file and pass --dataset=npz"
+            )
             raise ValueError(
-                f"{place}: holds {title}, whose files have the same names as {self.title}'s: {reads} "
-                "reads it."
+                f"{place} contains {title}, which uses the same file names as {self.title}. "
+                f"{reads}."
             )
         return Dataset(
             self.name,
@@ -158,15 +165,15 @@ class Published:
         original = self.find(place, packed=verify) if place.is_dir() else []
         if len(original) > 1:
             raise ValueError(
-                f"{place}: has {self.title} {len(original)} times, in {original[0]} and {original[1]}: "
-                "give one of them as data_dir."
+                f"{place} contains {len(original)} copies of {self.title}, including {original[0]} "
+                f"and {original[1]}. Pass one copy as --data_dir."
             )
         place = next(iter(original), place)
         if place.is_file() and place.suffix != ".npz" and not tables.is_table(place):
             if verify:
                 self._check(place)
             inside = dataclasses.replace(request, verify_checksums=False)
-            with archives.unpacked(place, f"download it again, as {self._needed}") as folder:
+            with archives.unpacked(place, f"Download {self._needed} again") as folder:
                 return self._read(inside, folder)
         if original:
             files = self._list(place)
@@ -178,11 +185,12 @@ class Published:
         if found := prepared(dataclasses.replace(request, data_dir=place)):
             return Arrays(*in_memory(found[0]), *in_memory(found[1]), found[2])
         if request.searched:  # Whatever else lies there can be another set of the same shape.
-            raise FilesMissing(self._lacking(f"{place} has none"))
+            raise FilesMissing(self._lacking(f"{place} does not contain the dataset"))
         other = self._read_other(place)
         if verify:
             raise ValueError(
-                f"{place}: no checksums are published of this form: leave verify_checksums out."
+                f"{place}: no checksums are published for this file format. Omit "
+                "--verify_checksums."
             )
         return other
 
@@ -195,7 +203,10 @@ class Published:
             if found := tables.read(place, names=self.class_names):
                 return found
             if place.is_file():
-                raise ValueError(f"{place}: has no images with labels.")
+                raise ValueError(
+                    f"{place} contains no labelled images. Pass the folder or archive of "
+                    f"{self.title} as --data_dir."
+                )
             train, test, names, _ = folders.find(place, names=self.class_names)
         except ValueError as error:
             if place.is_file():
@@ -209,18 +220,19 @@ class Published:
         if (found := sha256(path)) not in [file.sha256 for file in self.files]:
             names = " or ".join(file.name for file in self.files)
             raise ValueError(
-                f"{path}: SHA-256 {found} is not that of {names}, as published: it is unpacked, damaged "
-                "or another version; download it again, or leave verify_checksums out."
+                f"{path} has SHA-256 {found}, which does not match the published checksum of "
+                f"{names}. The file is unpacked, corrupt or another version. Download it again, or "
+                "omit --verify_checksums."
             )
 
     def _nothing(self, place: pathlib.Path, cause: Exception | None) -> ValueError:
         """The error for a folder that has nothing to read, with what may be meant."""
         for folder, there in nearest(place, self._list, self.among).items():
             lacks = [name for name in self._names if name not in there]
-            return ValueError(self._lacking(f"{folder} lacks {', '.join(lacks)}"))
-        reason = f"{place} has {'neither' if self._archived else 'none of them'}"
+            return ValueError(self._lacking(f"{folder} is missing {', '.join(lacks)}"))
+        reason = f"{place} contains {'neither' if self._archived else 'none of these files'}"
         if other := next((each for each in SETS if each is not self and each.find(place)), None):
-            reason += f", but {other.title}: --dataset={other.name} reads it"
+            reason += f". It contains {other.title}, which you can load with --dataset={other.name}"
             return FilesMissing(self._lacking(reason))
         if hint := _instead(place, self.title):
             # It may be the set in a form that is not read, and a user's own: none is put beside it.
@@ -241,11 +253,11 @@ class Published:
         return Download(self.folders[0], self.files[:1] if self._archived else self.files)
 
     def _lacking(
-        self, reason: str, otherwise: str = ", or leave data_dir out to download it"
+        self, reason: str, otherwise: str = ", or omit --data_dir to download them"
     ) -> str:
         return (
-            f"{self.title} needs {self._needed} from {self.source}; {reason}. Give the folder as "
-            f"data_dir{otherwise}."
+            f"{self.title} requires {self._needed} from {self.source}, but {reason}. Pass the "
+            f"folder with the files as --data_dir{otherwise}."
         )
 
 
@@ -274,11 +286,11 @@ def _published_name(path: pathlib.Path) -> str:
 def _instead(place: pathlib.Path, title: str) -> str:
     """What lies in a folder in place of a set, and how it is read."""
     if (place / "train").is_dir():
-        return ", but a folder train: --dataset=folder reads images in folders"
+        return ". It has a train folder; for images in class folders, pass --dataset=folder"
     paths = itertools.islice(itertools.chain(place.glob("*"), place.glob("*/*")), 10_000)
     for name in (path.relative_to(place) for path in paths):
         if name.suffix == ".arrow" and name.parts[0][0] != ".":
-            return f", but {name}, a format that is not read"
+            return f". It contains {name}, whose format is not supported"
         if name.name.lower().endswith(archives.ENDINGS) and name.parts[0][0] != ".":
-            return f", but {name}: if it holds {title}, give its path"
+            return f". If the archive {name} contains {title}, pass its path as --data_dir"
     return ""

@@ -67,7 +67,7 @@ def _list_cells(name: str) -> FolderImages:
         folder = pathlib.Path(str(importlib.resources.files("elpv_dataset"))) / "data"
     except ImportError as error:
         raise ValueError(
-            f"{name} comes with elpv-dataset (91 MB): run `pip install elpv-dataset`."
+            f"{name} requires the package elpv-dataset (91 MB). Run `pip install elpv-dataset`."
         ) from error
     files, probabilities, _ = np.loadtxt(folder / "labels.csv", str, unpack=True)
     labels = (probabilities.astype(float) > 0.5).astype(np.int32)

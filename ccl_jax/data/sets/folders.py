@@ -115,15 +115,18 @@ def find(
     testing = "test" if "test" in map(part, shown) else "val"
     splits = [[image for image in shown if part(image) == split] for split in ("train", testing)]
     if not splits[0]:
-        raise ValueError(f"{root}: has no training image with a label: all are for testing.")
+        raise ValueError(
+            f"{root} has no labelled training images, only test or validation images. Add training "
+            "images and their labels."
+        )
     texts = [np.array([shown[image] for image in split]) for split in splits if split]
     texts[1:] = [_in_case_of(texts[0], each) for each in texts[1:]]
     if not found.images:  # Names of folders are classes, also 0 and 7.
         class_names = (*sorted({text for each in texts for text in each.tolist()}),)
         if all_classes and (odd := {*class_names} - {*texts[0].tolist()}):
             raise ValueError(
-                f"{root}: class {min(odd)!r} has no training images, but is in {testing}/: add some, or "
-                "remove it."
+                f"{root}: class {min(odd)!r} is in {testing}/ but has no training images. Add "
+                f"training images of this class, or remove it from {testing}/."
             )
         place = {name: k for k, name in enumerate(class_names)}
         classes = [np.array([place[text] for text in each.tolist()], np.int32) for each in texts]
@@ -157,7 +160,7 @@ def find(
     counts = np.bincount(np.concatenate([train.labels, test.labels]), minlength=len(class_names))
     held = [f"{name} {count:,}" for name, count in zip(class_names, counts, strict=True) if count]
     share = "each class" if test.groups is None else "the groups of each class"
-    drawn = f", {TEST_PART:.0%} of {share}, the same in every run" if test.drawn else ""
+    drawn = f" ({TEST_PART:.0%} of {share}, the same in every run)" if test.drawn else ""
     summary = (
         f"{root}: {len(train.paths):,} training and {len(test.paths):,} test images{drawn}; "
         f"{len(held)} classes from {found.source} ({', '.join(held[:_SHOWN])}"
@@ -166,7 +169,7 @@ def find(
     others = [image for image in stock.images if image not in shown]
     beside = [image for image in shown if testing == "test" and part(image) == "val"]
     unused = {
-        "validation images beside those for testing": beside,
+        "validation images, because test images exist": beside,
         "test images without a label": [image for image in others if part(image) != "train"],
         f"images without a label from {found.source}": [i for i in others if part(i) == "train"],
     }
@@ -236,7 +239,10 @@ def find_all(
     """
     stock = take_stock(root)
     if not stock.images:
-        raise ValueError(f"{root}: has no images that Pillow reads (.jpg, .png, .webp ...).")
+        raise ValueError(
+            f"{root} contains no images in a format that Pillow can read (.jpg, .png, .webp, ...). "
+            "Pass a folder with image files."
+        )
     place = {name: k for k, name in enumerate(classes)}
     innermost = lambda image: reversed(composed(image.folder).split("/"))
     names = {
@@ -251,8 +257,8 @@ def find_all(
     if any(names.values()) and not known:
         odd = next(image for image, name in names.items() if not name)
         raise ValueError(
-            f"{root}: {odd} lies in no folder named as a class of the run, and others "
-            "do: give a folder where all do, or none does."
+            f"{root} mixes labelled and unlabelled images: {odd} has no label that is a class of "
+            "the run. Pass a folder in which either all images or none are labelled."
         )
     labels = np.array([place.get(name, 0) for name in names.values()], np.int32)
     order = np.argsort(labels, kind="stable")
@@ -277,11 +283,15 @@ def _not_used(stock: Stock, kinds: Mapping[str, Sequence[File]]) -> tuple[str, .
     """What lies there and is not used, one line a kind."""
     kinds = {
         **kinds,
-        "links that lead nowhere": stock.dead,
-        "files that Pillow does not read": stock.others,
+        "broken symbolic links": stock.dead,
+        "files in an unsupported format": stock.others,
     }
     return tuple(
-        f"{stock.root}: not used: {len(files):,} {kind}, as {files[0]}."
+        f"{stock.root}: skipped {kind}: {_first_and_count(files)}."
         for kind, files in kinds.items()
         if files
     )
+
+
+def _first_and_count(files: Sequence[File]) -> str:
+    return f"{files[0]} and {len(files) - 1:,} more" if len(files) > 1 else str(files[0])

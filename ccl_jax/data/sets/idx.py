@@ -25,13 +25,13 @@ def read(
     images, labels = read_idx(paths[0], (None, *shape[:2])), read_idx(paths[1], (None,))
     if len(images) != len(labels):
         raise ValueError(
-            f"{paths[1]}: holds {len(labels)} labels, but {paths[0]} holds {len(images)} images: both "
-            "files must be of the same set."
+            f"{paths[1]} contains {len(labels)} labels, but {paths[0]} contains {len(images)} "
+            "images. Use two files from the same dataset."
         )
     if labels.max() >= classes:
         raise ValueError(
-            f"{paths[1]}: label {labels.max()} at position {labels.argmax()}, expected 0 to "
-            f"{classes - 1}: this is another set or a damaged file."
+            f"{paths[1]} has label {labels.max()} at position {labels.argmax()}, expected 0 to "
+            f"{classes - 1}. The file is corrupt or from another dataset; download it again."
         )
     return images[..., None], labels.astype(np.int32)
 
@@ -42,20 +42,20 @@ def read_idx(path: str | os.PathLike, shape: tuple[int | None, ...]) -> np.ndarr
     start, expected = 4 + 4 * len(shape), bytes([0, 0, UNSIGNED_BYTE, len(shape)])
     if content[:4] != expected:
         raise ValueError(
-            f"{path}: magic number 0x{content[:4].hex()}, expected 0x{expected.hex()} (unsigned "
-            f"bytes in {len(shape)} dimensions): this is not the right IDX file."
+            f"{path} has the magic number 0x{content[:4].hex()}, expected 0x{expected.hex()} "
+            f"(unsigned bytes in {len(shape)} dimensions). Replace it with the original IDX file."
         )
     if len(content) < start:
-        raise ValueError(f"{path}: ends inside the header: download it again.")
+        raise ValueError(f"{path} ends inside the header. Download it again.")
     found = np.frombuffer(content[4:start], ">u4").tolist()
     if any(f == 0 or w not in (None, f) for f, w in zip(found, shape, strict=True)):
         wanted = " x ".join("any" if size is None else str(size) for size in shape)
         raise ValueError(
-            f"{path}: states the shape {' x '.join(map(str, found))}, expected {wanted}, none of "
-            "them 0: this is another set or a damaged file."
+            f"{path} declares the shape {' x '.join(map(str, found))}, expected {wanted} with no "
+            "empty axis. The file is corrupt or from another dataset; download it again."
         )
     if (there := len(content) - start) != (size := math.prod(found)):
         raise ValueError(
-            f"{path}: holds {there} bytes of values, expected {size}: download it again."
+            f"{path} contains {there} bytes of data, expected {size}. Download it again."
         )
     return np.frombuffer(content, np.uint8, offset=start).reshape(found)

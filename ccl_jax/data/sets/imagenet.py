@@ -26,9 +26,9 @@ def find_labels(root: pathlib.Path, images: Sequence[File]) -> dict[File, str]:
     known = _known(root.absolute())
     if lost := next((image for image in images if image.stem not in known), None):
         raise ValueError(
-            f"{root / lost.folder}: {lost.name} and others are in no class's folder: unpack "
-            f"{_DEVKIT}.tar.gz, which has their classes, in {root}, or move them there with valprep.sh "
-            "of https://github.com/soumith/imagenetloader.torch"
+            f"{root / lost.folder}: no labels were found for ImageNet's validation images, such as "
+            f"{lost.name}. Unpack {_DEVKIT}.tar.gz in {root}, or sort the images into class "
+            "folders with valprep.sh from https://github.com/soumith/imagenetloader.torch"
         )
     return {image: known[image.stem] for image in images}
 
@@ -45,8 +45,8 @@ def _known(root: pathlib.Path) -> dict[str, str]:
                 classes = {int(row["ILSVRC2012_ID"]): str(row["WNID"]) for row in table}
                 return {f"ILSVRC2012_val_{k:08d}": classes[int(y)] for k, y in enumerate(truth, 1)}
             except (OSError, ValueError, KeyError) as error:
-                again = f"unpack {_DEVKIT} again"
-                raise ValueError(f"{data}: cannot be read ({error}): {again}.") from error
+                again = f"Unpack {_DEVKIT} again"
+                raise ValueError(f"{data} cannot be read ({error}). {again}.") from error
         if (place / _SOLUTION).is_file():
             with (place / _SOLUTION).open(newline="") as file:
                 # Behind the class stands where in the image it is seen.

@@ -24,7 +24,7 @@ LABEL_WORDS = (
 Labels = dict[File, str]
 """What images show, in the order of the files or of the label file that says so."""
 
-_ONE_HOT = "a column for each class"
+_ONE_HOT = "one-hot columns"
 _YES, _NO = frozenset(["1", "1.0", "true", "yes"]), frozenset(["0", "0.0", "false", "no"])
 _SAMPLE = 200  # Rows that tell which column names images.
 
@@ -87,26 +87,29 @@ def read(
     for image, label in zip(images.values(), cells, strict=True):
         if labels.setdefault(image, label) != label:
             raise ValueError(
-                f"{path}: {image.name} has several labels ({labels[image]}, {label}): each image needs "
-                "one; name another file by --labels=FILE, or a column by --label_column=NAME."
+                f"{path}: {image.name} has several labels ({labels[image]}, {label}), but each "
+                "image must have exactly one. Select another file with --labels=FILE or another "
+                "column with --label_column=NAME."
             )
     known = {image: label for image, label in labels.items() if label}
     is_test = lambda image: "test" in (parts.get(image), *map(part_of, image.folder.split("/")))
     lost = [image for image in labels if image not in known and not is_test(image)]
     if known and lost:
         raise ValueError(
-            f"{path}: {len(lost)} of {len(labels)} images have no label, as {lost[0].name}: add it, or "
-            "remove their rows."
+            f"{path}: {len(lost)} of {len(labels)} images have no label, for example "
+            f"{lost[0].name}. Add the labels, or remove these rows."
         )
     notes = []
     foreign = next((label for label in known.values() if not label.isascii()), None)
     if foreign and not csv_files.is_unicode(path):
         notes += [
-            f"{path}: is not in UTF-8, and read as of western Windows: save it in UTF-8 if {foreign} "
-            "is wrong."
+            f"{path} is not valid UTF-8 and was decoded as Windows-1252. If the label {foreign} "
+            "looks wrong, save the file as UTF-8."
         ]
     if missing := [row[place] for n, row in enumerate(rows) if n not in images][has_header:]:
-        notes += [f"{path}: lists {len(missing):,} images that are not there, as {missing[0]}."]
+        notes += [
+            f"{path} lists {len(missing):,} images that were not found, for example {missing[0]}."
+        ]
     return Reading(
         known,
         file.name,
@@ -151,7 +154,8 @@ def _choose(
         name = next((name for name in columns if name.lower() == asked.strip().lower()), None)
         if name is None:
             raise ValueError(
-                f"{path}: has no column {asked} for --label_column: it has {', '.join(columns)}."
+                f"{path} has no column {asked}. Pass --label_column=NAME with one of: "
+                f"{', '.join(columns)}."
             )
         return [name], True
     varied = {name: cells for name, cells in columns.items() if len({*cells}) > 1}
@@ -181,8 +185,9 @@ def _choose(
             parts = {part.strip() for label in several for part in label.split(separator)}
             if several and parts <= labels:
                 raise ValueError(
-                    f"{path}: has several labels for an image, as {several[0]}: each image needs one; "
-                    "name another column by --label_column=NAME."
+                    f"{path} has several labels for an image, for example {several[0]}. "
+                    "Multi-label classification is not supported: keep one label per image, or "
+                    "select another column with --label_column=NAME."
                 )
     # What stands beside the name of an image, and alone, is its label.
     return names, bool(named) or (bool(names) and len(columns) == 1)
@@ -239,8 +244,8 @@ def _name_images(
     found = {n: find(row[place], near) for n, row in enumerate(rows)}
     if twice := next((rows[n][place] for n, (_, same) in found.items() if same < 0), None):
         raise ValueError(
-            f"{near}: there are several images {twice}: give the folder of those that are meant as "
-            "data_dir."
+            f"{near} lists {twice}, which matches several images. Add the folder to each file name "
+            "in the label file, or pass the folder with the intended images as --data_dir."
         )
     # Without a folder test, `test/1.png` is not `train/1.png`.
     best: dict[File, int] = {}
@@ -341,7 +346,9 @@ def _read_json(path: pathlib.Path) -> list[Any]:
         except ValueError:
             return [json.loads(line) for line in text.splitlines() if line.strip()]
     except ValueError as error:
-        raise ValueError(f"{path}: cannot be read ({error}).") from error
+        raise ValueError(
+            f"{path} cannot be read as JSON or JSON Lines ({error}). Correct the file."
+        ) from error
     if isinstance(found, dict) and all(isinstance(label, (str, int)) for label in found.values()):
         return [{"file": name, "label": label} for name, label in found.items()]
     return found if isinstance(found, list) else [found]

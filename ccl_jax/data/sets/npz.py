@@ -32,7 +32,9 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
             train, test = find("train", None), []
         usual = ("train_images", "train_labels", "test_images", "test_labels")
         if missing := [name for name, found in zip(usual, train + test, strict=False) if not found]:
-            raise ValueError(f"it has no {', '.join(missing)}, only {', '.join(file.files)}")
+            raise ValueError(
+                f"it is missing {', '.join(missing)}; its arrays are {', '.join(file.files)}"
+            )
         images, labels = (
             {f"{path}: {name}": arrays.composed(file[name]) for name in kind if name}
             for kind in zip(train, test or (None, None), strict=True)
@@ -55,7 +57,9 @@ def _class_names(file: np.lib.npyio.NpzFile) -> list[str] | None:
         return None
     names = arrays.composed(file["class_names"])
     if names.ndim != 1 or names.dtype.kind not in "Uiu":
-        raise ValueError(f"class_names is {names.dtype} {names.shape}, expected texts [classes]")
+        raise ValueError(
+            f"class_names is {names.dtype} {names.shape}, expected strings of shape [classes]"
+        )
     return list(map(str, names.tolist()))
 
 
@@ -67,7 +71,9 @@ def read_images(path: pathlib.Path) -> Shown:
     with _opened(path) as file:
         name, labels_name = (_find(file.files, (None, *_TEST), k) for k in (_IMAGES, _LABELS))
         if name is None:
-            raise ValueError(f"it has only {', '.join(file.files) or 'nothing'}")
+            raise ValueError(
+                f"it has no array named images; its arrays are: {', '.join(file.files) or 'none'}"
+            )
         images = arrays.composed(file[name])
         labels = None if labels_name is None else arrays.composed(file[labels_name])
         given = _class_names(file)
@@ -81,13 +87,13 @@ def _opened(path: pathlib.Path) -> Iterator[np.lib.npyio.NpzFile]:
         # Opened here, as np.load leaves a file open where it fails.
         with path.open("rb") as raw:
             if not zipfile.is_zipfile(raw):
-                raise ValueError("it is not an archive of arrays")
+                raise ValueError("it is not an .npz archive")
             with np.load(raw, allow_pickle=False) as file:
                 yield file
     except (ValueError, *archives.DAMAGE) as error:
         reason = str(error)
         if "allow_pickle" in reason:
-            reason = "it has arrays of Python objects; .astype(str) makes plain texts"
+            reason = "it contains arrays of Python objects; convert strings with .astype(str)"
         raise ValueError(
-            f"{path}: cannot be used ({reason}): it must be a .npz with images and labels."
+            f"{path} cannot be loaded ({reason}). Save the images and labels with numpy.savez."
         ) from error

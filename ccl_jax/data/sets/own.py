@@ -12,9 +12,10 @@ def load_npz(request: Request) -> Dataset:
     place = request.data_dir
     files = [] if place is None else [place] if place.is_file() else sorted(place.glob("*.npz"))
     if len(files) != 1:
+        problem = "--data_dir is not set" if place is None else f"{place} contains {len(files)}"
         raise ValueError(
-            f"npz: {place or 'no data_dir is given,'} has {len(files)} .npz files: give the path of "
-            "one as data_dir."
+            f"--dataset=npz requires exactly one .npz file, but {problem}. Pass the path of the "
+            "file as --data_dir."
         )
     return to_dataset("npz", files[0], npz.read(files[0]))
 
@@ -27,9 +28,10 @@ def load_table(request: Request) -> Dataset:
     """
     place, side = request.data_dir, request.image_size or 32
     if place is None or not (found := tables.read(place, side, column=request.label_column)):
+        problem = "--data_dir is not set" if place is None else f"none was found at {place}"
         raise ValueError(
-            f"table: {place or 'no data_dir is given: it'} has no .csv or .parquet file with images and "
-            "labels: give its path as data_dir."
+            "--dataset=table requires a .csv or .parquet file with images and labels, but "
+            f"{problem}. Pass the path of the file as --data_dir."
         )
     return to_dataset("table", place, found)
 
@@ -38,13 +40,13 @@ def to_dataset(name: str, place: object, found: Arrays) -> Dataset:
     """A set that is normalised by its own mean and std, with notes on what it has."""
     notes = []
     if found.unused:
-        notes += [f"{place}: not used: the arrays {', '.join(found.unused)}."]
+        notes += [f"{place}: skipped the arrays {', '.join(found.unused)}."]
     if not found.divided:
         notes += [no_test_images_note(place)]
     if (brightest := found.train_images.max()) <= 1:
         notes += [
-            f"{place}: the brightest training pixel is {brightest} of 255: pixels of 0 to 1 must be "
-            "multiplied by 255 before they are rounded."
+            f"{place}: the brightest training pixel is {brightest} of 255. If the pixels were in "
+            "[0, 1], multiply them by 255 before converting them to integers."
         ]
     half, names = (0.5,) * found.train_images.shape[3], found.class_names
     try:

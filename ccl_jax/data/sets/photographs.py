@@ -56,22 +56,23 @@ def load_imagenette(request: Request) -> AnyKind:
     found = _image_files(
         request,
         ("imagenette2", "imagenette2-320", "imagenette2-160"),
-        "get it from https://github.com/fastai/imagenette, unpack it and give its folder as "
-        f"data_dir, or run `python -m experiments.prepare --dataset={request.name}`",
+        "Download it from https://github.com/fastai/imagenette, unpack it and pass its folder as "
+        f"--data_dir, or run `python -m experiments.prepare --dataset={request.name} "
+        "--data_dir=DIR`",
     )
     if found[2] != IMAGENETTE_CLASSES:
         raise ValueError(
-            f"{request.data_dir}: has the classes {', '.join(found[2][:3])} ..., Imagenette has "
-            f"{', '.join(IMAGENETTE_CLASSES[:3])} ...: this is another set (dataset 'folder' takes "
-            "any)."
+            f"{request.data_dir} is not Imagenette: it has the classes {', '.join(found[2][:3])}, "
+            f"..., but Imagenette has {', '.join(IMAGENETTE_CLASSES[:3])}, ... For other images, "
+            "pass --dataset=folder."
         )
     dataset = _make(request, *found)
     with contextlib.suppress(OSError, ValueError):  # A stream may have images that cannot be read.
         have, shown = min(decode(found[0].read(0)).shape[:2]), dataset.image_shape[0]
         if have in (160, 320) and have < shown:  # One of the small versions.
             note = (
-                f"{request.name}: photographs of {have} pixels are enlarged to {shown}; larger ones are "
-                "at https://github.com/fastai/imagenette."
+                f"{request.name}: images of {have} pixels are upscaled to {shown}. Higher "
+                "resolutions are available at https://github.com/fastai/imagenette."
             )
             return dataclasses.replace(dataset, notes=(note,))
     return dataset
@@ -96,13 +97,13 @@ def load_imagenet(request: Request) -> AnyKind:
     found = _image_files(
         request,
         ("imagenet", "ILSVRC2012", "ILSVRC/Data/CLS-LOC"),
-        "get it from https://image-net.org, lay it out as train/<class>/ and val/<class>/ and give "
-        "its folder as data_dir, or run `python -m experiments.prepare --dataset=imagenet`",
+        "Download it from https://image-net.org, arrange it as train/<class>/ and val/<class>/ "
+        "and pass its folder as --data_dir, or see `python -m experiments.prepare --help`",
     )
     if len(found[2]) != 1000:
         raise ValueError(
-            f"{request.data_dir}: has {len(found[2])} classes, ImageNet has 1000: it is not whole, "
-            "or another set (dataset 'folder-full' takes any)."
+            f"{request.data_dir} has {len(found[2])} classes, but ImageNet has 1000. For a subset "
+            "or another dataset, pass --dataset=folder-full."
         )
     return _make(request, *found)
 
@@ -112,9 +113,10 @@ def load_folder(request: Request) -> AnyKind:
     """A user's own images in memory, normalised by their own mean and std; as a stream, as ImageNet."""
     place = request.data_dir
     if place is None or not place.is_dir():
-        missing = "no data_dir is given" if place is None else f"{place} is not a folder"
+        missing = "--data_dir is not set" if place is None else f"{place} is not a folder"
         raise ValueError(
-            f"{request.name}: {missing}: give the folder with your images as data_dir."
+            f"--dataset={request.name} requires a folder of images, but {missing}. Pass the folder "
+            "as --data_dir."
         )
     found = folders.find(
         place,
@@ -152,7 +154,9 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
     """The images of train/ and val/ in data_dir, or in a folder `below` it, or prepared by TFDS."""
     place = request.data_dir
     if place is None:
-        raise FilesMissing(f"{request.name} needs its files; no data_dir is given: {remedy}.")
+        raise FilesMissing(
+            f"The files of {request.name} are required, but --data_dir is not set. {remedy}."
+        )
     roots = [root for root in (place, *(place / b for b in below)) if (root / "train").is_dir()]
     if roots:
         return folders.find(roots[0], reading.FOLDERS)[:3]
@@ -161,7 +165,7 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
     # Beside images, or a file given in place of a folder, none is downloaded.
     doubtful = not place.is_dir() or any(map(is_image, place.glob("*/*")))
     raise (ValueError if doubtful else FilesMissing)(
-        f"{place}: has no folder train of {request.name}: {remedy}."
+        f"{place} does not contain the train folder of {request.name}. {remedy}."
     )
 
 

@@ -134,8 +134,11 @@ FMNIST = declare(
         editions=(
             Edition(
                 (2, 9, 6, 0),
-                note="is divided as on Kaggle: many of its test images are training images in the "
-                "original files. Do not compare accuracies with theirs.",
+                note=(
+                    "this is Kaggle's split of Fashion-MNIST, in which many test images are "
+                    "training images of the original split. Accuracies on the two splits are not "
+                    "comparable."
+                ),
             ),
         ),
         tfds=TfdsName("fashion_mnist"),

@@ -69,12 +69,13 @@ def read(
     stock = take_stock(root)
     if not stock.images:
         raise NothingSaid(
-            f"{root}: has no images that Pillow reads (.jpg, .png, .webp ...){_instead(stock)}."
+            f"{root} contains no images in a format that Pillow can read (.jpg, .png, .webp, ...). "
+            f"{_instead(stock)}"
         )
     levels, divided = _take_levels(stock)
     parts = {image: divided[image.folder] for image in stock.images if image.folder in divided}
     if labels == NAMES:
-        return stock, Reading(_beginnings(stock), NAMES, "the names of images", parts=parts)
+        return stock, Reading(_beginnings(stock), NAMES, "the file names", parts=parts)
     by_name = _names_levels(labels)
     named = _by_folders(stock, levels, divided, labels) if labels is None or by_name else []
     clear = [
@@ -96,9 +97,15 @@ def read(
     if problems and (asked or all(_are_numbered(each.classes) for each in clear)):
         raise problems[0]
     if column is not None and not listed:
-        raise ValueError(f"{root}: has no file that lists images, for a label_column.")
+        raise ValueError(
+            f"--label_column requires a label file, but no file in {root} lists its images. Pass "
+            "--labels=FILE, or omit --label_column."
+        )
     if files and labels is not None and not listed:
-        raise ValueError(f"{labels}: names none of the images below {root}.")
+        raise ValueError(
+            f"The label file {labels} lists none of the images in {root}. Check that it has a "
+            "column with their file names."
+        )
     # Images belong to a part by a column, or else by their folder, or by the name of a file.
     of_files = {image: part for e in listed if (part := part_of(e.flag)) for image in e.images}
     parts = of_files | parts
@@ -150,7 +157,8 @@ def _find_files(name: str | None, stock: Stock) -> list[File]:
     if found := [file for file in stock.tables if file.name == name]:
         return found
     raise ValueError(
-        f"labels is {name}, which is neither a file nor {FOLDERS}, {NAMES}, {SITES} or class/part."
+        f"--labels={name} is neither an existing file nor a folder layout. Pass the path of a "
+        f"label file, or one of {FOLDERS}, {NAMES}, {SITES} or class/part."
     )
 
 
@@ -199,7 +207,8 @@ def _take_levels(stock: Stock) -> tuple[Levels, dict[str, str]]:
             kept[folder], found[folder] = names[:place] + names[place + 1 :], part
     if found and "train" not in found.values():
         raise ValueError(
-            f"{stock.root}: has a folder for testing and none for training: add a folder train."
+            f"{stock.root} has test or validation folders but no training folder. Put the training "
+            "images in a folder named train."
         )
     return _without_shared(stock.root, kept), found
 
@@ -218,8 +227,8 @@ def _without_shared(root: pathlib.Path, levels: Levels) -> Levels:
         (name,) = {names[0] for names in levels.values()}
         if name.lower() in _PART_NAMES and part_of(name) != "train":
             raise ValueError(
-                f"{root}: has images in {name}/ only, and none for training: add a folder train, or "
-                f"give {root / name} as data_dir."
+                f"{root} has images only in {name}/ and no training images. Add a folder named "
+                f"train, or pass --data_dir={root / name}."
             )
         if all(len(names) == 1 for names in levels.values()):
             break  # It may be a class.
@@ -239,7 +248,7 @@ def _by_folders(
         pick = lambda word: {image: names[words.index(word)] for image, names in deep.items()}
         labels, sites = pick("class"), pick("site") if "site" in words else {}
         flag = FOLDERS if what == "class" else what
-        return Reading(labels, flag, "the names of folders", sites=sites)
+        return Reading(labels, flag, "the folder names", sites=sites)
 
     if asked not in (None, FOLDERS):
         return [reading(asked or "")]
@@ -307,14 +316,18 @@ def _decide(root: pathlib.Path, named: Sequence[Reading], listed: Sequence[Readi
         elif other.sure < first.sure:
             unused += [other] if other.images else []
         else:
-            sites = "; --partition=sites has agents that hold one site each" if first.sites else ""
+            sites = (
+                " To assign one site to each agent, pass --partition=sites." if first.sites else ""
+            )
             raise ValueError(
-                f"{root}: the classes may be those of {first.source} ({_some(first.classes)}) or of "
-                f"{other.source} ({_some(other.classes)}): choose by --labels={first.flag} or "
-                f"--labels={other.flag}{sites}."
+                f"{root}: the labels are ambiguous. They could come from {first.source} "
+                f"({_some(first.classes)}) or from {other.source} ({_some(other.classes)}). Pass "
+                f"--labels={first.flag} or --labels={other.flag}.{sites}"
             )
     notes = (
-        f"{root}: {u.flag} lists images, too: --labels={u.flag} takes its labels." for u in unused
+        f"{root}: {u.flag} also lists images but is not used. To use its labels, pass "
+        f"--labels={u.flag}."
+        for u in unused
     )
     return first._replace(notes=(*first.notes, *notes))
 
@@ -339,50 +352,52 @@ def _join(one: Reading, other: Reading) -> Labels | None:
 
 def _some(names: Collection[str]) -> str:
     shown = sorted(names)
-    return ", ".join(shown[:3]) + (f" ... ({len(shown)})" if len(shown) > 3 else "")
+    return ", ".join(shown[:3]) + (f", ... ({len(shown)} in total)" if len(shown) > 3 else "")
 
 
 def _instead(stock: Stock) -> str:
     """What lies in a folder without images that may have them."""
     packed = (".zip", ".tar", ".gz", ".tgz")
     if archive := next((f for f in stock.others if f.name.lower().endswith(packed)), None):
-        return f", but {archive}: unpack it"
+        return f"It contains the archive {archive}: unpack it first."
     if stock.tables:
-        return f", but {stock.tables[0]}: --dataset=table reads images in tables"
-    return ""
+        return f"If {stock.tables[0]} is a table with one image per row, pass --dataset=table."
+    return "Check --data_dir."
 
 
 def _without_labels(stock: Stock, named: Sequence[Reading], listed: Sequence[Reading]) -> str:
     """Why there is no reading, and what to do."""
     if unclear := next((file for file in listed if file.columns), None):
         return (
-            f"{stock.root}: which column of {unclear.flag} has the labels? Name it by "
-            f"--label_column=NAME: {', '.join(unclear.columns)}."
+            f"{stock.root}: the label column of {unclear.flag} is ambiguous. Pass "
+            f"--label_column=NAME with one of: {', '.join(unclear.columns)}."
         )
     if empty := next((file for file in listed if file.column), None):
         return (
-            f"{stock.root}: the column {empty.column} of {empty.flag} is empty. Fill in the labels, or "
-            "name another column with --label_column=NAME."
+            f"{stock.root}: the column {empty.column} of {empty.flag} is empty. Fill in the "
+            "labels, or select another column with --label_column=NAME."
         )
     classes = set().union(*(each.classes for each in named))
     if {name.lower() for name in classes} & _OTHER_TASKS:
         return (
-            f"{stock.root}: has {_some(classes)}, as sets for detection or segmentation: images must "
-            "lie in a folder for each class."
+            f"{stock.root} looks like a detection or segmentation dataset (folders "
+            f"{_some(classes)}). Only classification is supported: put the images in one folder "
+            "per class."
         )
-    where = f"lie in {_some(classes)}" if classes else "lie in one folder"
+    where = f"are in {_some(classes)}" if classes else "are all in one folder"
     kinds = {*_beginnings(stock).values()}
     if 1 < len(kinds) <= len(stock.images) / 2:
         return (
-            f"{stock.root}: its images {where}, and only their names may say what they show, as "
-            f"{_some(kinds)}: take these by --labels={NAMES}, or move them into a folder for each class."
+            f"{stock.root}: no labels were found. The images {where}, but their file names begin "
+            f"with possible class names ({_some(kinds)}). Pass --labels={NAMES} to use these "
+            "prefixes, or move the images into one folder per class."
         )
     sheet = next((path.name for path in stock.others if path.name.lower().endswith(_SHEETS)), None)
     lists = [file for file in stock.tables if not file.name.lower().endswith(".txt")]
-    also = f" (save {sheet} as one)" if sheet else ""
+    also = f" Spreadsheets are not supported: save {sheet} as CSV." if sheet else ""
     if lists:  # Texts are often no lists.
-        also = f" ({lists[0]} names none of them)"
+        also = f" {lists[0]} lists none of the images."
     return (
-        f"{stock.root}: its images {where}, and nothing says what they show: move them into a folder "
-        f"for each class, or add a CSV file with their names and, in a column label, their labels{also}."
+        f"{stock.root}: no labels were found, and the images {where}. Move them into one folder "
+        f"per class, or add a CSV file with a column of file names and a column named label.{also}"
     )

@@ -40,8 +40,9 @@ def _read_binary(
     content, record = path.read_bytes(), len(below) + math.prod(shape)
     if not content or len(content) % record:
         raise ValueError(
-            f"{path}: its size of {len(content)} bytes is not a multiple of the record size, {record} "
-            "bytes: it is truncated or of another set."
+            f"{path} has {len(content)} bytes, which is not a positive multiple of the record size "
+            f"({record} bytes). The file is truncated or from another dataset; unpack its archive "
+            "again."
         )
     labels, pixels = np.split(np.frombuffer(content, np.uint8).reshape(-1, record), [len(below)], 1)
     return pixels, _checked(path, labels, below)
@@ -61,8 +62,8 @@ def _read_pickle(
     except Exception as error:  # A damaged pickle can make the reader raise anything.
         why = " ".join(f"{type(error).__name__}: {error}".split())
         raise ValueError(
-            f"{path}: is not a pickle of images and labels ({why}): it is truncated or of another set; "
-            "unpack its archive again."
+            f"{path} is not a pickle of images and labels ({why}). The file is truncated or from "
+            "another dataset; unpack its archive again."
         ) from error
     return pixels, _checked(path, np.stack(labels, 1), below)
 
@@ -72,8 +73,9 @@ def _checked(path: pathlib.Path, labels: np.ndarray, below: np.ndarray) -> np.nd
     if len(wrong):
         row, place = wrong[0]
         raise ValueError(
-            f"{path}: label {labels[row, place]} in record {row}, expected 0 to {below[place] - 1}: it "
-            "is damaged or of another set."
+            f"{path} has label {labels[row, place]} in record {row}, expected 0 to "
+            f"{below[place] - 1}. The file is corrupt or from another dataset; unpack its archive "
+            "again."
         )
     return labels
 
@@ -83,7 +85,7 @@ class _Arrays(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module.replace("._core", ".core"), name) not in _FUNCTIONS:
-            raise pickle.UnpicklingError(f"it holds {module}.{name}")
+            raise pickle.UnpicklingError(f"it refers to {module}.{name}, which is not allowed")
         return super().find_class(module, name)
 
 

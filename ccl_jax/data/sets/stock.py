@@ -69,7 +69,10 @@ def take_stock(root: pathlib.Path) -> Stock:
             with os.scandir(place) as found:
                 entries = [entry for entry in found if not is_hidden(entry.name)]
         except OSError as error:
-            raise ValueError(f"{place}: cannot be read ({error.strerror}).") from error
+            raise ValueError(
+                f"The folder {place} cannot be read ({error.strerror}). Check its path and "
+                "permissions."
+            ) from error
         for entry in entries:
             file, linked = File(folder, entry.name), entry.is_symlink()
             if entry.is_dir():

@@ -58,7 +58,8 @@ def find(place: pathlib.Path) -> dict[str, list[pathlib.Path]]:
     found = nearest(place, _parts)
     if len(found) > 1:
         raise ValueError(
-            f"{place}: has tables in {' and in '.join(map(str, found))}: give one of them."
+            f"{place} has tables in several folders: {', '.join(map(str, found))}. Pass one folder "
+            "as --data_dir."
         )
     return next(iter(found.values()), {})
 
@@ -75,7 +76,10 @@ def _parts(folder: pathlib.Path) -> dict[str, list[pathlib.Path]]:
                 parts.setdefault(part, []).append(path)
         for first, *others in parts.values():
             if odd := next((path for path in others if _plain(path) != _plain(first)), None):
-                raise ValueError(f"{folder}: has {first.name} and {odd.name}: give one of them.")
+                raise ValueError(
+                    f"{folder} has two tables for the same split, {first.name} and {odd.name}. "
+                    "Pass one file as --data_dir, or move the other one."
+                )
         if "train" in parts:
             return parts
     return {}

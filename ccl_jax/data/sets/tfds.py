@@ -22,7 +22,7 @@ from ccl_jax.data.datasets import Images, Request, TfdsName
 FORMAT = "array_record"
 """The file format in which sets are prepared."""
 
-_AGAIN = "remove the set and run `python -m experiments.prepare` again"
+_AGAIN = "Delete the prepared dataset and run `python -m experiments.prepare` again"
 
 _PATIENCE_SECONDS = 5  # What takes longer shows how far it is.
 
@@ -40,8 +40,8 @@ def prepared(request: Request) -> Images | None:
         return None
     if request.verify_checksums:
         raise ValueError(
-            f"{folder}: sets that TFDS has prepared have no published checksums: leave "
-            "verify_checksums out."
+            f"{folder}: datasets prepared by TFDS have no published checksums. Omit "
+            "--verify_checksums."
         )
     return read(source, folder)
 
@@ -57,15 +57,15 @@ class TfdsImages:
         as_it_is = {"image": _library().decode.SkipDecoding()}
         self._decode = lambda record: features.deserialize_example_np(record, decoders=as_it_is)
         # Labels lie beside the images, so all records are read once; for ImageNet that takes its time.
-        title = f"labels of {self._name}"
+        title = f"Reading the labels of {self._name}"
         records = tqdm(range(number), title, unit="record", delay=_PATIENCE_SECONDS)
         self.labels = np.array([self._example(index)["label"] for index in records], np.int32)
         classes = features["label"].num_classes
         wrong = np.flatnonzero((self.labels < 0) | (self.labels >= classes))
         if len(wrong):
             raise ValueError(
-                f"{self.name(wrong[0])}: label {self.labels[wrong[0]]}, expected 0 to {classes - 1}: "
-                f"it is damaged; {_AGAIN}."
+                f"{self.name(wrong[0])} has label {self.labels[wrong[0]]}, expected 0 to "
+                f"{classes - 1}, so the file is corrupt. {_AGAIN}."
             )
 
     def _example(self, index: int) -> dict:
@@ -92,12 +92,13 @@ def _open(path: os.PathLike, count: int) -> "_TfRecords":
             records = ArrayRecordDataSource(str(path))
     except ImportError as error:
         raise ValueError(
-            f"{path}: needs the package array_record ({error}): run `pip install array_record`."
+            f"Reading {path} requires the package array_record ({error}). Run `pip install "
+            "array_record`."
         ) from error
     except Exception as error:  # The reader's C++ exceptions have several types.
-        raise ValueError(f"{path}: is missing or damaged ({error}): {_AGAIN}.") from error
+        raise ValueError(f"{path} is missing or corrupt ({error}). {_AGAIN}.") from error
     if len(records) != count:
-        raise ValueError(f"{path}: holds {len(records)} records, expected {count}: {_AGAIN}.")
+        raise ValueError(f"{path} contains {len(records)} records, expected {count}. {_AGAIN}.")
     return records
 
 
@@ -144,10 +145,12 @@ def find(source: TfdsName, data_dir: pathlib.Path) -> pathlib.Path | None:
         if whole := [path for path in versions if (path / "dataset_info.json").is_file()]:
             return max(whole, key=lambda path: tuple(map(int, path.name.split("."))))
         if broken := next(folder.glob("incomplete.*"), None):
-            raise ValueError(f"{broken}: the preparation of this set was broken off: {_AGAIN}.")
+            raise ValueError(
+                f"{broken}: the preparation of this dataset was interrupted. {_AGAIN}."
+            )
         if versions:
             raise ValueError(
-                f"{versions[0]}: lacks dataset_info.json, so it is not whole: {_AGAIN}."
+                f"{versions[0]} is incomplete: dataset_info.json is missing. {_AGAIN}."
             )
     return None
 
@@ -159,24 +162,25 @@ def read(source: TfdsName, folder: pathlib.Path) -> Images:
         builder = tfds.builder_from_directory(str(folder))
         file_format = builder.info.file_format.file_suffix
     except (AttributeError, ImportError) as error:  # Of a damaged set, the other exceptions come.
-        raise ValueError(f"{folder}: cannot be read: {_unfit(error)}") from error
+        raise ValueError(f"{folder} cannot be read: {_unfit(error)}") from error
     except Exception as error:  # Whatever its JSON and protobuf readers raise.
         raise ValueError(
-            f"{folder}: is not a dataset prepared by TFDS ({error}): {_AGAIN}."
+            f"{folder} is not a dataset prepared by TFDS ({error}). {_AGAIN}."
         ) from error
     if builder.info.name != source.name:
         raise ValueError(
-            f"{folder}: holds the set {builder.info.name} and not {source.name}: give the data_dir of "
-            f"{source.name}, or prepare it there with `python -m experiments.prepare`."
+            f"{folder} contains the dataset {builder.info.name}, not {source.name}. Pass the "
+            f"folder of {source.name} as --data_dir, or create it with `python -m "
+            "experiments.prepare`."
         )
     if file_format not in (FORMAT, "tfrecord"):
         raise ValueError(
-            f"{folder}: is in the format {file_format}, which needs TensorFlow to be read; prepare "
-            f"it as {FORMAT} with `python -m experiments.prepare` in another data_dir."
+            f"{folder} is in the format {file_format}, which is not supported. Prepare the dataset "
+            f"as {FORMAT} by running `python -m experiments.prepare` with another --data_dir."
         )
     splits = ("train", source.test_split)
     if lacking := [split for split in splits if split not in builder.info.splits]:
-        raise ValueError(f"{folder}: has no split {lacking[0]}: {_AGAIN}.")
+        raise ValueError(f"{folder} has no split {lacking[0]}. {_AGAIN}.")
     train, test = (TfdsImages(builder, split) for split in splits)
     return train, test, tuple(builder.info.features["label"].names)
 
@@ -193,7 +197,7 @@ def _unfit(error: Exception) -> str:
     """What to do if the library fails, and not the set."""
     why, version = " ".join(str(error).split())[:200], metadata.version
     return (
-        f"tensorflow-datasets {version('tensorflow-datasets')} and protobuf {version('protobuf')} do "
-        f"not work together ({why}); the dataset is not damaged: run `pip install --upgrade "
+        f"tensorflow-datasets {version('tensorflow-datasets')} and protobuf {version('protobuf')} "
+        f"are incompatible ({why}). The dataset is not corrupt. Run `pip install --upgrade "
         "tensorflow-datasets`."
     )

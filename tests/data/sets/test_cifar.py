@@ -74,7 +74,7 @@ def test_unpacked_files_to_exact_pixels(tmp_path, cifar10, below):
         (tmp_path / below / name).write_bytes(content)
     check_cifar10(tmp_path, images)
     (tmp_path / below / "data_batch_4.bin").unlink()
-    with pytest.raises(ValueError, match=r"lacks data_batch_4\."):
+    with pytest.raises(ValueError, match=r"is missing data_batch_4\."):
         datasets.load("cifar10", tmp_path)
 
 
@@ -90,30 +90,31 @@ def test_cifar100_takes_the_fine_label(tmp_path, write_tar):
 
     path.rename(tmp_path / "cifar-10-binary.tar.gz")
     with pytest.raises(
-        ValueError, match=r"cifar-100-binary has neither, but CIFAR-100: --dataset=cifar100 reads"
+        ValueError,
+        match=r"cifar-100-binary contains neither. It contains CIFAR-100, .* --dataset=cifar100",
     ):
         datasets.load("cifar10", tmp_path)
     write_tar(path, members | {"cifar-100-binary/train.bin": b"\x14" + train[1:]})
-    with pytest.raises(ValueError, match=r"train\.bin: label 20 in record 0, expected 0 to 19"):
+    with pytest.raises(ValueError, match=r"train\.bin has label 20 in record 0, expected 0 to 19"):
         datasets.load("cifar100", tmp_path)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "its size of 0 bytes is not a multiple"),
+        (b"", "has 0 bytes, which is not a positive multiple"),
         (
             bytes(3073 * 2 - 1),
-            "its size of 6145 bytes is not a multiple of the record size, 3073",
+            "has 6145 bytes, which is not a positive multiple of the record size .3073",
         ),
-        (bytes(3073) + b"\x0a" + bytes(3072), "label 10 in record 1, expected 0 to 9"),
+        (bytes(3073) + b"\x0a" + bytes(3072), "has label 10 in record 1, expected 0 to 9"),
     ],
 )
 def test_damaged_file_is_named(tmp_path, cifar10, content, message):
     for name, good in cifar10[0].items():
         (tmp_path / name).write_bytes(good)
     (tmp_path / "data_batch_3.bin").write_bytes(content)
-    with pytest.raises(ValueError, match=r"data_batch_3\.bin: " + message):
+    with pytest.raises(ValueError, match=r"data_batch_3\.bin " + message):
         datasets.load("cifar10", tmp_path)
 
 
@@ -124,27 +125,25 @@ def test_damaged_archives(tmp_path, write_tar, cifar10):
     whole = path.read_bytes()
     for content in (whole[:5000], b"<html>not found</html>", whole[:100] + bytes(50) + whole[150:]):
         path.write_bytes(content)
-        with pytest.raises(
-            ValueError, match=r"binary\.tar\.gz: cannot be read .*download it again"
-        ):
+        with pytest.raises(ValueError, match=r"binary\.tar\.gz cannot be read .*Download .* again"):
             datasets.load("cifar10", tmp_path)
 
     link = tarfile.TarInfo(f"{FOLDER}/data_batch_1.bin")
     link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
     write_tar(path, members | {link.name: link})
     with pytest.raises(
-        ValueError, match=r"binary\.tar\.gz/cifar-10-batches-bin lacks data_batch_1\."
+        ValueError, match=r"binary\.tar\.gz/cifar-10-batches-bin is missing data_batch_1\."
     ):
         datasets.load("cifar10", tmp_path)
 
 
 def test_missing_files(tmp_path):
-    with pytest.raises(ValueError, match="no data_dir is given"):
+    with pytest.raises(ValueError, match="--data_dir is not set"):
         datasets.load("cifar10")
-    with pytest.raises(ValueError, match="nowhere: data_dir does not exist"):
+    with pytest.raises(ValueError, match=r"--data_dir=.*nowhere does not exist"):
         datasets.load("cifar10", tmp_path / "nowhere")
     with pytest.raises(
-        ValueError, match=r"needs cifar-10-binary\.tar\.gz or .* has neither\. Give"
+        ValueError, match=r"requires cifar-10-binary\.tar\.gz or .* contains neither\. Pass"
     ):
         datasets.load("cifar10", tmp_path)
 
@@ -152,21 +151,21 @@ def test_missing_files(tmp_path):
 @pytest.mark.parametrize(
     ("there", "message"),
     [
-        ("cifar-100-python.tar.gz", "but CIFAR-100: --dataset=cifar100 reads it"),
-        ("b/cifar-100-python.tar", "but CIFAR-100: --dataset=cifar100 reads it"),
+        ("cifar-100-python.tar.gz", "It contains CIFAR-100, .* --dataset=cifar100"),
+        ("b/cifar-100-python.tar", "It contains CIFAR-100, .* --dataset=cifar100"),
         (
             "plain_text/train-0.arrow",
-            r"but plain_text/train-0\.arrow, a format that is not read",
+            r"It contains plain_text/train-0\.arrow, whose format is not supported",
         ),
-        ("archive.zip", r"but archive\.zip: if it holds CIFAR-10, give its path"),
-        ("CIFAR.TGZ", r"but CIFAR\.TGZ: if it holds CIFAR-10, give its path"),
-        ("train/cat/1.png", "but a folder train: --dataset=folder reads images"),
+        ("archive.zip", r"If the archive archive\.zip contains CIFAR-10, pass its path"),
+        ("CIFAR.TGZ", r"If the archive CIFAR\.TGZ contains CIFAR-10, pass its path"),
+        ("train/cat/1.png", "It has a train folder; .* pass --dataset=folder"),
     ],
 )
 def test_what_is_there_instead_is_named(tmp_path, there, message):
     (tmp_path / there).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / there).touch()
-    with pytest.raises(ValueError, match=f"has neither, {message}"):
+    with pytest.raises(ValueError, match=f"contains neither. {message}"):
         datasets.load("cifar10", tmp_path)
 
 
@@ -189,7 +188,7 @@ def test_files_that_are_called_train_or_test_are_not_half_of_cifar100(tmp_path, 
 )
 def test_a_file_of_another_kind_is_named(tmp_path, content, begins):
     (tmp_path / "train").write_bytes(content)
-    message = f"train: cannot be .* it begins with {begins}.*download it again, as cifar-10-binary"
+    message = f"train cannot be .* it begins with {begins}.*Download cifar-10-binary.* again"
     with pytest.raises(ValueError, match=message):
         datasets.load("cifar10", tmp_path / "train")
 
@@ -287,7 +286,9 @@ def test_several_copies_below_one_folder_are_not_chosen_from(tmp_path, python_fi
     write_folder(tmp_path / ".hidden", python_files[0])
     check_cifar10(tmp_path, python_files[1])
     write_folder(tmp_path / "c", python_files[0])
-    with pytest.raises(ValueError, match=r"has CIFAR-10 2 times, in .*batches-py and .*/c: give"):
+    with pytest.raises(
+        ValueError, match=r"2 copies of CIFAR-10, including .*batches-py and .*/c\. Pass"
+    ):
         datasets.load("cifar10", tmp_path)
 
 
@@ -334,7 +335,7 @@ def test_classes_by_number_still_fit_those_by_name(tmp_path):
         (lambda c: c[:-20], "is not a pickle"),
         (lambda c: c[: len(c) // 2], "is not a pickle"),
         (lambda c: c.replace(b"labels", b"values"), r"is not a pickle .*labels"),
-        (lambda c: c.replace(number2(7), number2(300), 1), "label 300 in record 1, expected 0 to 9"),
+        (lambda c: c.replace(number2(7), number2(300), 1), "has label 300 in record 1, expected 0 to 9"),
         (lambda c: dict2({b"data": array2(np.zeros((1, 9), np.uint8)), b"labels": list2([number2(1)])}),
          r"is not a pickle .*data is uint8 \(1, 9\) for 1 labels"),
     ],
@@ -342,7 +343,7 @@ def test_classes_by_number_still_fit_those_by_name(tmp_path):
 def test_damaged_python_file_is_named(tmp_path, python_files, change, message):
     files, _ = python_files
     write_folder(tmp_path, files | {"data_batch_4": change(files["data_batch_4"])})
-    with pytest.raises(ValueError, match=rf"data_batch_4: {message}"):
+    with pytest.raises(ValueError, match=rf"data_batch_4 {message}"):
         datasets.load("cifar10", tmp_path)
 
 
@@ -360,7 +361,7 @@ def test_a_pickle_runs_no_code(tmp_path, python_files):
     folder = tmp_path / "made"
     content = pickle.dumps({"data": Runs(str(folder)), "labels": []})
     write_folder(tmp_path, python_files[0] | {"test_batch": content})
-    with pytest.raises(ValueError, match=r"test_batch: .*it holds posix\.mkdir"):
+    with pytest.raises(ValueError, match=r"test_batch .*it refers to posix\.mkdir"):
         datasets.load("cifar10", tmp_path)
     assert not folder.exists()
 
@@ -372,7 +373,8 @@ def test_checksums(tmp_path, write_tar, cifar10):
     )
     write_folder(tmp_path / PYTHON_FOLDER, dict.fromkeys(["test_batch"], b"of a broken copy"))
     message = (
-        r"binary\.tar\.gz: SHA-256 \w+ is not that of cifar-10-binary\.tar\.gz or cifar-10-python"
+        r"binary\.tar\.gz has SHA-256 \w+, .* checksum of "
+        r"cifar-10-binary\.tar\.gz or cifar-10-python"
     )
     with pytest.raises(ValueError, match=message):
         datasets.load("cifar10", tmp_path, verify_checksums=True)
@@ -382,9 +384,9 @@ def test_checksums(tmp_path, write_tar, cifar10):
     assert len(small.load(checked).test_labels) == 3
     path.unlink()
     write_folder(tmp_path, files)
-    with pytest.raises(ValueError, match="it is unpacked, damaged or another version; download"):
+    with pytest.raises(ValueError, match=r"is unpacked, corrupt or another version. Download"):
         small.load(checked)
-    with pytest.raises(ValueError, match="verify_checksums is for cifar10, cifar100, fmnist"):
+    with pytest.raises(ValueError, match=r"verify_checksums .* only to cifar10, cifar100, fmnist"):
         datasets.load("digits", verify_checksums=True)
 
 

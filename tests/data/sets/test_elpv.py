@@ -66,6 +66,6 @@ def test_elpv_random_has_the_usual_sizes_and_all_modules(package):
 def test_elpv_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "elpv_dataset", None)
     with pytest.raises(
-        ValueError, match=r"elpv comes with elpv-dataset .*`pip install elpv-dataset`"
+        ValueError, match=r"elpv requires the package elpv-dataset .*`pip install elpv-dataset`"
     ):
         datasets.load("elpv")

@@ -64,7 +64,7 @@ def test_fmnist_from_a_file_of_another_kind(small_fmnist):
     file = small_fmnist[0] / "fashion-mnist_train.xlsx"
     file.touch()
     with pytest.raises(
-        ValueError, match=r"xlsx: cannot be read as an archive .* as train-images-idx3"
+        ValueError, match=r"xlsx cannot be read as an archive .* Download train-images-idx3"
     ):
         datasets.load("fmnist", file)
 
@@ -72,7 +72,7 @@ def test_fmnist_from_a_file_of_another_kind(small_fmnist):
 def test_fmnist_missing_files_are_named(small_fmnist):
     folder, _ = small_fmnist
     (folder / FILES[2]).unlink()
-    with pytest.raises(ValueError, match=r"lacks t10k-images-idx3-ubyte\.") as error:
+    with pytest.raises(ValueError, match=r"is missing t10k-images-idx3-ubyte\.") as error:
         datasets.load("fmnist", folder)
     message = str(error.value)
     assert all(name in message for name in FILES) and str(folder) in message
@@ -86,7 +86,7 @@ def test_fmnist_checksums(small_fmnist):
         (folder / f"{name}.gz").write_bytes(gzip.compress((folder / name).read_bytes()))
     (folder / FILES[0]).write_bytes(b"unpacked and not looked at")
     with pytest.raises(
-        ValueError, match=r"images-idx3-ubyte\.gz: SHA-256 \w+ is not that of train-im"
+        ValueError, match=r"images-idx3-ubyte\.gz has SHA-256 \w+, .* checksum of train-im"
     ):
         datasets.load("fmnist", folder, verify_checksums=True)
 
@@ -97,7 +97,7 @@ def test_fmnist_checksums(small_fmnist):
     assert len(small.load(checked).train_labels) == 20
     (folder / f"{FILES[1]}.gz").unlink()
     with pytest.raises(
-        ValueError, match=f"{FILES[1]}: SHA-256 .* it is unpacked, damaged or another"
+        ValueError, match=f"{FILES[1]} has SHA-256 .* is unpacked, corrupt or another"
     ):
         small.load(checked)
 
@@ -105,7 +105,9 @@ def test_fmnist_checksums(small_fmnist):
 def test_fmnist_from_the_system(monkeypatch, small_fmnist, tmp_path_factory):
     place = tmp_path_factory.mktemp("datasets")
     monkeypatch.setattr(datasets, "SYSTEM_DIR", place)
-    with pytest.raises(ValueError, match=r"^Fashion-MNIST needs train-im.*; no data_dir is given"):
+    with pytest.raises(
+        ValueError, match=r"^Fashion-MNIST requires train-im.* --data_dir is not set"
+    ):
         datasets.load("fmnist")
     small_fmnist[0].rename(place / "fashion-mnist")
     found = datasets.load("fmnist")
@@ -163,9 +165,13 @@ def test_sets_with_the_file_names_of_fmnist_are_told_from_it(
     if found is None:
         assert datasets.load("fmnist", raw).class_names[0] == "T-shirt/top"
         return
-    reads = "--dataset=mnist reads" if found == "MNIST" else "--dataset=npz, from one file of arr"
+    reads = (
+        "Pass --dataset=mnist"
+        if found == "MNIST"
+        else "Save it as an .npz file and pass --dataset=npz"
+    )
     for data_dir in (raw, raw.parent):
-        with pytest.raises(ValueError, match=rf"{data_dir}: holds {found}, .*: {reads}"):
+        with pytest.raises(ValueError, match=rf"{data_dir} contains {found}, .*[.] {reads}"):
             datasets.load("fmnist", data_dir)
 
 
@@ -178,7 +184,7 @@ def test_some_of_mnists_digits_are_told_from_clothes(tmp_path, write_idx):
         strict=True,
     ):
         write_idx(tmp_path / name, values.squeeze())
-    with pytest.raises(ValueError, match="holds MNIST, whose files have the same names"):
+    with pytest.raises(ValueError, match="contains MNIST, which uses the same file names"):
         datasets.load("fmnist", tmp_path)
 
 
@@ -224,9 +230,9 @@ DAMAGE = {
     "other rank": (b"\x00\x00\x08\x01" + CONTENT[4:], "magic number 0x00000801"),
     "not IDX": (b"<!DOCTYPE html><html></html>", "magic number 0x3c21444f"),
     "cut header": (CONTENT[:10], "ends inside the header"),
-    "cut values": (CONTENT[:-1], "holds 23 bytes of values, expected 24"),
-    "no values": (HEADER, "holds 0 bytes of values, expected 24"),
-    "trailing bytes": (CONTENT + b"\x00", "holds 25 bytes of values, expected 24"),
+    "cut values": (CONTENT[:-1], "contains 23 bytes of data, expected 24"),
+    "no values": (HEADER, "contains 0 bytes of data, expected 24"),
+    "trailing bytes": (CONTENT + b"\x00", "contains 25 bytes of data, expected 24"),
     "other size": (CONTENT.replace(b"\x03\x00\x00\x00\x04", b"\x04\x00\x00\x00\x03"), "2 x 4 x 3"),
     "no images": (b"\x00\x00\x08\x03" + bytes(4) + HEADER[8:], "shape 0 x 3 x 4"),
     "huge": (b"\x00\x00\x08\x03\x7f\xff\xff\xff" + CONTENT[8:], "expected 25769803764"),
@@ -249,7 +255,7 @@ def test_truncated_and_corrupt_gzip(tmp_path):
     wrong_checksum = whole[:-8] + bytes([whole[-8] ^ 1]) + whole[-7:]
     for content in (whole[:5], whole[:-10], whole[:-1], wrong_checksum, whole + b"tail"):
         path.write_bytes(content)
-        with pytest.raises(ValueError, match=r"images\.gz: cannot be read"):
+        with pytest.raises(ValueError, match=r"images\.gz cannot be read"):
             idx.read_idx(path, (None, 3, 4))
 
 
@@ -267,11 +273,11 @@ def test_images_and_labels(tmp_path, write_idx):
     np.testing.assert_array_equal(y, [9, 0])
     assert (x.dtype, y.dtype) == (np.uint8, np.int32)
 
-    with pytest.raises(ValueError, match=r"labels: label 9 at position 0, expected 0 to 8"):
+    with pytest.raises(ValueError, match=r"labels has label 9 at position 0, expected 0 to 8"):
         idx.read([images, labels], (3, 4, 1), 9)
     write_idx(labels, [9, 0, 1])
     with pytest.raises(
-        ValueError, match=r"labels: holds 3 labels, but .*images\.gz holds 2 images"
+        ValueError, match=r"labels contains 3 labels, but .*images\.gz contains 2 images"
     ):
         idx.read([images, labels], (3, 4, 1), 10)
 

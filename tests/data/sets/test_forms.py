@@ -115,7 +115,9 @@ def test_kaggles_fashion_mnist_has_other_test_images(tmp_path):
     write_rows(tmp_path / "fashion-mnist_test.csv", clothes[:2], [0, 1])
     write_rows(tmp_path / "fashion-mnist_train.csv", clothes, [2, 9, 6, 0, 3])
     (note,) = datasets.load("fmnist", tmp_path, download=False).notes
-    assert note.startswith(f"{tmp_path}: is divided as on Kaggle: many of its test images are tr")
+    assert note.startswith(
+        f"{tmp_path}: this is Kaggle's split of Fashion-MNIST, in which many test images"
+    )
     write_rows(tmp_path / "fashion-mnist_train.csv", clothes, [9, 0, 0, 3, 0])
     assert datasets.load("fmnist", tmp_path, download=False).notes == ()
 
@@ -134,7 +136,7 @@ def test_a_program_that_reads_nothing_but_a_table(tmp_path, images):
 def test_a_table_of_something_else(tmp_path):
     (tmp_path / "days.csv").write_text("day,degrees\n1,20\n")
     for name in ("mnist", "cifar10"):
-        with pytest.raises(ValueError, match=r"days\.csv: has no images with labels"):
+        with pytest.raises(ValueError, match=r"days\.csv contains no labelled images"):
             datasets.load(name, tmp_path / "days.csv")
 
 

@@ -84,8 +84,8 @@ def shared_by_half(root):
 def test_test_images_that_are_training_images_are_counted(tmp_path, name):
     shared_by_half(tmp_path)
     assert datasets.load(name, tmp_path).notes[1:] == (
-        f"{tmp_path}: 2 of 4 test images are also training images: accuracy on them does not show how "
-        "the model does on new images.",
+        f"{tmp_path}: 2 of 4 test images are also training images. The test accuracy may be too "
+        "optimistic.",
     )
 
 
@@ -125,6 +125,7 @@ def test_all_damaged_images_are_named(tmp_path):
     for k in "13":
         (tmp_path / f"train/a/{k}.png").write_bytes(b"no image")
     with pytest.raises(
-        ValueError, match=r"/[13]\.png: .*: mend or remove it, and 1 more \(.*/[13]\.png\)\.$"
+        ValueError,
+        match=r"/[13]\.png: .*\. Repair or remove this image\. .* 1 more: .*/[13]\.png\.$",
     ):
         datasets.load("folder", tmp_path)

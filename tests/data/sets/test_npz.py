@@ -49,47 +49,62 @@ def test_class_names_that_are_whole_numbers(tmp_path):
     [
         # Images.
         (both(images=np.zeros((6, 5, 32, 32), np.uint8)), r"train_images is .* 5 channels first"),
-        (both(images=np.zeros((6, 0, 8, 1), np.uint8)), r"\(6, 0, 8, 1\), which has no pixels"),
-        (both(images=np.zeros((0, 8, 8), np.uint8)), r"\(0, 8, 8, 1\), which has no pixels"),
+        (both(images=np.zeros((6, 0, 8, 1), np.uint8)), r"\(6, 0, 8, 1\), which is empty"),
+        (both(images=np.zeros((0, 8, 8), np.uint8)), r"\(0, 8, 8, 1\), which is empty"),
         (
             both(images=np.zeros((6, 64), np.uint8)),
-            r"uint8 \(6, 64\), expected uint8 \[n, H, W, C\] .*: reshape each row",
+            r"uint8 \(6, 64\), expected uint8 \[n, H, W, C\] .* Reshape each row",
         ),
         (
             both(images=np.zeros((1, 6, 8, 8, 3), np.uint8)),
-            r"\(1, 6, 8, 8, 3\), expected .* save the slices",
+            r"\(1, 6, 8, 8, 3\), expected .* save their slices",
         ),
         (both(images=np.uint8(3)), r"uint8 \(\), expected"),
-        (both(images=np.full((6, 8, 8), np.nan)), "float64 with pixels from nan to nan, which do"),
-        (both(images=np.full((6, 8, 8), -0.5)), r"from -0\.5 to -0\.5, .* bring them to 0 to 255"),
+        (
+            both(images=np.full((6, 8, 8), np.nan)),
+            "float64 with pixels from nan to nan, which cannot",
+        ),
+        (
+            both(images=np.full((6, 8, 8), -0.5)),
+            r"from -0\.5 to -0\.5, .* Rescale them to \[0, 255\]",
+        ),
         # Of so few levels rounding would leave little: 2.5 to 2, and 12 bits in 16 to 15 levels.
-        (both(images=np.full((6, 8, 8), 2.5)), r"from 2\.5 to 2\.5, which do not fit into 8 bits"),
+        (
+            both(images=np.full((6, 8, 8), 2.5)),
+            r"from 2\.5 to 2\.5, which cannot be converted to 8 bits",
+        ),
         (both(images=np.full((6, 8, 8), 4000, np.uint16)), "uint16 with pixels from 4000 to 4000"),
         (both(images=np.full((6, 8, 8), 70_000)), "int64 with pixels from 70000 to 70000"),
-        (both(images=np.array([None] * 6)), "Python objects; .astype"),
-        (dict(test_images=np.zeros((6, 4, 5), np.uint8)), "both must have one shape"),
+        (both(images=np.array([None] * 6)), "Python objects; convert strings with .astype"),
+        (dict(test_images=np.zeros((6, 4, 5), np.uint8)), "Resize them to the same shape"),
         # Labels.
         # Several classes an image, or none.
-        (both(labels=1 - np.eye(6, dtype=int)), r"is int64 \(6, 6\), expected integers or texts"),
+        (
+            both(labels=1 - np.eye(6, dtype=int)),
+            r"is int64 \(6, 6\), but labels must be integers or strings",
+        ),
         (both(labels=np.array([0, 1, 2, 0, 1, 0.5])), "train_labels is float64"),
         (both(labels=np.array([[0, 1, 2, 0, 1, 2]])), r"train_labels is int64 \(1, 6\)"),
         (both(labels=np.array(3)), r"train_labels is int64 \(\)"),
-        (both(labels=np.array([], int)), r"train_labels is int64 \(0,\), expected integers"),
-        (both(labels=np.array([0, 1, -1, 0, 1, 2])), "train_labels must hold classes from 0"),
+        (
+            both(labels=np.array([], int)),
+            r"train_labels is int64 \(0,\), but labels must be integers",
+        ),
+        (both(labels=np.array([0, 1, -1, 0, 1, 2])), "train_labels contains the negative label -1"),
         (dict(test_labels=np.arange(5) % 3), r"test labels are int32 \(5,\), expected int32 \[6\]"),
-        (dict(class_names=np.array(["a", "b"])), "train labels go from 0 to 2, expected 0 to 1"),
+        (dict(class_names=np.array(["a", "b"])), "train labels range from 0 to 2, expected 0 to 1"),
         (dict(class_names=np.array([["a"], ["b"], ["c"]])), r"class_names is <U1 \(3, 1\)"),
         (dict(class_names=np.array([b"a", b"b", b"\xff"])), "can't decode"),
         (dict(class_names=np.array([0.5, 1, 2])), r"class_names is float64 \(3,\)"),
         # Users.
-        (dict(users=np.arange(5)), r"users is int64 \(5,\), expected integers or texts \[6\]"),
+        (dict(users=np.arange(5)), r"users is int64 \(5,\), expected 6 integers or strings"),
         (dict(users=np.zeros((6, 1), int)), r"users is int64 \(6, 1\), expected"),
         (dict(users=np.full(6, np.nan)), r"users is float64 \(6,\), expected"),
-        (dict(users=np.array([None] * 6)), "Python objects; .astype"),
+        (dict(users=np.array([None] * 6)), "Python objects; convert strings with .astype"),
     ],
 )
 def test_what_is_no_image_or_no_label(tmp_path, changes, message):
-    with pytest.raises(ValueError, match=r"own\.npz: .*" + message) as caught:
+    with pytest.raises(ValueError, match=r"own\.npz:? .*" + message) as caught:
         load(tmp_path, **(arrays() | changes))
     assert "\n" not in str(caught.value)
 
@@ -97,7 +112,7 @@ def test_what_is_no_image_or_no_label(tmp_path, changes, message):
 def test_a_single_array_is_none(tmp_path):
     np.save(tmp_path / "own.npy", np.zeros((4, 5, 4), np.uint8))
     with pytest.raises(
-        ValueError, match=r"own\.npy: cannot be used \(it is not an archive of arrays\): it must"
+        ValueError, match=r"own\.npy cannot be loaded \(it is not an \.npz archive\)\. Save"
     ):
         datasets.load("npz", tmp_path / "own.npy")
 
@@ -127,7 +142,7 @@ def test_arrays_that_are_not_used_are_named(tmp_path):
     parts = {"val_images": np.zeros((2, 5, 4)), "val_labels": np.zeros(2)}
     dataset = load(tmp_path, **arrays(), **parts)
     path = tmp_path / "own.npz"
-    assert dataset.notes == (f"{path}: not used: the arrays val_images, val_labels.",)
+    assert dataset.notes == (f"{path}: skipped the arrays val_images, val_labels.",)
 
 
 def test_pixels_of_0_and_1_are_noted(tmp_path):
@@ -213,7 +228,7 @@ def test_labels_that_are_names_are_those_of_class_names(tmp_path):
     dataset = load(tmp_path, **arrays(**labels), class_names=np.array(list("75")))
     assert dataset.train_labels.tolist() == [1, 0, 0, 1, 1, 0] and dataset.class_names == ("7", "5")
     with pytest.raises(
-        ValueError, match=r"train_labels has the class '5', which is not in class_n"
+        ValueError, match=r"train_labels contains the class '5', which is not in class_n"
     ):
         load(tmp_path, **arrays(**labels), class_names=np.array(list("78")))
 
@@ -264,6 +279,5 @@ def test_volumes_are_named(tmp_path):
 def test_test_images_that_are_training_images_are_counted(tmp_path):
     images = arrays()["train_images"]
     assert notes_of(load(tmp_path, **arrays(test_images=np.roll(images, 1, axis=0)))) == [
-        "6 of 6 test images are also training images: accuracy on them does not show how the model "
-        "does on new images."
+        "6 of 6 test images are also training images. The test accuracy may be too optimistic."
     ]

@@ -32,8 +32,8 @@ def test_a_table_without_test_images(tmp_path):
         (shade >= 5) == label for shade, label in zip(shades[:8], dataset.train_labels, strict=True)
     )
     assert dataset.notes[0] == (
-        f"{tmp_path} has no test images: 20% of each class, drawn with seed 0 in every run, are for "
-        "testing."
+        f"{tmp_path} has no test images, so 20% of each class is held out for testing (with seed "
+        "0, the same in every run)."
     )
 
 
@@ -58,7 +58,7 @@ def test_users_and_a_column_of_labels_by_its_name(tmp_path):
     assert dataset.users.tolist() == [7, 8, 8, 9]
     lists = {"image": own["image"], "label": [[0], [0, 1], [], [1]], "kind": own["kind"]}
     pa.parquet.write_table(pa.table(lists), tmp_path / "train.parquet")
-    with pytest.raises(ValueError, match=r"which column has the labels\? .*=NAME: kind\.$"):
+    with pytest.raises(ValueError, match=r"has no label column\. .*=NAME with one of: kind\.$"):
         datasets.load("table", tmp_path)
 
 
@@ -74,29 +74,35 @@ def test_pixels_by_their_numbers(tmp_path):
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        ({}, r"has no \.csv or \.parquet file with images and labels"),
-        ({"a.csv": "x", "b.csv": "x"}, r"has a\.csv and b\.csv: give one of them"),
-        ({"a.csv": ""}, r"a\.csv: is empty"),
+        ({}, r"requires a \.csv or \.parquet file with images and labels, but none"),
+        (
+            {"a.csv": "x", "b.csv": "x"},
+            r"two tables for the same split, a\.csv and b\.csv\. Pass one",
+        ),
+        ({"a.csv": ""}, r"a\.csv is empty"),
         (
             {"a.csv": "a" + ",p" * 15 + "\n1" + ",2" * 15},
-            r"which column has the labels\? Call it label",
+            r"has no label column\. Name the column label",
         ),
         (
             {"a.csv": "label" + ",p" * 17 + "\n1" + ",2" * 17},
-            r"17 columns of pixels, which make no square",
+            r"17 pixel columns, which do not form a square",
         ),
         (
             {"a.csv": "label" + ",p" * 48 + "\n1" + ",2" * 48},
-            r"48 columns of pixels, whose order may be colour by colour or pixel by pixel",
+            r"48 pixel columns, .* channels-first or channels-last order",
         ),
-        ({"a.csv": "\n".join(["0" + ",2" * 16] * 3)}, "the first, for labels, has one value only"),
+        (
+            {"a.csv": "\n".join(["0" + ",2" * 16] * 3)},
+            "first column .* has only one distinct value",
+        ),
         (
             {"a.csv": "label" + ",p" * 16 + "\n1" + ",2" * 16 + "\n1" + ",2" * 15 + ","},
-            "has rows without a number",
+            "pixel column p has empty cells",
         ),
         (
             {"a.parquet": "PAR1"},
-            r"a\.parquet: is not a whole parquet file \(.*\): download it again\.$",
+            r"a\.parquet is truncated or is not a Parquet file \(.*\)\. Download it again\.$",
         ),
     ],
 )
@@ -110,12 +116,12 @@ def test_tables_that_cannot_be_read(tmp_path, files, message):
 def test_counted_columns_need_labels_in_the_first(tmp_path):
     rows = [",".join(map(str, range(17))), *[",".join(["7", *"1234" * 4])] * 3]
     (tmp_path / "own.csv").write_text("\n".join(rows))
-    with pytest.raises(ValueError, match="the first, for labels, has one value only"):
+    with pytest.raises(ValueError, match=r"first column .* has only one distinct value"):
         datasets.load("table", tmp_path)
     # As `np.savetxt` writes numbers.
     pixels, labels = np.arange(12 * 16).reshape(12, 16), np.arange(12) % 3
     np.savetxt(tmp_path / "own.csv", np.column_stack([pixels, labels]), delimiter=",")
-    with pytest.raises(ValueError, match="has 12 values and the last 3, so that these may be the"):
+    with pytest.raises(ValueError, match="has 12 distinct values, while the last column has 3"):
         datasets.load("table", tmp_path)
     np.savetxt(tmp_path / "own.csv", np.column_stack([labels, pixels]), delimiter=",")
     dataset = datasets.load("table", tmp_path)
@@ -159,7 +165,7 @@ def test_the_hubs_copies_in_parquet(tmp_path):
         assert dataset.test_images[:, 0, 0, 0].tolist() == [20, 21]
     write("other", 30)
     with pytest.raises(
-        ValueError, match=r"has tables in .*/other and in .*/plain_text: give one of"
+        ValueError, match=r"has tables in several folders: .*/other, .*/plain_text\. Pass one"
     ):
         datasets.load("table", tmp_path)
 
@@ -184,13 +190,15 @@ def test_labels_in_a_table_are_kept_as_they_are_written(tmp_path, labels, names,
     assert dataset.class_names == names and dataset.train_labels.tolist() == classes
     # An empty cell alone is a missing label.
     (tmp_path / "train.csv").write_text("\n".join(["label" + ",p" * 16, *rows, ",1" * 16]))
-    with pytest.raises(ValueError, match="1 rows have no label: add it, or remove them"):
+    with pytest.raises(ValueError, match=r"1 rows have no label. Add the labels, or remove these"):
         datasets.load("table", tmp_path)
 
 
 def test_one_image_a_class_is_too_few(tmp_path):
     np.savez(tmp_path / "own.npz", images=np.zeros((3, 4, 4), np.uint8), labels=[0, 1, 2])
-    with pytest.raises(ValueError, match="there are no test images, and none can be taken from 3"):
+    with pytest.raises(
+        ValueError, match=r"there are no test images, and none can be held out .* the 3"
+    ):
         datasets.load("npz", tmp_path)
 
 

@@ -152,9 +152,7 @@ def test_what_pillow_cannot_draw_is_no_image(tmp_path, write_folder, ending):
     write_folder(tmp_path)
     (tmp_path / "val" / "bee" / f"x{ending}").write_bytes(b"")
     _, note = datasets.load("folder", tmp_path).notes
-    assert note == (
-        f"{tmp_path}: not used: 1 files that Pillow does not read, as val/bee/x{ending}."
-    )
+    assert note == (f"{tmp_path}: skipped files in an unsupported format: val/bee/x{ending}.")
 
 
 def test_folders_of_domains(tmp_path, write_folder):
@@ -174,21 +172,21 @@ def test_imagenette_and_imagenet_are_told_from_other_sets(tmp_path, write_folder
     write_folder(tmp_path / "imagenette2-160", photographs.IMAGENETTE_CLASSES, train=1, val=1)
     assert datasets.load("imagenette", tmp_path).train_images.shape == (10, 32, 32, 3)
     assert datasets.load("imagenette-full", tmp_path / "imagenette2-160").num_classes == 10
-    with pytest.raises(ValueError, match="has 10 classes, ImageNet has 1000"):
+    with pytest.raises(ValueError, match="has 10 classes, but ImageNet has 1000"):
         datasets.load("imagenet", tmp_path / "imagenette2-160")
     write_folder(tmp_path / "other")
-    with pytest.raises(ValueError, match=r"has the classes ant, bee .*Imagenette has n01440764"):
+    with pytest.raises(ValueError, match=r"has the classes ant, bee, .*Imagenette has n01440764"):
         datasets.load("imagenette", tmp_path / "other")
-    with pytest.raises(ValueError, match="imagenet needs its files; no data_dir"):
+    with pytest.raises(ValueError, match="imagenet are required, but --data_dir is not set"):
         datasets.load("imagenet")
-    with pytest.raises(ValueError, match=r"fmnist: image_size is for .*, imagenette"):
+    with pytest.raises(ValueError, match=r"--image_size .* fmnist, only to .*, imagenette"):
         datasets.load("fmnist", image_size=32)
 
 
 def test_a_small_imagenette_is_not_enlarged_silently(tmp_path, write_folder):
     """That of 160 pixels is what is downloaded."""
     write_folder(tmp_path, photographs.IMAGENETTE_CLASSES, train=1, val=1, size=(160, 170))
-    said = "imagenette{}: photographs of 160 pixels are enlarged to 224; larger ones are at https://github"
+    said = "imagenette{}: images of 160 pixels are upscaled to 224. Higher resolutions are"
     (note,) = datasets.load("imagenette", tmp_path, image_size=224).notes
     assert note.startswith(said.format(""))
     (note,) = datasets.load("imagenette-full", tmp_path).notes
@@ -225,35 +223,35 @@ def test_npz_to_exact_pixels(tmp_path, keras):
     [
         ({"train_images": np.full((6, 5, 4), -1.0)}, "train_images is float64"),
         ({"train_labels": np.zeros((6, 10), int)}, r"train_labels is int64 \(6, 10\)"),
-        ({"test_labels": np.array([-1, 0])}, "test_labels must hold classes from 0"),
+        ({"test_labels": np.array([-1, 0])}, "test_labels contains the negative label -1"),
         (
             {"train_labels": np.array([0, 1])},
             r"train labels are int32 \(2,\), expected int32 \[6\]",
         ),
-        ({"train_labels": np.array([object()] * 6)}, "own.npz: cannot be used .*Python objects"),
-        ({"class_names": np.array(["a"])}, "train labels go from 0 to 2, expected 0 to 0"),
+        ({"train_labels": np.array([object()] * 6)}, "cannot be loaded .*Python objects"),
+        ({"class_names": np.array(["a"])}, "train labels range from 0 to 2, expected 0 to 0"),
     ],
 )
 def test_wrong_npz_is_named(tmp_path, change, message):
     np.savez(tmp_path / "own.npz", **(npz_arrays() | change))
-    with pytest.raises(ValueError, match=r"own\.npz: .*" + message.removeprefix("own.npz: ")):
+    with pytest.raises(ValueError, match=r"own\.npz:? .*" + message):
         datasets.load("npz", tmp_path)
 
 
 def test_damaged_and_missing_npz(tmp_path):
-    with pytest.raises(ValueError, match=r"has 0 .npz files"):
+    with pytest.raises(ValueError, match=r"exactly one .npz file, but .* contains 0"):
         datasets.load("npz", tmp_path)
     np.savez(tmp_path / "own.npz", **npz_arrays())
     whole = (tmp_path / "own.npz").read_bytes()
     (tmp_path / "own.npz").write_bytes(whole[:300])
-    with pytest.raises(ValueError, match=r"own\.npz: cannot be used"):
+    with pytest.raises(ValueError, match=r"own\.npz cannot be loaded"):
         datasets.load("npz", tmp_path)
     encrypted = bytearray(whole)
     for place in (encrypted.find(b"PK\x03\x04") + 6, encrypted.rfind(b"PK\x01\x02") + 8):
         encrypted[place] |= 1  # the flag of an encrypted member, in both of its headers
     (tmp_path / "own.npz").write_bytes(encrypted)
-    with pytest.raises(ValueError, match=r"own\.npz: cannot be used"):
+    with pytest.raises(ValueError, match=r"own\.npz cannot be loaded"):
         datasets.load("npz", tmp_path)
     np.savez(tmp_path / "own.npz", train_images=np.zeros((1, 2, 2), np.uint8))
-    with pytest.raises(ValueError, match="it has no train_labels, only train_images"):
+    with pytest.raises(ValueError, match="missing train_labels; its arrays are train_images"):
         datasets.load("npz", tmp_path)

@@ -263,18 +263,22 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
         (
             {f"{size}/{path}": label for path, label in FLAT.items() for size in ("100", "224")},
             {"a.csv": table(FLAT)},
-            r"a\.csv: there are several images 0000\.png: give the folder of those that are meant",
+            r"a\.csv lists 0000\.png, which matches several images\. Add the folder",
         ),
-        ({}, {"a.csv": "x"}, r"no images that Pillow reads .*, but a\.csv: --dataset=table reads"),
-        ({}, {"train/ant.tar": ""}, r"no images .*, but train/ant\.tar: unpack it"),
+        ({}, {"a.csv": "x"}, r"no images .* If a\.csv is a table .* --dataset=table"),
+        ({}, {"train/ant.tar": ""}, r"no images .* archive train/ant\.tar: unpack it"),
         (
             FLAT,
             {},
-            "its images lie in one folder, and nothing says what they show: move them into a",
+            "no labels were found, and the images are all in one folder. Move them into",
         ),
-        (FLAT, {"a.csv": "file,label\nx.png,ant"}, r"their labels \(a\.csv names none of them\)"),
-        (FLAT, {"labels.xlsx": ""}, r"a column label, their labels \(save labels\.xlsx as one\)"),
-        (PARTS, {}, "its images lie in photos_part_0, photos_part_1, and nothing says"),
+        (
+            FLAT,
+            {"a.csv": "file,label\nx.png,ant"},
+            r"named label\. a\.csv lists none of the images",
+        ),
+        (FLAT, {"labels.xlsx": ""}, r"named label\. .* save labels\.xlsx as CSV"),
+        (PARTS, {}, "no labels were found, and the images are in photos_part_0, photos_part_1"),
         (
             {
                 f"{part}/{kind}/0.png": "ant"
@@ -282,33 +286,33 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
                 for kind in ("images", "Masks")
             },
             {},
-            "has Masks, images, as sets for detection or segmentation",
+            "detection or segmentation dataset .folders Masks, images",
         ),
-        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"in val/ only, .* give .*val as data_dir"),
+        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"only in val/ .* pass --data_dir=.*val"),
         (
             several("train/{0}/{1}.png", "ant", "bee") | {"val/cow/0.png": "cow"},
             {},
-            "class 'cow' has no training images, but is in val/",
+            "class 'cow' is in val/ but has no training images",
         ),
         (
             FLAT,
             {"a.csv": table(FLAT).replace("0003.png,ant", "0003.png,")},
-            r"a\.csv: 1 of 10 images have no label, as 0003\.png: add it, or remove",
+            r"a\.csv: 1 of 10 images have no label, for example 0003\.png\. Add the labels, or remove",
         ),
         (
             FLAT,
             {"a.csv": table(FLAT).replace("0003.png,ant", "0003.png,ant|bee")},
-            r"a\.csv: has several labels for an image, as ant\|bee: each image needs one",
+            r"a\.csv has several labels for an image, for example ant\|bee\. .* one label per",
         ),
         (
             FLAT,
             {"a.csv": table(FLAT) + "\n0003.png,bee"},
-            r"a\.csv: 0003\.png has several labels \(ant, bee\): each image needs one",
+            r"a\.csv: 0003\.png has several labels \(ant, bee\), but each image must have exactly one",
         ),
         (
             FLAT,
             {"a.csv": table(FLAT).replace("0003.png,ant", '0003.png,"ant')},
-            r'a\.csv: a quotation mark is not closed, in the row 0003\.png,"ant: close it',
+            r'a\.csv has an unclosed quotation mark in the row 0003\.png,"ant\. Add the',
         ),
     ],
 )
@@ -327,20 +331,20 @@ def test_what_was_read_is_said(tmp_path):
     (tmp_path / "train/ant/x.png").symlink_to("/nowhere/x.png")
     (tmp_path / "train/ant/x.heic").write_bytes(b"")
     said = (
-        "10 training and 4 test images; 2 classes from the names of folders (ant 7, bee 7).",
-        "not used: 10 validation images beside those for testing, as val/ant/0.png.",
-        "not used: 1 test images without a label, as test/9.png.",
-        "not used: 1 links that lead nowhere, as train/ant/x.png.",
-        "not used: 1 files that Pillow does not read, as train/ant/x.heic.",
+        "10 training and 4 test images; 2 classes from the folder names (ant 7, bee 7).",
+        "skipped validation images, because test images exist: val/ant/0.png and 9 more.",
+        "skipped test images without a label: test/9.png.",
+        "skipped broken symbolic links: train/ant/x.png.",
+        "skipped files in an unsupported format: train/ant/x.heic.",
     )
     for name in ("folder", "folder-full"):
         notes = datasets.load(name, tmp_path).notes
         assert notes[: len(said)] == tuple(f"{tmp_path}: {line}" for line in said)
     write(tmp_path / "listed", FLAT, {"a.csv": table(FLAT) + "\n0011.png,ant"})
     assert datasets.load("folder", tmp_path / "listed").notes[:2] == (
-        f"{tmp_path}/listed: 8 training and 2 test images, 20% of each class, the same in every run; 2 "
+        f"{tmp_path}/listed: 8 training and 2 test images (20% of each class, the same in every run); 2 "
         "classes from a.csv, column label (ant 5, bee 5).",
-        f"{tmp_path}/listed/a.csv: lists 1 images that are not there, as 0011.png.",
+        f"{tmp_path}/listed/a.csv lists 1 images that were not found, for example 0011.png.",
     )
 
 
@@ -350,7 +354,7 @@ def test_a_file_in_a_code_page_is_noted(tmp_path):
     (tmp_path / "a.csv").write_bytes(table(FLAT).replace("ant", "K\u00e4fer").encode("cp1252"))
     dataset = datasets.load("folder", tmp_path)
     assert dataset.class_names == ("K\u00e4fer", "bee")
-    assert "is not in UTF-8, and read as of western Windows: save it in" in dataset.notes[1]
+    assert "is not valid UTF-8 and was decoded as Windows-1252. If the label" in dataset.notes[1]
 
 
 def test_images_are_by_class_and_then_by_name(tmp_path):
@@ -414,9 +418,7 @@ def check_imagenet(root):
 
 
 def test_imagenet_validation_images_with_the_development_kit(imagenet):
-    message = (
-        r"val: ILSVRC2012_val_00000001\.JPEG and others are in no class's folder: unpack ILSVRC"
-    )
+    message = r"val: no labels were found .* ILSVRC2012_val_00000001\.JPEG\. Unpack ILSVRC"
     with pytest.raises(ValueError, match=message):
         datasets.load("folder-full", imagenet)
     data = imagenet / "ILSVRC2012_devkit_t12" / "data"
@@ -429,7 +431,7 @@ def test_imagenet_validation_images_with_the_development_kit(imagenet):
     truth.write_text("2\n3\n1\n2\n")
     check_imagenet(imagenet)
     truth.unlink()
-    with pytest.raises(ValueError, match=r"data: cannot be read \(.*truth\.txt.*: unpack ILSVRC"):
+    with pytest.raises(ValueError, match=r"data cannot be read \(.*truth\.txt.*\. Unpack ILSVRC"):
         datasets.load("folder", imagenet)
 
 
@@ -438,7 +440,7 @@ def test_imagenet_validation_images_as_on_kaggle(tmp_path, imagenet):
     lines += [f"ILSVRC2012_val_0000000{k},{WNIDS[y]} 1 2 3 4 " for k, y in ((4, 2), (2, 0), (1, 2))]
     (tmp_path / "LOC_val_solution.csv").write_text("\n".join([*lines, ""]))
     with pytest.raises(
-        ValueError, match=r"val: ILSVRC2012_val_00000003\.JPEG and others are in no"
+        ValueError, match=r"val: no labels were found .* ILSVRC2012_val_00000003\.JPEG"
     ):
         datasets.load("folder", imagenet)
     lines += [f"ILSVRC2012_val_00000003,{WNIDS[1]} 85 1 499 272 {WNIDS[1]} 5 6 7 8 "]

@@ -50,20 +50,20 @@ def test_half_prepared_tfds_sets(tfds_dir, tmp_path):
     whole = tfds_dir / "cifar10" / "3.0.2"
     broken = tmp_path / "a" / "cifar10" / "incomplete.X1_3.0.2"
     broken.mkdir(parents=True)
-    with pytest.raises(ValueError, match=r"incomplete.X1_3.0.2: the preparation .* broken off"):
+    with pytest.raises(ValueError, match=r"incomplete.X1_3.0.2: the preparation .* interrupted"):
         datasets.load("cifar10", tmp_path / "a")
 
     shard = "cifar10-train.array_record-00000-of-00001"
     folder = tmp_path / "b" / "cifar10" / "3.0.2"
     for damage, message in (
-        (lambda: (folder / shard).unlink(), shard + ": is missing or damaged"),
+        (lambda: (folder / shard).unlink(), shard + " is missing or corrupt"),
         (
             lambda: (folder / shard).write_bytes((whole / shard).read_bytes()[:60_000]),
-            shard + ": is missing or damaged",
+            shard + " is missing or corrupt",
         ),
         (
             lambda: shutil.copy(whole / "cifar10-test.array_record-00000-of-00001", folder / shard),
-            shard + ": holds 10 records, expected 40",
+            shard + " contains 10 records, expected 40",
         ),
         (
             lambda: (folder / "dataset_info.json").write_text("{"),
@@ -79,7 +79,7 @@ def test_half_prepared_tfds_sets(tfds_dir, tmp_path):
             lambda: (folder / "dataset_info.json").write_text(
                 (whole / "dataset_info.json").read_text().replace('"array_record"', '"riegeli"')
             ),
-            "is in the format riegeli, which needs TensorFlow",
+            "is in the format riegeli, which is not supported",
         ),
     ):
         shutil.rmtree(tmp_path / "b", ignore_errors=True)
@@ -127,10 +127,14 @@ def test_sets_in_the_default_format_of_tfds(tmp_path, write_tfds, shards):
     whole, count = last.read_bytes(), 12 // shards
     for content in (whole[:-1], whole[:-5000], whole[: len(whole) // 2]):
         last.write_bytes(content)
-        with pytest.raises(ValueError, match=rf"{last.name}: holds \d+ records, expected {count}"):
+        with pytest.raises(
+            ValueError, match=rf"{last.name} contains \d+ records, expected {count}"
+        ):
             datasets.load("cifar10", tmp_path)
     last.unlink()
-    with pytest.raises(ValueError, match=rf"{last.name}: is missing or damaged .*: remove the set"):
+    with pytest.raises(
+        ValueError, match=rf"{last.name} is missing or corrupt .* Delete the prepared"
+    ):
         datasets.load("cifar10", tmp_path)
 
 
@@ -142,8 +146,8 @@ def test_a_fault_of_the_library_is_no_fault_of_the_set(tfds_dir, monkeypatch):
 
     monkeypatch.setattr(tfds, "builder_from_directory", fail)
     message = (
-        r"3\.0\.2: cannot be read: tensorflow-datasets [\d.]+ and protobuf [\d.]+ do not work together "
-        r"\('Field.* 'label'\); the dataset is not damaged: run `pip install --upgrade tensorflow"
+        r"3\.0\.2 cannot be read: tensorflow-datasets [\d.]+ and protobuf [\d.]+ are incompatible "
+        r"\('Field.* 'label'\)\. The dataset is not corrupt\. Run `pip install --upgrade tensorflow"
     )
     with pytest.raises(ValueError, match=message):
         datasets.load("cifar10", tfds_dir)
@@ -155,7 +159,7 @@ def test_a_fault_of_the_library_is_no_fault_of_the_set(tfds_dir, monkeypatch):
 def test_a_missing_reader_of_records_is_named(tfds_dir, monkeypatch):
     monkeypatch.setitem(sys.modules, "array_record.python.array_record_data_source", None)
     with pytest.raises(
-        ValueError, match=r"needs the package array_record .*`pip install array_rec"
+        ValueError, match=r"requires the package array_record .*`pip install array_rec"
     ):
         datasets.load("cifar10", tfds_dir)
 
@@ -218,34 +222,37 @@ def edit(file, old, new):
         # What a broken copy, or a preparation that was broken off, leaves behind.
         (
             lambda f: (f / "cifar10-train.array_record-00001-of-00002").unlink(),
-            r"train\.array_record-00001-of-00002: is missing or damaged",
+            r"train\.array_record-00001-of-00002 is missing or corrupt",
         ),
         (
             lambda f: (f / "cifar10-test.array_record-00000-of-00002").write_bytes(b""),
-            r"test\.array_record-00000-of-00002: is missing or damaged",
+            r"test\.array_record-00000-of-00002 is missing or corrupt",
         ),
-        (lambda f: (f / "dataset_info.json").unlink(), r"1\.0\.0: lacks dataset_info\.json"),
-        (lambda f: (f / "features.json").unlink(), r"1\.0\.0: is not a dataset prepared by TFDS"),
+        (
+            lambda f: (f / "dataset_info.json").unlink(),
+            r"1\.0\.0 is incomplete: dataset_info\.json is missing",
+        ),
+        (lambda f: (f / "features.json").unlink(), r"1\.0\.0 is not a dataset prepared by TFDS"),
         (
             lambda f: f.rename(f.with_name("incomplete.A1B2C3_1.0.0")),
-            r"incomplete\.A1B2C3_1\.0\.0: the preparation of this set was broken off",
+            r"incomplete\.A1B2C3_1\.0\.0: the preparation of this dataset was interrupted",
         ),
         # What dataset_info.json states is not what is there.
         (
             lambda f: edit(f / "dataset_info.json", '["6", "6"]', '["6", "7"]'),
-            r"train\.array_record-00001-of-00002: holds 6 records, expected 7",
+            r"train\.array_record-00001-of-00002 contains 6 records, expected 7",
         ),
         (
             lambda f: edit(f / "dataset_info.json", '["6", "6"]', '["6", "5"]'),
-            r"train\.array_record-00001-of-00002: holds 6 records, expected 5",
+            r"train\.array_record-00001-of-00002 contains 6 records, expected 5",
         ),
         (
             lambda f: edit(f / "dataset_info.json", '["6", "6"]', '["12"]'),
-            r"train\.array_record-00000-of-00001: is missing or damaged",
+            r"train\.array_record-00000-of-00001 is missing or corrupt",
         ),
         (
             lambda f: edit(f / "dataset_info.json", '"cifar10"', '"svhn_cropped"'),
-            r"holds the set svhn_cropped and not cifar10",
+            r"contains the dataset svhn_cropped, not cifar10",
         ),
     ],
 )
@@ -262,11 +269,13 @@ def test_records_of_another_kind_are_named(tmp_path, write_tfds):
     splits = {"train": samples(5, (32, 32, 3), 10), "test": samples(4, (32, 32, 3), 10)}
     splits["train"][3] = (splits["train"][3][0], 10)
     write_tfds(tmp_path / "a", "cifar10", splits, list("abcdefghij"), (32, 32, 3))
-    with pytest.raises(ValueError, match=r"train record 3: label 10, expected 0 to 9"):
+    with pytest.raises(ValueError, match=r"train record 3 has label 10, expected 0 to 9"):
         datasets.load("cifar10", tmp_path / "a")
     splits["train"][3] = (splits["train"][3][0][:30], 1)
     write_tfds(tmp_path / "b", "cifar10", splits, list("abcdefghij"), (32, 32, 3))
-    with pytest.raises(ValueError, match=r"record 3: has the shape \(30, 32, 3\), others have"):
+    with pytest.raises(
+        ValueError, match=r"record 3 has the shape \(30, 32, 3\), but other images have"
+    ):
         datasets.load("cifar10", tmp_path / "b")
 
 
