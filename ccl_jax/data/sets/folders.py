@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax.data import _splits
 from ccl_jax.data.dataset import TEST_PART, Origins, drawn_for_test
-from ccl_jax.data.sets import _annotations, arrays, imagenet, reading
+from ccl_jax.data.sets import _annotations, _imagenette, arrays, imagenet, reading
 from ccl_jax.data.sets.stock import File, Stock, composed, take_stock
 
 _SHOWN = 20  # Classes whose numbers of images are said.
@@ -244,6 +244,10 @@ def find_all(
             "Pass a folder with image files."
         )
     place = {name: k for k, name in enumerate(classes)}
+    if set(classes) == set(
+        _imagenette.CLASS_NAMES.values()
+    ):  # Its folders are named by WordNet IDs.
+        place |= {folder: place[name] for folder, name in _imagenette.CLASS_NAMES.items()}
     innermost = lambda image: reversed(composed(image.folder).split("/"))
     names = {
         image: next(filter(place.__contains__, innermost(image)), "") for image in stock.images

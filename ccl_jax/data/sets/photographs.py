@@ -18,7 +18,7 @@ from ccl_jax.data.datasets import (
 )
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.images import decode, reading_notes
-from ccl_jax.data.sets import folders, reading
+from ccl_jax.data.sets import _imagenette, folders, reading
 from ccl_jax.data.sets.stock import is_image
 from ccl_jax.data.sets.tfds import prepared
 
@@ -27,12 +27,8 @@ AnyKind = Dataset | StreamedDataset
 IMAGENET_MEAN, IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 """Of ImageNet's training pixels; the custom for all sets of photographs."""
 
-IMAGENETTE_CLASSES = (
-    *("n01440764", "n02102040", "n02979186", "n03000684", "n03028079"),
-    *("n03394916", "n03417042", "n03425413", "n03445777", "n03888257"),
-)
-"""Imagenette's classes, as in WordNet: tench, English springer, cassette player, chain saw, church,
-French horn, garbage truck, gas pump, golf ball, parachute."""
+IMAGENETTE_CLASSES = tuple(_imagenette.CLASS_NAMES)
+"""The WordNet IDs of Imagenette's classes, which are the names of its folders."""
 
 IMAGENETTE_SIZES = (9_469, 3_925)  # Of its second version.
 
@@ -66,7 +62,7 @@ def load_imagenette(request: Request) -> AnyKind:
             f"..., but Imagenette has {', '.join(IMAGENETTE_CLASSES[:3])}, ... For other images, "
             "pass --dataset=folder."
         )
-    dataset = _make(request, *found)
+    dataset = _make(request, found[0], found[1], tuple(_imagenette.CLASS_NAMES.values()))
     with contextlib.suppress(OSError, ValueError):  # A stream may have images that cannot be read.
         have, shown = min(decode(found[0].read(0)).shape[:2]), dataset.image_shape[0]
         if have in (160, 320) and have < shown:  # One of the small versions.

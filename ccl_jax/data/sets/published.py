@@ -7,7 +7,7 @@ import numpy as np
 
 from ccl_jax.data.datasets import Dataset, StreamedDataset, TfdsName
 from ccl_jax.data.fetch import File
-from ccl_jax.data.sets import idx, records
+from ccl_jax.data.sets import _imagenette, idx, records
 from ccl_jax.data.sets.declaration import Edition, Published, declare
 
 
@@ -172,9 +172,14 @@ NUMBERS = tuple(map(str, range(100)))
 
 
 def names_like(dataset: Dataset | StreamedDataset, others: Sequence[str]) -> tuple[str, ...]:
-    """What a set's classes are called where others are listed: `NUMBERS` if those are, for CIFAR-100.
+    """Returns a dataset's class names in the convention that `others` use.
 
-    A set that was joined of several has " + " between their names.
+    Older runs name the classes of CIFAR-100 by `NUMBERS` and those of Imagenette by WordNet IDs, as
+    Imagenette's folders do. A dataset that was joined from several has " + " between their names.
     """
-    numbered = "cifar100" in dataset.name.split(" + ") and set(others) == set(NUMBERS)
+    names = dataset.name.split(" + ")
+    if set(others) == set(_imagenette.CLASS_NAMES) and {"imagenette", "imagenette-full"} & {*names}:
+        ids = {name: wordnet_id for wordnet_id, name in _imagenette.CLASS_NAMES.items()}
+        return tuple(ids.get(name, name) for name in dataset.class_names)
+    numbered = "cifar100" in names and set(others) == set(NUMBERS)
     return NUMBERS if numbered else tuple(dataset.class_names)

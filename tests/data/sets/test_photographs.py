@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.data import datasets, images
+from ccl_jax.data import datasets, heterogeneity, images
 from ccl_jax.data.dataset import StreamedDataset
-from ccl_jax.data.sets import photographs, reading
+from ccl_jax.data.sets import folders, photographs, published, reading
 
 
 def test_folder_in_memory_to_exact_pixels(tmp_path, write_folder):
@@ -181,6 +181,24 @@ def test_imagenette_and_imagenet_are_told_from_other_sets(tmp_path, write_folder
         datasets.load("imagenet")
     with pytest.raises(ValueError, match=r"--image_size .* fmnist, only to .*, imagenette"):
         datasets.load("fmnist", image_size=32)
+
+
+def test_imagenette_has_readable_class_names_and_still_matches_wordnet_ids(tmp_path, write_folder):
+    """Stored runs and folders of images name the classes by their WordNet IDs."""
+    ids = photographs.IMAGENETTE_CLASSES
+    write_folder(tmp_path, ids, train=1, val=1)
+    for name in ("imagenette-full", "imagenette"):
+        dataset = datasets.load(name, tmp_path)
+        assert dataset.class_names[::3] == ("tench", "chain saw", "garbage truck", "parachute")
+        assert published.names_like(dataset, ids) == ids
+        assert published.names_like(dataset, dataset.class_names) == dataset.class_names
+    for classes in (ids, dataset.class_names):
+        found, known, _ = folders.find_all(tmp_path / "val", classes)
+        assert known and found.labels.tolist() == list(range(10))
+        assert [path.parent.name for path in found.paths] == list(ids)
+    as_folder = datasets.load("folder", tmp_path)
+    for pair in ([dataset, as_folder], [as_folder, dataset]):
+        assert heterogeneity.join(pair)[0].train_labels.tolist() == list(range(10)) * 2
 
 
 def test_a_small_imagenette_is_not_enlarged_silently(tmp_path, write_folder):
