@@ -188,7 +188,9 @@ def load(
     if place is not None and not place.exists():
         # Where the parent is missing, too, the path has a typing error, as a rule.
         if not (allowed and source.download and place.parent.is_dir()):
-            raise ValueError(f"--data_dir={place} does not exist. Check the path.")
+            raise ValueError(
+                f"The dataset path {place} does not exist. Check --data_dir or --domain."
+            )
         place.mkdir(exist_ok=True)
     request = Request(
         *(name, place, image_size, verify_checksums),

@@ -355,7 +355,7 @@ def test_into_data_dir(server, cifar10, tmp_path):
         (tmp_path / f"new/weather/{name}.csv").write_text("day,degrees\n1,20\n")
     check_cifar10(datasets.load("cifar10", tmp_path / "new", progress=False))
     check_cifar10(datasets.load("cifar10", tmp_path / "new", download=False))
-    with pytest.raises(ValueError, match=r"--data_dir=.*absent/new does not exist"):
+    with pytest.raises(ValueError, match=r"path .*absent/new does not exist"):
         datasets.load("cifar10", tmp_path / "absent/new")
     # CIFAR-100 goes beside it, but not beside what may be CIFAR-100 in another form.
     server.faults = [status(404)] * 2
@@ -485,7 +485,7 @@ def test_many_at_the_same_time_download_once(server, cifar10, tmp_path):
 def test_switched_off(server, cifar10, monkeypatch, tmp_path):
     with pytest.raises(ValueError, match="--data_dir is not set"):
         datasets.load("cifar10", download=False)
-    with pytest.raises(ValueError, match=r"--data_dir=.*new does not exist"):
+    with pytest.raises(ValueError, match=r"path .*new does not exist"):
         datasets.load("cifar10", tmp_path / "new", download=False)
     monkeypatch.setenv("CCL_DOWNLOAD", "0")
     with pytest.raises(ValueError, match="--data_dir is not set"):

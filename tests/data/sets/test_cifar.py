@@ -140,7 +140,7 @@ def test_damaged_archives(tmp_path, write_tar, cifar10):
 def test_missing_files(tmp_path):
     with pytest.raises(ValueError, match="--data_dir is not set"):
         datasets.load("cifar10")
-    with pytest.raises(ValueError, match=r"--data_dir=.*nowhere does not exist"):
+    with pytest.raises(ValueError, match=r"path .*nowhere does not exist"):
         datasets.load("cifar10", tmp_path / "nowhere")
     with pytest.raises(
         ValueError, match=r"requires cifar-10-binary\.tar\.gz or .* contains neither\. Pass"
