@@ -121,7 +121,7 @@ def test_lists(capsys, tmp_path):
     assert "first_three" in out and out.count("\n") == len(catalogue.names())
     assert command.main(["study", "--study=main_table", "--list", f"--results={tmp_path}"]) == 0
     out = capsys.readouterr().out
-    assert out.count("(tuning)") == 24 and "and then 240 runs" in out
+    assert out.count("(tuning)") == 24 and "followed by 240 runs" in out
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from tests.support.studies import SMALL
         ("epochs = 2", "epochs = 2.5", "epochs is 2.5; it must be a whole number"),
         ("epochs = 2", "epochs = 0", "epochs is 0; it must be at least 1"),
         ("epochs = 2", "seed = 2", "unknown key of settings 'seed'"),
-        ("seeds = [0, 1]", "seeds = []", "seeds are []"),
+        ("seeds = [0, 1]", "seeds = []", "seeds must be a non-empty list of integers, but is []"),
         # What only a run would find, after those before it.
         (
             '"plain" = { algorithm = "dsgdm-n" }',
@@ -50,7 +50,7 @@ from tests.support.studies import SMALL
         (
             "[data.digits.settings]",
             "[data.digits]\nmain = 3\n[data.digits.settings]",
-            "main of data.digits is 3",
+            "main in data.digits must have type str, but is 3",
         ),
         ("seeds = [0, 1]", 'seeds = [0]\nagainst = { ccl = "x" }', "unknown method 'x'"),
         ("seeds = [0, 1]", "seeds = 3", "seeds in the study must have type list, but is 3"),
