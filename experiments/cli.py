@@ -11,7 +11,7 @@ from absl import flags
 
 from ccl_jax import compat, launcher, settings
 from ccl_jax.devices import hosts
-from ccl_jax.runs import console, preparation, trackers
+from ccl_jax.runs import _resume, console, preparation, trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from experiments import slurm
@@ -48,7 +48,14 @@ def run_main(
             from experiments import presets  # Only who asks for one pays for loading it.
 
             preset = presets.load(values.preset, defaults.dataset)
+            if values.preset == "quick":
+                preset = presets._adapt_quick(preset, found)
             found, given = presets.override(preset, found), given | preset.keys()
+        if found.get("resume"):
+            stored = _stored_settings(found.get("workdir"), defaults)
+            # The saved settings also win over a preset, whose values may have changed since.
+            found |= {name: value for name, value in stored.items() if name not in asked}
+            asked, given = asked | stored.keys(), given | stored.keys()
         config = dataclasses.replace(defaults, **found)
         if config.has_own_data and "batch_size" not in given:
             config = config.replace(batch_size=0)
@@ -68,11 +75,20 @@ def run_main(
         )
         if joined and config.workdir is None:
             raise ValueError(
-                "several processes need one --workdir, a directory that all of them see"
+                "a run with several processes requires a --workdir that all of them can read"
             )
         main(config, given)
 
     return guard(body)
+
+
+def _stored_settings(workdir: str | None, defaults: Config) -> dict[str, Any]:
+    """Returns the saved settings of the run that `--resume` continues."""
+    if workdir is not None:
+        return _resume.stored_settings(Path(workdir), defaults)
+    recent = _resume.most_recent_run()
+    hint = f"To continue the most recent run, pass --workdir={recent}." if recent else ""
+    raise ValueError(f"--resume requires --workdir, the directory of the run to continue. {hint}")
 
 
 def _submit(config: Config, values: flags.FlagValues) -> None:
@@ -96,7 +112,7 @@ def define(defaults: Config) -> flags.FlagValues:
     flags.DEFINE_bool("helpfull", False, "show all flags", flag_values=values)
     values.define_texts(
         flagfile="read flags from this file",
-        preset="a published setting",
+        preset="quick, or a published setting",
         slurm='submit the run to Slurm with these options of sbatch: "--gpus=1"',
     )
     define_settings(values, defaults, [field.name for field in dataclasses.fields(defaults)])
@@ -149,11 +165,11 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     for field in dataclasses.fields(defaults):
         if full or field.name in _COMMON:
             groups.setdefault(field.metadata["group"], []).append(field.name)
-    groups["Files of your own"], groups["Cluster"] = ["extension"], ["slurm"]
+    groups["Extensions"], groups["Cluster"] = ["extension"], ["slurm"]
     parts = [textwrap.dedent(description or "").strip()]
     parts += [f"{group}:\n{flag_list(values, names)}" for group, names in groups.items()]
     last = f"""\
-Defaults are in brackets. Those that are True are switched off by --noNAME.
---preset=quick gives a first curve; {" ".join(launcher.words("presets"))} lists published settings.
---flagfile=FILE reads flags from a file, one a line. A flag beside a preset wins."""
+Defaults are in brackets. --noNAME turns off a flag whose default is True.
+--preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists published settings.
+--flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset."""
     return "\n\n".join([*parts, last if full else f"--helpfull shows all flags.\n{last}"])

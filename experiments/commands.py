@@ -40,11 +40,11 @@ _REPEATED = "; repeat this option to specify a list of values"
 
 # What to do where the system refuses something.
 _REMEDIES = {
-    errno.ENOSPC: "make room on that disk, or choose a place on another",
-    errno.EROFS: "choose a place that can be written to",
-    errno.EACCES: "change its permissions, or choose another place",
-    errno.ENOENT: "check the path, and that the current folder is still there",
-    errno.EMFILE: "raise the limit of open files by `ulimit -n`",
+    errno.ENOSPC: "free some space on that disk, or choose a path on another one",
+    errno.EROFS: "choose a writable path",
+    errno.EACCES: "change its permissions, or choose another path",
+    errno.ENOENT: "check the path, and that the current directory still exists",
+    errno.EMFILE: "raise the limit on open files with `ulimit -n`",
 }
 
 
@@ -69,7 +69,9 @@ class FlagValues(flags.FlagValues):
                 continue
             file = Path(text if given else next(words, "")).expanduser()
             if file in above:
-                raise flags.Error(f"the flag file {file} names itself, or a file that names it")
+                raise flags.Error(
+                    f"the flag file {file} includes itself, directly or through another flag file"
+                )
             found += self.read_flags_from_files(_read(file), above=(*above, file))
         return found
 
@@ -126,11 +128,11 @@ def parse(
         known |= {f"no{name}": "" for name in values if values[name].boolean}
         meant = nearest(error.flagname, known)
         every = "--helpfull" if "helpfull" in values else "--help"
-        hint = f"did you mean --{meant}?" if meant else f"{every} lists all"
+        hint = f"did you mean --{meant}?" if meant else f"{every} lists all flags"
         raise flags.Error(f"Unknown command line flag {error.flagname!r}; {hint}") from None
     if rest and not others:
         directory = "run" in values and values["run"].value is None and rest[0][:1] != "-"
-        hint = f"did you mean --run={rest[0]}?" if directory else "flags are --name=value"
+        hint = f"did you mean --run={rest[0]}?" if directory else "write flags as --name=value"
         raise ValueError(f"{rest[0]!r} is not a flag; {hint}")
     for flag in map(values.__getitem__, values):
         if isinstance(flag.value, str):
@@ -147,7 +149,7 @@ def parse(
 def define_common(values: flags.FlagValues) -> None:
     """Adds the flags that every main has."""
     flags.DEFINE_bool("help", False, "show this help", short_name="h", flag_values=values)
-    text = "Python file that registers methods, models, metrics ... of your own"
+    text = "Python file that registers your own methods, models or metrics; repeatable"
     flags.DEFINE_multi_string("extension", [], text, flag_values=values)
 
 
@@ -196,9 +198,12 @@ def guard(body: Callable[[], None]) -> int:
         except OSError as error:
             return _complain(refusal(error), 1)
         except Stopped as stopped:
-            return _complain(stopped, 128 + stopped.signal, everywhere=True)
+            print(stopped, file=sys.stderr)
+            return 128 + stopped.signal
         except KeyboardInterrupt:
-            return _complain("interrupted", 130)
+            print("Interrupted.", file=sys.stderr)
+            hosts.leave(130)
+            return 130
         except Exception as error:
             if (line := lacking(error) or extensions.blame(error)) is None:
                 if hosts.count() > 1:
@@ -222,8 +227,8 @@ def lacking(error: Exception) -> str | None:
     text = " ".join(str(error).split())
     if isinstance(error, MemoryError) or _OUT_OF_MEMORY.search(text):
         return (
-            f"not enough memory ({text[:300] or 'it is all used'}); take fewer agents, a smaller model "
-            "or batch, or a shorter delay of --straggle, for which models are remembered"
+            f"not enough memory ({text[:300] or 'allocation failed'}); use fewer --agents, a smaller "
+            "--model or --batch_size, or a shorter delay in --straggle, which stores past models"
         )
     # JAX says it once of a list of platforms, and then goes on with those before the missing one.
     if "Unable to initialize backend" not in text:
@@ -232,10 +237,10 @@ def lacking(error: Exception) -> str | None:
             return None
         # Which exception it is depends on the device, and on whether Python checks assertions.
         except Exception as missing:
-            text = " ".join(str(missing).split()) or "no such device is here"
+            text = " ".join(str(missing).split()) or "no such device was found"
     return (
         f"JAX cannot start with JAX_PLATFORMS={os.environ.get('JAX_PLATFORMS')}: {text}; set "
-        "JAX_PLATFORMS=cpu for the processor, or unset it for the best device that JAX finds"
+        "JAX_PLATFORMS=cpu to use the CPU, or unset it to let JAX choose the device"
     )
 
 

@@ -1,14 +1,15 @@
-"""Compares runs: a table, a figure of their curves, and all metrics in a CSV file.
+"""Compares runs: prints a table, draws their accuracy curves, and writes all metrics to a CSV file.
 
     python -m experiments.compare runs/a runs/b runs/c --output=comparison.csv
 
-A directory of several runs, such as a comparison by experiments.digits, stands for all of them. Runs may
-be unfinished. The CSV file has a row per run and epoch, with every metric and the settings that differ,
-as config.lr. The figure, beside it, has the epochs at which all runs were evaluated.
+A directory that holds several runs, such as a comparison by experiments.digits, stands for all of them.
+Runs may be unfinished. The CSV file has one row per run and epoch, with every metric and with the
+settings that differ, in columns such as config.lr. The figure is written next to it and shows the
+epochs at which all runs were evaluated.
 
-Runs that differ only in their seed share a row and a curve; their averages are in comparison-mean.csv.
-Seeds that diverged or are still training are left out of them, unless all are. Differences between such
-groups are paired by seed, with 95% intervals.
+Runs that differ only in their seed share a row and a curve, and their averages are written to
+comparison-mean.csv. Averages omit seeds that diverged or are still training, unless none has finished.
+Differences between such groups are paired by seed and have 95% intervals.
 """
 
 import contextlib
@@ -27,11 +28,10 @@ from absl import flags
 
 from ccl_jax import plots
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import curves, sites, summary
+from ccl_jax.runs import _resume, curves, sites, summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
-from ccl_jax.runs.sweep import METHODS_FILE
 from ccl_jax.settings import OUTPUT
 from experiments import commands, csv_files
 from experiments.commands import FlagValues
@@ -81,11 +81,11 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
     found: dict[Path, Path] = {}
     for given in map(Path, paths):
         # One run, or those of a comparison, of seeds, or of both.
-        places = ["."] if (given / "config.json").exists() else ["*", "*/*"]
+        places = [".", "baseline"] if (given / "config.json").exists() else ["*", "*/*"]
         below = [file.parent for place in places for file in given.glob(f"{place}/config.json")]
         for path in _in_order(given, below) or [given]:
             if path.resolve() in found:
-                raise ValueError(f"{path} is given twice; give each run once")
+                raise ValueError(f"{path} is listed twice; pass each run once")
             found[path.resolve()] = path
     runs = []
     for (whole, path), name in zip(found.items(), shortest_ends(list(found)), strict=True):
@@ -97,9 +97,7 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
 
 def _in_order(workdir: Path, runs: Sequence[Path]) -> list[Path]:
     """Sorts the runs in a directory as the command that trained them did, otherwise by name."""
-    folders = []
-    with contextlib.suppress(OSError, ValueError, KeyError):
-        folders = RunDirectory(workdir).read_json(METHODS_FILE)["folders"]
+    folders = _resume.read_sweep(workdir).get("methods", [])
 
     def position(run: Path) -> int:
         known = (k for k, folder in enumerate(folders) if run.is_relative_to(workdir / folder))
@@ -121,7 +119,7 @@ def _read(directory: RunDirectory, name: str) -> Compared:
     except FileNotFoundError:
         rows, ended = [], {}
     except ValueError as error:
-        raise ValueError(f"{directory.path} is damaged ({error}); leave it out") from error
+        raise ValueError(f"{directory.path} is damaged ({error}); omit it") from error
     status = f"{rows[-1]['epoch'] if rows else 0} of {settings['epochs']} epochs"
     if ended.get("epochs") == settings["epochs"]:
         status = "done"
@@ -295,24 +293,32 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(commands.page(__doc__, values))
             return
         if not given:
-            raise ValueError("give the directories of runs, as runs/a runs/b; --help tells more")
+            raise ValueError(
+                "no runs were passed; list their directories, for example runs/a runs/b"
+            )
         output = commands.output(values.output)
         means, figure = output.with_stem(f"{output.stem}-mean"), output.with_suffix(".png")
         if figure == output:
-            raise ValueError(f"output is {output}, where the figure goes; give a name with .csv")
+            raise ValueError(
+                f"output is {output}, which is the name of the figure; pass a name that ends in .csv"
+            )
         runs = read(given)
         for file, table_there in ((output, output), (means, means), (figure, output)):
             ours = table_there.exists() and table_there.read_bytes().startswith(b"run,status,")
             if file.exists() and not ours:
                 raise ValueError(
-                    f"{file} is there, and no comparison made it; give another name by --output=FILE.csv"
+                    f"{file} exists and is not from a comparison; choose another --output=FILE.csv"
                 )
         if not values["output"].present:
             _keep_other_comparison(runs, output, (output, means, figure))
         write_csv(runs, output)
         print(table(runs))
-        with plots.attempt(figure):
-            print(f"accuracy against {draw(runs, figure)}: {figure}")
+        if any(run.last("local_accuracy_mean") is not None for run in runs):
+            with plots.attempt(figure):
+                print(f"accuracy against {draw(runs, figure)}: {figure}")
+        else:
+            figure.unlink(missing_ok=True)  # Of an earlier comparison.
+            print("note: No run has been evaluated yet, so there is no figure.", file=sys.stderr)
         print(f"all metrics: {output}")
         groups = by_seed(runs)
         if len(groups) < len(runs):

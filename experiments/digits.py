@@ -27,7 +27,7 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
         is_default = lambda name: getattr(config, name) == getattr(DEFAULTS, name)
         free = set(filter(is_default, own_images.CHOSEN - given))
         config, dataset = own_images.fit(config, free)
-    if "algorithm" in given:
+    if "algorithm" in given or config.baseline:
         sweep.main(config, given, dataset)
     else:
         compare(config, given, dataset)
@@ -47,8 +47,8 @@ def compare(
     }
     if len({each.label for each in contestants.values()}) < 3:
         raise ValueError(
-            "a comparison has CCL beside the methods alone, and its losses are off: give one a weight, "
-            "or --algorithm for a single run"
+            "The comparison includes CCL, but the weights of all feature losses are 0. Set --lambda_m "
+            "or --lambda_d above 0, or pass --algorithm to train a single method."
         )
     sweep.finish(config, *sweep.compare(config, contestants, dataset))
 

@@ -1,14 +1,14 @@
-"""Lists presets: a quick one, and published settings.
+"""Lists the presets: a quick one, and published settings.
 
-    python -m experiments.cifar10 --preset=quick                   # a first curve within minutes
+    python -m experiments.cifar10 --preset=quick                   # with and without CCL, in minutes
     python -m experiments.presets                                  # all names
-    python -m experiments.presets --preset=cifar10/ring16/0.1      # what it sets, and what it costs
+    python -m experiments.presets --preset=cifar10/ring16/0.1      # its settings and its cost
     python -m experiments.cifar10 --preset=ring16/0.1 --data_dir=DIR
     python -m experiments.fmnist --preset=dpa2026/fmnist-ring16-0.1/qg-dsgdm --data_dir=DIR
 
-DATASET/GRAPH/ALPHA is CCL as published (arXiv:2310.15890): five datasets with their networks, on the
-authors' four graphs, at two alphas. PAPER/EXPERIMENT/METHOD is a run of another paper, shown with its
-published accuracy: dpa2026 is arXiv:2611.16871. Flags beside --preset win.
+DATASET/GRAPH/ALPHA is CCL as published (arXiv:2310.15890): five datasets with their models, on the
+authors' four graphs, at two values of alpha. PAPER/EXPERIMENT/METHOD is a run from another paper and is
+listed with its published accuracy; dpa2026 is arXiv:2611.16871. Flags take precedence over a preset.
 """
 
 import sys
@@ -25,15 +25,20 @@ from experiments.commands import FlagValues
 
 EPOCHS, BATCH_SIZE = 200, 32
 
-QUICK = {
+QUICK: dict[str, Any] = {
     "agents": 8,
     "model": "lenet5",
+    "norm": "evonorm",  # Without normalisation, CCL at its published weights can diverge.
+    "lambda_m": 0.1,
+    "lambda_d": 0.1,
+    "baseline": True,
     "train_samples": 10_000,
+    "test_samples": 1_000,
     "epochs": 10,
-    "eval_every": 1,
+    "eval_every": 2,
     "lr": 0.03,
 }
-"""For a first curve: two minutes on two cores with CIFAR-10, where the published setting takes hours."""
+"""QG-DSGDm-N with and without CCL in a few minutes on two cores; the published settings take hours."""
 
 # Hyper-parameters with flags of their own, which not every method has.
 _HYPERPARAMETERS = frozenset(["momentum", "weight_decay", "gossip_rate"])
@@ -55,7 +60,7 @@ _DIVERGES = (
     "--lambda_m=0.01 --lambda_d=0.01 --lr=0.03 all five runs of 100 epochs on ring16 trained."
 )
 _NO_COMMAND = (
-    "The authors' code has no command for ImageNet; epochs and weights are those of the others."
+    "The authors' code has no command for ImageNet; the other datasets' settings are used."
 )
 SETTINGS = (
     Setting("cifar10", "resnet20", 50_000, 10, (32, 32, 3)),
@@ -101,18 +106,31 @@ PRESETS: dict[str, dict[str, Any]] = {
 def load(name: str, main: str) -> dict[str, Any]:
     """The settings of a preset for a command such as cifar10, which its name may leave out."""
     if name == "quick" and main in console.HAVE_QUICK:
-        return dict(QUICK)
+        available = next(setting.train_images for setting in SETTINGS if setting.main == main)
+        return QUICK | ({"train_samples": None} if available < QUICK["train_samples"] else {})
     if name.startswith(published.PAPERS):
         run = published.get(name)
         of_preset, settings = run.dataset, run.settings | {"method_name": run.method}
     elif main not in [setting.main for setting in SETTINGS]:
-        raise ValueError(f"there are no presets for {main}; leave out --preset")
+        raise ValueError(f"there are no presets for {main}; omit --preset")
     else:
         name = name if name.count("/") == 2 else f"{main}/{name}"
         of_preset, settings = name.partition("/")[0], dict(look_up("preset", name, PRESETS))
     if of_preset != main:
         raise ValueError(f"preset {name} is for python -m experiments.{of_preset}")
     return settings
+
+
+def _adapt_quick(preset: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Drops the values of the quick preset that may not suit the method, model or data of a user."""
+    dropped = set()
+    if "algorithm" in given:
+        dropped |= {"lambda_m", "lambda_d", "baseline"}
+    if "model" in given:
+        dropped.add("norm")
+    if given.keys() & {"dataset", "validation"}:
+        dropped |= {"train_samples", "test_samples"}
+    return {name: value for name, value in preset.items() if name not in dropped}
 
 
 def override(preset: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
@@ -140,7 +158,7 @@ def describe(name: str) -> str:
     """What a preset sets, and what it costs or is published with."""
     if name == "quick":
         mains = ", ".join(console.HAVE_QUICK)
-        return f"For a first curve within minutes, with {mains}: {published.as_flags(QUICK)}"
+        return f"A short run with and without CCL, for {mains}: {published.as_flags(QUICK)}"
     if name.startswith(published.PAPERS):
         return published.describe(name)
     preset = look_up("preset", name, PRESETS)
@@ -156,9 +174,9 @@ def describe(name: str) -> str:
 CCL on QG-DSGDm-N (arXiv:2310.15890):
   python -m experiments.{main} --preset={short} --data_dir=DIR
 Settings: {published.as_flags(preset)}
-Cost: {EPOCHS * steps:,} steps; each agent sends {sent:,} bytes a step to {degree} neighbours.
-  An epoch is {steps:,} steps of {agents} x {BATCH_SIZE} images, {images:,} with the filled last batch.
-  {gflop:,.0f} GFLOP an epoch, those of neighbours' models on an agent's images included.{note}"""
+Cost: {EPOCHS * steps:,} steps; each agent sends {sent:,} bytes per step to {degree} neighbours.
+  An epoch is {steps:,} steps of {agents} x {BATCH_SIZE} images, {images:,} including padding.
+  {gflop:,.0f} GFLOP per epoch, including the forward passes for cross-features.{note}"""
 
 
 def message_bytes(setting: Setting) -> int:

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from signal import Signals
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -39,8 +40,12 @@ class Stopped(Exception):
     """A signal asked the run to stop, and it has been saved; between two runs, without a step."""
 
     def __init__(self, signal: int, step: int | None = None) -> None:
-        where = "" if step is None else f" after step {step}"
-        super().__init__(f"stopped by signal {signal}{where}; --resume goes on")
+        where = ""
+        if step is not None:
+            where = (
+                f" after step {step}; a checkpoint is saved" if step else " before the first step"
+            )
+        super().__init__(f"Interrupted by {Signals(signal).name}{where}.")
         self.signal = signal
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -139,8 +144,8 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         common = set.intersection(*map(set, there))
         if not common and any(there):
             raise ValueError(
-                f"no checkpoint is there at all sites (by site there are those of steps {there}); "
-                "bring back the run directory that is missing, or start again in new ones"
+                f"The sites have no checkpoint in common (steps by site: {there}). Restore the missing "
+                "run directory, or start again with a new --workdir at every site."
             )
         for step in self._complete() if common else ():
             if step > max(common):
@@ -166,24 +171,28 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         That is "last", passing over damaged ones, "best" (by consensus accuracy) or a step.
         """
         if not (steps := self.steps()):
-            raise ValueError(f"{self.path.parent} has no checkpoint yet; let the run save one")
+            raise ValueError(
+                f"{self.path.parent} has no checkpoint yet. Wait until the run has saved one."
+            )
         if which == "last":
             for step in reversed(steps):
                 if (damage := self._damage(step)) is None:
                     return step
                 place = self.path / str(step)
-                self._warn(f"checkpoint {place} is damaged ({damage}); trying the one before")
+                self._warn(f"checkpoint {place} is damaged ({damage}); trying the previous one")
                 self._damaged.add(step)
-            raise ValueError(f"all checkpoints in {self.path} are damaged; start another run")
+            raise ValueError(
+                f"all checkpoints in {self.path} are damaged; start a new run with another --workdir"
+            )
         chosen = self.best() if which == "best" else int(which) if str(which).isdecimal() else None
-        there = f"there are those of steps {', '.join(map(str, steps))} (best: {self.best()})"
+        there = f"the saved steps are {', '.join(map(str, steps))} (best: {self.best()})"
         if chosen not in steps:
             raise ValueError(
-                f"checkpoint {which!r} is not in {self.path}; give last, best or a step: {there}"
+                f"checkpoint {which!r} is not in {self.path}; pass last, best or a step: {there}"
             )
         if (damage := self._damage(chosen)) is not None:
             raise ValueError(
-                f"checkpoint {self.path / str(chosen)} is damaged ({damage}); take another: {there}"
+                f"checkpoint {self.path / str(chosen)} is damaged ({damage}); choose another: {there}"
             )
         return chosen
 
@@ -214,7 +223,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
             if there != should:
                 raise ValueError(
                     f"checkpoint {self.path / str(step)} does not fit its settings: {name} is {there} "
-                    f"and should be {should}; use the version of ccl_jax and the files that made it"
+                    f"and should be {should}; use the ccl_jax version and the extensions of that run"
                 )
 
         def place(path: Any, leaf: Any) -> jax.Array:
@@ -246,7 +255,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
             shutil.rmtree(partial, ignore_errors=True)
             raise OSError(
                 f"the checkpoint of step {progress.step} could not be written to {self.path} "
-                f"({_last_words(error)}); complete ones are there of steps {self._complete()}"
+                f"({_last_words(error)}); the checkpoints of steps {self._complete()} are intact"
             ) from error
         self._damaged.discard(progress.step)
         steps = self._complete()
@@ -273,7 +282,9 @@ def check_utf8(path: Path) -> None:
     """Refuses a place where no checkpoint can be written, as orbax takes paths in UTF-8 only."""
     place = str(path.absolute())
     if place.encode(errors="ignore").decode() != place:
-        raise ValueError(f"{place!r} is not UTF-8; for checkpoints choose another work directory")
+        raise ValueError(
+            f"{place!r} is not UTF-8, which checkpoints require; choose another --workdir"
+        )
 
 
 class Autosave:

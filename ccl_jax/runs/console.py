@@ -5,6 +5,7 @@ bar; where nobody looks, as in a file, a few lines in its place.
 """
 
 import argparse
+import bisect
 import contextlib
 import os
 import shlex
@@ -26,6 +27,7 @@ from ccl_jax.runs import run_data, sites
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.signals import nothing_to_save
+from ccl_jax.training import loop
 from ccl_jax.training.progress import Progress, Row
 
 
@@ -129,7 +131,8 @@ def waiting(text: str, every_seconds: float = 1.0) -> Iterator[None]:
 
 # Up to so many columns, what a bar says would be cut off before the accuracies.
 _NARROW = 120
-_NARROW_BAR = "{percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]"
+_NARROW_BAR = "{percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt} [{elapsed}<{left}{postfix}]"
+_WIDE_BAR = "{l_bar}{bar}| {n_fmt}/{total_fmt} [{elapsed}<{left}, {rate_fmt}{postfix}]"
 # Where there is no bar, a line comes after so many seconds, then so many apart, and so many at most.
 _FIRST_SECONDS, _LINE_SECONDS, _MOST_LINES = 10, 60, 5
 # A run that takes longer is told of the preset quick, which the mains of these datasets have.
@@ -148,6 +151,8 @@ class Reporter:
         stop: Callable[[], int],
         board: Callable[[Row], None],
         parameters: int,
+        *,
+        options: loop.Options | None = None,
     ) -> None:
         self.rows = list(start.rows)  # Those of all epochs so far.
         self._run, self._feed, self._start = run, feed, start
@@ -155,6 +160,9 @@ class Reporter:
         self._shown = _is_shown(run.config)
         if self._shown and not start.rollbacks:  # Else it has been said.
             print(opening(run, parameters), file=sys.stderr)
+            print(f"run directory: {run.directory.path}", file=sys.stderr)
+        self._evaluations = _evaluations_by_step(run, feed, options)
+        self._evaluation_seconds: float | None = None  # The shortest one so far.
         self._bar = progress_bar(run, start.step)
         self._said, self._next_line = "", float(_FIRST_SECONDS)
 
@@ -175,12 +183,13 @@ class Reporter:
 
     def step(self, step: int) -> None:
         """One step is done."""
-        self._bar.update()
         self._stepped = time.monotonic()
         seconds = self._stepped - self._began
+        left = self._seconds_left(step, seconds / (step - self._start.step))
+        self._bar.seconds_left = left
+        self._bar.update()
         if not self._shown or seconds < self._next_line:
             return
-        left = seconds * (self._run.steps - step) / (step - self._start.step)
         long = left > _LONG_SECONDS and self._run.config.dataset in HAVE_QUICK
         hint = "; --preset=quick gives a first curve within minutes"
         hint *= long and self._next_line == _FIRST_SECONDS
@@ -190,9 +199,20 @@ class Reporter:
             steps = f"step {step:,} of {self._run.steps:,}"
             self._bar.write(f"{steps}{self._said}; {times}{hint}", file=sys.stderr)
 
+    def _seconds_left(self, step: int, step_seconds: float) -> float:
+        """Estimates the time of the remaining steps and evaluations."""
+        evaluation_seconds = self._evaluation_seconds
+        if evaluation_seconds is None:
+            evaluation_seconds = step_seconds * _steps_per_evaluation(self._run)
+        evaluations = len(self._evaluations) - bisect.bisect_left(self._evaluations, step)
+        return step_seconds * (self._run.steps - step) + evaluation_seconds * evaluations
+
     def epoch(self, row: Row) -> None:
         """An epoch has ended, perhaps early; `row` is its row of metrics."""
-        self._began += time.monotonic() - self._stepped  # What evaluating took, and compiling it.
+        paused = time.monotonic() - self._stepped  # For the evaluation, and for compiling it.
+        self._began += paused
+        if "local_accuracy_mean" in row:
+            self._evaluation_seconds = min(paused, self._evaluation_seconds or paused)
         row |= run_data.throughput(self._run.data, self._feed, row)
         self.rows.append(row)
         self._run.directory.log(row)
@@ -203,6 +223,24 @@ class Reporter:
             shown["consensus"] = f"{100 * row['consensus_accuracy']:.1f}%"
         self._bar.set_postfix(shown)
         self._said = "".join(f", {name} {value}" for name, value in shown.items())
+
+
+def _evaluations_by_step(run: Run, feed: Feed, options: loop.Options | None) -> list[int]:
+    """The steps after which the models are evaluated, with an entry for each evaluation."""
+    if options is None:
+        return []
+    epochs = range(1, options.epochs + 1)
+    at_the_end = (options.evaluate_gossiped is not None) + (options.merge is not None)
+    regular = [epoch * feed.steps for epoch in epochs if options.evaluates(epoch)]
+    return regular + [run.steps] * at_the_end
+
+
+def _steps_per_evaluation(run: Run) -> float:
+    """How many training steps cost as many forward passes as one evaluation."""
+    config = run.config
+    passes_per_image = run.objective.passes(run.network.topology.degree, crossed=False)
+    evaluated = (config.agents + 1) * len(run.dataset.test_labels)
+    return evaluated / (passes_per_image * config.agents * config.batch_size)
 
 
 def _is_shown(config: Config) -> bool:
@@ -246,6 +284,11 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
 
 
+def resume_command(directory: Path) -> str:
+    """The running command, changed to resume the run or the runs in a directory."""
+    return shlex.join([*program(), f"--workdir={directory}", "--resume"])
+
+
 def program(argv: Sequence[str] | None = None) -> list[str]:
     """The command that runs, without the flags that say where and how long."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
@@ -276,10 +319,21 @@ def given_extensions(words: Sequence[str]) -> list[str]:
     return [f"--extension={file}" for file in parser.parse_known_args(words)[0].extension]
 
 
-def progress_bar(run: Run, done: int) -> tqdm:
+class _Bar(tqdm):
+    """A progress bar whose remaining time is set from outside, so that it can include evaluations."""
+
+    seconds_left: float | None = None
+
+    @property
+    def format_dict(self) -> dict[str, Any]:
+        left = "?" if self.seconds_left is None else self.format_interval(self.seconds_left)
+        return {**super().format_dict, "left": left}
+
+
+def progress_bar(run: Run, done: int) -> _Bar:
     """A bar over the steps of a run, on a terminal; `done` of them are done."""
     config, (columns, rows) = run.config, size()
-    return tqdm(
+    return _Bar(
         total=run.steps,
         initial=done,
         delay=1e-6,  # Not before the first step: until then it is said what is compiled.
@@ -287,6 +341,6 @@ def progress_bar(run: Run, done: int) -> tqdm:
         unit="step",
         ncols=columns - 1,
         nrows=rows,
-        bar_format=None if columns > _NARROW else _NARROW_BAR,
+        bar_format=_WIDE_BAR if columns > _NARROW else _NARROW_BAR,
         disable=not (_is_shown(config) and sys.stderr.isatty()),
     )

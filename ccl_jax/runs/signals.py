@@ -29,6 +29,9 @@ _URGENT = (signal.SIGTERM, signal.SIGINT)
 # Whether a signal may end this process at once; see `may_leave`.
 _may_leave = False
 
+# The sentence that tells how to resume; see `resumable`.
+_how_to_resume = ""
+
 # The last signal that `stop_signals` has caught, and the handlers that it has replaced.
 _received = 0
 _before: dict[int, Any] = {}
@@ -93,13 +96,38 @@ def may_leave() -> Iterator[None]:
         _may_leave = before
 
 
+def in_command() -> bool:
+    """Whether this code runs inside `may_leave`, that is, in a command and not in a library call."""
+    return _may_leave
+
+
+@contextlib.contextmanager
+def resumable(command: str) -> Iterator[None]:
+    """Adds the command that resumes the work to the message of an interruption.
+
+    It has no effect outside `may_leave`, because a caller of the library has no command line.
+    """
+    global _how_to_resume
+    if not _may_leave or _how_to_resume:
+        yield
+        return
+    _how_to_resume = f" To continue: {command}"
+    try:
+        yield
+    except Stopped as stopped:
+        stopped.args = (f"{stopped}{_how_to_resume}",)
+        raise
+    finally:
+        _how_to_resume = ""
+
+
 @contextlib.contextmanager
 def nothing_to_save(stop: Callable[[], int], step: int = 0, before: str = "") -> Iterator[None]:
     """While nothing new can be saved, a signal ends the process even while something compiles.
 
     That is so before the first step. So many steps are saved; `before` ends the line that stderr is in.
     """
-    with leaving(lambda number: f"{before}error: {Stopped(number, step)}\n"):
+    with leaving(lambda number: f"{before}{Stopped(number, step)}{_how_to_resume}\n"):
         (signal,) = hosts.largest(stop())
         if signal:
             raise Stopped(signal, step)

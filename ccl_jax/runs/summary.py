@@ -120,8 +120,8 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
     run.directory.write_json("summary.json", summary)
     if epoch := guessing_since(rows, run.dataset.test_labels):
         hosts.note(
-            f"note: {config.label}, seed {config.seed}: since epoch {epoch} all agents' models guess "
-            "and no longer learn; try a lower --lr or another --seed"
+            f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
+            "been at chance level; try a lower --lr or another --seed"
         )
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, local_steps=config.local_steps)

@@ -7,15 +7,26 @@ import contextlib
 import dataclasses
 import functools
 import os
-from collections.abc import Mapping, Sequence
+import signal
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ccl_jax import plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import console, curves, drawing, pool, run_data, trainer
-from ccl_jax.runs.checkpoints import check_utf8
+from ccl_jax.runs import (
+    _partial_results,
+    console,
+    curves,
+    drawing,
+    pool,
+    run_data,
+    signals,
+    trainer,
+)
+from ccl_jax.runs._resume import SWEEP_FILE
+from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
@@ -39,8 +50,6 @@ from ccl_jax.runs.trainer import Result
 from ccl_jax.settings import as_given
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Row
-
-METHODS_FILE = "methods.json"
 
 
 class Ended(NamedTuple):
@@ -72,7 +81,9 @@ def train_seeds(config: Config, seeds: Sequence[int]) -> dict[int, Result]:
     """
     seeds = as_given(tuple(seeds))  # An array of NumPy has no truth value.
     if len(set(seeds)) < len(seeds) or not seeds:
-        raise ValueError(f"seeds are {list(seeds)}; they must be different ones, at least one")
+        raise ValueError(
+            f"seeds are {list(seeds)}; pass at least one seed, and each seed only once"
+        )
     _, ended = train_all(config, by_seed(config, seeds))
     return {run.config.seed: run.result for run in ended}
 
@@ -133,20 +144,25 @@ def members(config: Config, runs: Mapping[str, Config]) -> tuple[RunDirectory, l
 def _remedy(workdir: RunDirectory) -> str:
     """What to do where there is none of the runs that are asked for."""
     if (workdir.path / "config.json").exists():
-        return "it is a single run; give the flags with which it was started"
+        return "it holds a single run, which --workdir and --resume continue without other flags"
     if below := workdir.below():
-        return f"it holds the runs {', '.join(below)}; give the flags with which they were started"
-    return "leave out --resume to start them"
+        return f"it holds the runs {', '.join(below)}; pass the flags that started them"
+    return "omit --resume to start them"
 
 
 def train_all(
-    config: Config, runs: Mapping[str, Config], dataset: Dataset | StreamedDataset | None = None
+    config: Config,
+    runs: Mapping[str, Config],
+    dataset: Dataset | StreamedDataset | None = None,
+    *,
+    methods: Sequence[str] = ("",),
 ) -> tuple[RunDirectory, list[Ended]]:
     """Trains runs in one work directory, one after another. One that diverges does not end the others.
 
     Args:
       config: As of `members`, and so are `runs`.
       dataset: The dataset, if it is loaded already; else it is read once.
+      methods: The folders of the methods, in the order in which they are shown.
 
     Returns:
       The work directory, and the runs with what they gave.
@@ -166,13 +182,16 @@ def train_all(
         notes = tuple(note for note in run.data.notes if note not in said)
         said.update(notes)
         run = dataclasses.replace(run, data=dataclasses.replace(run.data, notes=notes))
+        if hosts.is_first():
+            workdir.path.mkdir(parents=True, exist_ok=True)
+            workdir.write_json(SWEEP_FILE, {"settings": vars(config), "methods": list(methods)})
         try:
             return trainer.execute(run)
         except Diverged as error:
             hosts.note(f"{own.label}, seed {own.seed}: {error}")
             return error
 
-    with console.heedless_stderr():
+    with console.heedless_stderr(), _interruptible(workdir, configs):
         try:
             return workdir, [Ended(*each) for each in pool.run_all(configs, train)]
         except ValueError:
@@ -180,6 +199,18 @@ def train_all(
                 with contextlib.suppress(OSError):
                     os.removedirs(workdir.path)
             raise
+
+
+@contextlib.contextmanager
+def _interruptible(workdir: RunDirectory, runs: Sequence[Config]) -> Iterator[None]:
+    """In a command, Ctrl-C shows the results so far and the command that continues."""
+    try:
+        with signals.resumable(console.resume_command(workdir.path)):
+            yield
+    except Stopped as stopped:
+        if stopped.signal == signal.SIGINT and signals.in_command() and hosts.is_first():
+            _partial_results.show(workdir, runs)
+        raise
 
 
 def main(
@@ -193,9 +224,15 @@ def main(
     """
     if config.workdir and config.resume and given is not None and "epochs" not in given:
         config = as_begun(config, RunDirectory(config.workdir), ["epochs"])
+    without_losses = config.replace(lambda_m=0.0, lambda_d=0.0, feature_loss=())
+    if config.baseline and without_losses.label != config.label:
+        # The run itself stays in the work directory, where it is without a baseline.
+        finish(config, *compare(config, {"baseline": without_losses, "": config}, dataset))
+        return
     if config.seeds == 1:
         run = prepare(config, dataset)
-        summary = trainer.execute(run)
+        with _interruptible(run.directory, [config.replace(workdir=str(run.directory.path))]):
+            summary = trainer.execute(run)
         hosts.tell(results_table([summary]))
         hosts.tell(accuracy_legend(config))
         tell_next(config, run.directory)
@@ -226,11 +263,8 @@ def compare(
     # Trackers are given the figures of a run when it ends.
     can_wait = all(each.figures and not each.track for each in methods.values())
     with drawing.in_background() if can_wait else contextlib.nullcontext():
-        workdir, ended = train_all(config, runs, dataset)
+        workdir, ended = train_all(config, runs, dataset, methods=list(methods))
         ended.sort(key=lambda run: labels.index(run.config.label))
-        if hosts.is_first() and len(methods) > 1:
-            # experiments.compare keeps this order, and with it the colours of the curves.
-            workdir.write_json(METHODS_FILE, {"folders": list(methods)})
         _show(config, workdir, ended, labels)
     return workdir, ended
 
@@ -338,6 +372,4 @@ def check_ended(results: Sequence[Result]) -> None:
       Diverged: A run has.
     """
     if lost := [result for result in results if isinstance(result, Diverged)]:
-        raise Diverged(
-            f"{len(lost)} of {len(results)} runs have diverged; the last one: {lost[-1]}"
-        )
+        raise Diverged(f"{len(lost)} of {len(results)} runs diverged. The last one: {lost[-1]}")

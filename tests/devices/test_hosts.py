@@ -192,7 +192,7 @@ def test_a_signal_to_one_stops_both_at_the_same_step_and_both_go_on(pair):
         assert re.findall(r"exit code (\d+)", text) == ["143", *["0"] * len(RUNS), "0"]
     for text in errors:
         # Step 10 was under way, and what they agree on is known a step later.
-        assert "stopped by signal 15 after step 11" in text
+        assert "Interrupted by SIGTERM after step 11" in text
     assert "goes on after step 11" in errors[0]
 
 

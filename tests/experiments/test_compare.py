@@ -341,19 +341,19 @@ def test_a_run_of_an_older_version_had_the_default(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ([], "give the directories of runs"),
+        ([], "no runs were passed"),
         (["{0}"], "is not a run directory (no config.json): give the directory of a run"),
         (["{0}/nowhere"], "is not a run directory (no config.json)"),
-        (["{0}/a", "{0}/../{1}/a"], "is given twice; give each run once"),
+        (["{0}/a", "{0}/../{1}/a"], "is listed twice; pass each run once"),
         (["{0}/a", "{0}/broken"], "broken has a config.json that is damaged or"),
         (["{0}/a", "{0}/torn"], "torn is damaged (Expecting"),
-        (["{0}/a", "{0}/torn"], "(char 10), in line 1 of metrics.jsonl); leave it out"),
+        (["{0}/a", "{0}/torn"], "(char 10), in line 1 of metrics.jsonl); omit it"),
         (["{0}/a", "{0}/list"], "list is damaged ([1] is no JSON object)"),
         (["{0}/a", "{0}/hasty"], "hasty is damaged (metrics.jsonl has a row without its epoch)"),
         (["{0}/a", "--epochs=3"], "Unknown command line flag 'epochs'"),
         (["{0}/a", "--output="], "output is ''; it must be the name of a file"),
         (["{0}/a", "--output={0}"], "it must be the name of a file"),
-        (["{0}/a", "--output={0}/x.png"], "where the figure goes; give a name with .csv"),
+        (["{0}/a", "--output={0}/x.png"], "the name of the figure; pass a name that ends in .csv"),
     ],
 )
 def test_one_line_and_exit_code_2(given, said, tmp_path, monkeypatch, capsys):
@@ -380,7 +380,7 @@ def test_only_a_comparison_is_written_anew(runs, tmp_path, monkeypatch, capsys):
     for foreign in ("mine.csv", "mine.png"):
         (tmp_path / foreign).write_text("precious")
         assert main(*runs, "--output=mine.csv") == 2
-        assert f"{foreign} is there, and no comparison made it" in capsys.readouterr().err
+        assert f"{foreign} exists and is not from a comparison" in capsys.readouterr().err
         assert (tmp_path / foreign).read_text() == "precious"
         (tmp_path / foreign).unlink()
 
@@ -398,5 +398,5 @@ def test_a_comparison_of_other_runs_is_kept(runs, tmp_path, monkeypatch):
 def test_methods_keep_the_order_and_so_the_colours_of_their_command(tmp_path):
     for name in ("ccl", "dsgd"):
         make(tmp_path / name, [row(1, 0.5)], lr=0.1)
-    (tmp_path / "methods.json").write_text('{"folders": ["dsgd", "ccl"]}')
+    (tmp_path / "sweep.json").write_text('{"settings": {}, "methods": ["dsgd", "ccl"]}')
     assert [run.name for run in compare.read([tmp_path])] == ["dsgd", "ccl"]

@@ -94,7 +94,7 @@ def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
     assert first.startswith("dsgdm-n") and second.startswith("qg-dsgdm-n")
     assert list(read(tmp_path / "comparison.json")) == ["dsgdm-n", "qg-dsgdm-n"]
     last = err.splitlines()[-1]
-    assert last.startswith("error: 1 of 3 runs have diverged") and "lower lambda_m" in last
+    assert last.startswith("error: 1 of 3 runs diverged") and "lower lambda_m" in last
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
         (("--verify_checksums",), "verify_checksums is for cifar10"),
         (
             ("--lambda_m=0",),
-            "a comparison has CCL beside the methods alone, and its losses are off",
+            "the weights of all feature losses are 0",
         ),
     ],
 )
@@ -134,10 +134,12 @@ def test_a_comparison_says_how_to_go_on(tmp_path, capsys):
 
 
 def test_a_comparison_goes_on_only_where_there_is_one(comparison, tmp_path, capsys):
-    single = comparison / "ccl"
-    for there, remedy in ((single, "it is a single run"), (tmp_path, "leave out --resume")):
-        assert run(digits, *QUICK, "--resume", f"--workdir={there}") == 2
-        assert f"{there} holds none of these runs; {remedy}" in capsys.readouterr().err
+    assert run(digits, *QUICK, "--resume", f"--workdir={tmp_path}") == 2
+    assert f"{tmp_path} holds none of these runs; omit --resume" in capsys.readouterr().err
+    # The saved settings say whether a directory holds one method or the comparison.
+    for there, methods in ((comparison / "ccl", 1), (comparison, 3)):
+        assert run(digits, "--resume", "--nofigures", f"--workdir={there}") == 0
+        assert capsys.readouterr().err.count("this is its result") == methods
 
 
 def test_the_methods_share_data_and_start(comparison):

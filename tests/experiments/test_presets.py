@@ -73,7 +73,7 @@ def test_the_cost_in_a_preset_by_hand():
     content = presets.describe("cifar10/ring16/0.1")
     # 50,000 / 16 = 3,125 images are 98 steps of 32; 272,474 parameters, 10 sums of 64, 10 counts.
     steps, bytes_a_step = 200 * 98, 2 * 4 * (272_474 + 10 * 64 + 10)
-    assert f"Cost: {steps:,} steps; each agent sends {bytes_a_step:,} bytes a step to 2" in content
+    assert f"Cost: {steps:,} steps; each agent sends {bytes_a_step:,} bytes per step to 2" in content
 
 
 def test_the_arithmetic_in_a_preset_by_hand():
@@ -86,8 +86,8 @@ def test_the_arithmetic_in_a_preset_by_hand():
     # The benchmark counts the same for a step: 98 of them are an epoch.
     gflop = 98 * step_gflop(prepare(STEP.replace(model="resnet20", devices=1, **CCL)))
     content = presets.describe("cifar10/ring16/0.1")
-    assert "98 steps of 16 x 32 images, 50,176 with" in content
-    assert f"{gflop:,.0f} GFLOP an epoch" in content
+    assert "98 steps of 16 x 32 images, 50,176 including" in content
+    assert f"{gflop:,.0f} GFLOP per epoch" in content
 
 
 def configured(*argv):
@@ -146,7 +146,9 @@ def test_an_unknown_preset_is_one_line(name, said, capsys):
 
 def test_a_quick_one_for_each_main_that_is_told_of_it():
     for name in console.HAVE_QUICK:
-        assert presets.load("quick", name)["train_samples"] == 10_000
+        assert presets.load("quick", name)["train_samples"] == (
+            None if name == "imagenette" else 10_000
+        )
     _, config, _ = configured("--preset=quick", "--epochs=3", "--algorithm=dsgd")
     assert (config.model, config.epochs, config.algorithm) == ("lenet5", 3, "dsgd")
     assert config.train_samples == 10_000

@@ -22,10 +22,10 @@ def answer(body, capsys) -> tuple[int, str]:
     [
         (
             errno.ENOSPC,
-            "No space left on device; make room on that disk, or choose a place on another",
+            "No space left on device; free some space on that disk, or choose a path on another one",
         ),
-        (errno.EROFS, "Read-only file system; choose a place that can be written to"),
-        (errno.EACCES, "Permission denied; change its permissions, or choose another place"),
+        (errno.EROFS, "Read-only file system; choose a writable path"),
+        (errno.EACCES, "Permission denied; change its permissions, or choose another path"),
         (errno.EIO, "Input/output error"),
     ],
 )
@@ -47,7 +47,7 @@ def test_a_platform_that_is_missing_among_others(monkeypatch, capsys):
     assert answer(start, capsys) == (
         2,
         "error: JAX cannot start with JAX_PLATFORMS=cpu,cuda: Unable to initialize backend 'cuda': "
-        "none; set JAX_PLATFORMS=cpu for the processor, or unset it for the best device that JAX finds",
+        "none; set JAX_PLATFORMS=cpu to use the CPU, or unset it to let JAX choose the device",
     )
 
 
@@ -68,7 +68,7 @@ def test_a_current_folder_that_was_removed(tmp_path, monkeypatch, capsys):
     (tmp_path / "gone").rmdir()
     assert answer(os.getcwd, capsys) == (
         1,
-        "error: No such file or directory; check the path, and that the current folder is still there",
+        "error: No such file or directory; check the path, and that the current directory still exists",
     )
 
 

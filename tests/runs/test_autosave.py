@@ -82,7 +82,7 @@ def test_a_call_says_where_its_run_is_and_how_it_goes_on(tmp_path, monkeypatch, 
         ccl_jax.train(config.replace(track=("stops",)))
     (second,) = {str(path) for path in Path("runs").iterdir()} - {first}
     assert str(stopped.value) == (
-        "stopped by signal 2 after step 15; --resume goes on, in Python "
+        "Interrupted by SIGINT after step 15; a checkpoint is saved. To continue: "
         f"ccl_jax.train(config.replace(workdir={second!r}, resume=True))"
     )
     # Who has chosen it knows.

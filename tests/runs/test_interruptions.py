@@ -114,7 +114,7 @@ def test_sigterm_saves_and_a_second_run_is_refused_meanwhile(launch, whole, tmp_
     assert "another run is at work" in launch(workdir, "--resume").finish(2)
     first.send(signal.SIGTERM)
     first.send(signal.SIGCONT)
-    assert "stopped by signal 15 after step" in first.finish(143)
+    assert "Interrupted by SIGTERM after step" in first.finish(143)
     assert not (workdir / "summary.json").exists()
     launch(workdir, "--resume").finish(0)
     check_equal(workdir, whole)
@@ -127,7 +127,8 @@ def test_a_signal_ends_a_run_that_compiles(launch, tmp_path):
     run.send(signal.SIGUSR1)
     said = run.finish(128 + signal.SIGUSR1)
     # It has not ended, or there would be its time.
-    assert said.endswith(" ... \nerror: stopped by signal 10 after step 0; --resume goes on\n")
+    assert " ... \nInterrupted by SIGUSR1 before the first step. To continue: python " in said
+    assert said.endswith(" --resume\n")
     assert (workdir / "config.json").exists() and newest(workdir) == 0
 
 
@@ -143,7 +144,7 @@ def test_ctrl_c_saves_and_of_two_that_start_together_one_runs(launch, whole, tmp
     (run,) = both
     run.wait_for_step(1)
     run.send(signal.SIGINT)
-    assert "stopped by signal 2 after step" in run.finish(130)
+    assert "Interrupted by SIGINT after step" in run.finish(130)
     launch(workdir, "--resume").finish(0)
     check_equal(workdir, whole)
 

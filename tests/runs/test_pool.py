@@ -189,7 +189,7 @@ def test_a_signal_reaches_all_workers(number, train):
         os.kill(os.getpid(), number)
 
     threading.Thread(target=send, daemon=True).start()
-    with pytest.raises(Stopped, match="--resume goes on") as stopped:
+    with pytest.raises(Stopped, match="Interrupted by SIG") as stopped:
         list(pool.run_all([1, 2], seen, 2))
     assert stopped.value.signal == number and time.monotonic() - began < 20
     assert not multiprocessing.active_children()

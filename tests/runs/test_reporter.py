@@ -29,7 +29,8 @@ def test_lines_where_there_is_no_bar(tmp_path, capsys, monkeypatch):
         monkeypatch.setattr(console, name, value)
     assert run(tmp_path, "--progress", "--lambda_d=0.1") == 0
     out, err = capsys.readouterr()
-    opening, compiling, *lines = err.splitlines()
+    opening, directory, compiling, *lines = err.splitlines()
+    assert directory == f"run directory: {tmp_path}"
     # To two neighbours in 45 steps: the model, sums of 10 classes of 6 features, and 10 counts.
     sent = 45 * 2 * 4 * (460 + 60 + 10)
     summary = json.loads((tmp_path / "summary.json").read_text())
@@ -58,7 +59,7 @@ def test_a_run_of_hours_is_told_of_a_quick_one_in_its_first_epoch(tmp_path, caps
         monkeypatch.setattr(console, name, value)
     assert run(tmp_path, "--progress", "--eval_every=3", "--devices=3") == 0
     # In a file, as here, lines are at least a minute apart.
-    opening, _, estimate = capsys.readouterr().err.splitlines()
+    opening, _, _, estimate = capsys.readouterr().err.splitlines()
     assert "; 3 virtual devices (" in opening
     said = r"step 1 of 45; \d\d:\d\d, \d\d:\d\d left; --preset=quick gives a first curve within minutes"
     assert re.fullmatch(said, estimate)

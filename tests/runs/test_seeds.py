@@ -73,7 +73,7 @@ def test_a_signal_while_one_seed_ends_is_for_all(tmp_path, monkeypatch, capsys):
 
     monkeypatch.setattr(RunDirectory, "write_json", write_json)
     assert run(tmp_path, "--seeds=2", "--devices=1") == 128 + signal.SIGTERM
-    assert "--resume goes on" in capsys.readouterr().err
+    assert f"--workdir={tmp_path} --resume\n" in capsys.readouterr().err
     assert RunDirectory(tmp_path / "seed-2").summary()
     assert not (tmp_path / "seed-3").exists()
     monkeypatch.undo()

@@ -140,7 +140,7 @@ def test_memory_that_cannot_be_had_is_one_line(ask, capsys):
     out, err = capsys.readouterr()
     (line,) = err.splitlines()
     assert out == "" and line.startswith("error: not enough memory (")
-    assert "take fewer agents" in line
+    assert "use fewer --agents" in line
 
 
 def python(*arguments: str, **environment: str) -> subprocess.CompletedProcess:

@@ -1,0 +1,33 @@
+"""Shows the results of runs that were interrupted."""
+
+from collections.abc import Sequence
+
+from ccl_jax import plots
+from ccl_jax.runs import summary
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.training.progress import Row
+
+
+def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
+    """Prints the last evaluation of each run that has one, and draws the accuracy so far."""
+    several_seeds = len({run.seed for run in runs}) > 1
+    curves: dict[str, list[Row]] = {}
+    for run in runs:
+        directory = RunDirectory(str(run.workdir))
+        if (directory.path / "metrics.jsonl").exists():
+            rows = directory.read_metrics()
+            if evaluated := [row for row in rows if row.get("local_accuracy_mean") is not None]:
+                curves[f"{run.label}, seed {run.seed}" if several_seeds else run.label] = evaluated
+    if not curves:
+        print("There are no results yet, because no model has been evaluated.")
+        return
+    last = [
+        rows[-1] | {"label": f"{name}, epoch {rows[-1]['epoch']}"} for name, rows in curves.items()
+    ]
+    print(f"Results so far:\n{summary.results_table(last)}\n{summary.accuracy_legend(runs[0])}")
+    if runs[0].figures:
+        with plots.attempt(workdir.path / "figures" / "accuracy.png"):
+            file = workdir.figures / "accuracy.png"
+            plots.accuracy_curves(curves, file, "interrupted")
+            print(f"accuracy against steps: {file}")
