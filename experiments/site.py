@@ -227,7 +227,7 @@ def _train(
     for note in _site_images.overlap_notes(own, names):
         print(f"warning: {note}", file=sys.stderr)  # At every site, not only at the first.
     known = run.data.sites
-    assert known is not None
+    assert isinstance(known, sites.Sites)
     if not run.config.quiet:
         hosts.note(sites.classes(known))
     summary = trainer.execute(run)

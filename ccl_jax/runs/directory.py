@@ -79,6 +79,12 @@ class RunDirectory:
         """What summary.json says, None if the run has not ended; a ValueError if it is damaged."""
         return self.read_json("summary.json") if (self.path / "summary.json").exists() else None
 
+    def own_agents(self) -> list[int] | None:
+        """The agents whose models the directory holds, if the run is one of sites; otherwise None."""
+        if not (self.path / "partition.json").exists():
+            return None
+        return self.read_json("partition.json").get("agents")
+
     def claim(self) -> None:
         """Makes the directory, with -2, -3 ... at its name's end where others have been quicker."""
         name = self.path

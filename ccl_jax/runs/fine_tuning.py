@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +18,7 @@ from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
 from ccl_jax.runs import activations
+from ccl_jax.runs._model_kinds import Seen
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.run_data import Data
 from ccl_jax.training import evaluation, ridge
@@ -32,13 +33,6 @@ _VIEWS = {"none": 1, augment.FLIP_TURN: 8}
 
 # Fields of a module that a run sets, or that Flax adds. They do not describe the checkpoint.
 _SET_BY_RUN = ("num_classes", "dtype", "lora", "class_only", "first", "stop", "name", "parent")
-
-
-class Seen(NamedTuple):
-    """What training sees: the network, perhaps without its lower layers, and what these have made."""
-
-    model: Any
-    dataset: Dataset | StreamedDataset
 
 
 class Activations(Dataset):

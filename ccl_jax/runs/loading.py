@@ -28,7 +28,8 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
-from ccl_jax.runs import _pinning, console, fine_tuning, preparation, run_data, sites, trainer
+from ccl_jax.runs import console, preparation, run_data, trainer
+from ccl_jax.runs._model_kinds import kind_of
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -212,13 +213,13 @@ def load_run(directory: str | os.PathLike, checkpoint: str | int = "last") -> Lo
     saved = Checkpoints(files.checkpoints)
     step = saved.choose(checkpoint)
     info = _info(files, config)
-    config = config.replace(model=_pinning.recorded_model(files))
-    _pinning.check_folder_exists(config, files)
-    model = preparation.make_model(config, info.num_classes)
-    _pinning.check_unchanged(files, fine_tuning.identity(config, info.num_classes))
-    model = _pinning.with_recorded_normalisation(model, config, files)
+    kind = kind_of(config.model)
+    config = kind.locate(config, files)
+    model = kind.make(config, info.num_classes)
+    kind.check_unchanged(files, kind.identity(config, info.num_classes))
+    model = kind.as_recorded(model, config, files)
     evaluation.forget_own(model)
-    held = sites.agents_in(files.path)  # A site has the models of its own agents.
+    held = files.own_agents()  # A site has the models of its own agents.
     own = config if held is None else config.replace(agents=len(held))
     with jax.enable_x64(False):  # As in training.
         agents = _models(config, model, info, saved, step, own.agents)

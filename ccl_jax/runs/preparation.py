@@ -6,7 +6,6 @@ import functools
 from collections.abc import Sequence
 from pathlib import Path
 
-import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -16,11 +15,12 @@ from ccl_jax.data import augment, datasets, feeds
 from ccl_jax.data._class_weights import class_weights
 from ccl_jax.devices import environment, hosts, memory, parallel
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.models import finetuning, pretrained
+from ccl_jax.models import finetuning
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, compression
 from ccl_jax.network.setup import TalkSettings
-from ccl_jax.runs import _pinning, fine_tuning, formats, provenance, run_data, trackers
+from ccl_jax.runs import formats, provenance, run_data, trackers
+from ccl_jax.runs._model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
@@ -53,7 +53,8 @@ class Run:
       steps: Those of all epochs.
       class_counts: `[agents, classes]` training samples.
       checksums: Of what it trains on, `data`, and of the user's own files and cells, `own_code` and
-        `own_cells`. `pretrained` is the `fine_tuning.identity` of a pretrained model.
+        `own_cells`. `pretrained` is the `ModelKind.identity` of a pretrained model.
+      shared_seen: The value of `seen`, if it was computed for another run; see `with_seen`.
     """
 
     config: Config
@@ -69,16 +70,35 @@ class Run:
     steps: int
     class_counts: np.ndarray
     checksums: dict[str, dict[str, str]]
+    shared_seen: Seen | None = dataclasses.field(default=None, repr=False)
 
     def at(self, path: Path) -> "Run":
         """The same run in another directory."""
         config = self.config.replace(workdir=str(path))
         return dataclasses.replace(self, config=config, directory=RunDirectory(path))
 
+    def with_seen(self, seen: Seen) -> "Run":
+        """The same run with a `seen` that is already computed, such as a frozen backbone's features."""
+        return dataclasses.replace(self, shared_seen=seen)
+
+    @property
+    def kind(self) -> ModelKind:
+        """How the model is built and trained: from scratch, or by fine-tuning."""
+        return kind_of(self.config.model)
+
     @functools.cached_property
-    def seen(self) -> fine_tuning.Seen:
+    def seen(self) -> Seen:
         """Model and images as training sees them; of a pretrained network this may take a while."""
-        return fine_tuning.see(self.config, self.model, self.data)
+        return self.shared_seen or self.kind.see(self.config, self.model, self.data)
+
+    @property
+    def start_bytes(self) -> int:
+        """The bytes that each agent sends before the first step, to compute the initial model."""
+        return self.kind.start_bytes(self.config, self.seen, self.data)
+
+    def describe_exchange(self) -> str | None:
+        """What sites send each other, once the step is traced; None if the data are in one place."""
+        return self.data.location.describe_exchange(self.config, self.network, self.start_bytes)
 
     @property
     def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:
@@ -136,26 +156,21 @@ def build(
             f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
             f"{(2**31 - 1) // steps}"
         )
-    model = make_model(config, dataset.num_classes)
+    kind = kind_of(config.model)
+    model = kind.make(config, dataset.num_classes)
     if config.resume:
-        model = _pinning.with_recorded_normalisation(model, config, directory)
-    data = fine_tuning.keep_pixels(model, data)
+        model = kind.as_recorded(model, config, directory)
+    data = kind.adapt_data(model, data)
     # Before JAX starts. Raises where images are too small for the model.
     prepare_memory(model, dataset.image_shape, config.batch_size)
     plan = plan or make_plan(config)
     capabilities.check_platform(method, plan.platform)
-    # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
-    sites = data.sites is not None
-    network, objective, schedule = _make_parts(
-        config, dataset.num_classes, steps, plan.blocks, sites
-    )
-    weights_by_class = class_weights(config.class_weights, dataset.class_names, data.class_totals)
-    objective = dataclasses.replace(objective, class_weights=weights_by_class)
+    network, objective, schedule = _make_parts_for(config, data, steps, plan)
     if config.final_merge:
         make_merge(network.topology, plan)  # Raises where models cannot be merged.
-    weights = fine_tuning.checksum(config, dataset.num_classes)
+    weights = kind.checksum(config, dataset.num_classes)
     checksums = provenance.checksums(config, data, network.topology, weights)
-    if identity := fine_tuning.identity(config, dataset.num_classes):
+    if identity := kind.identity(config, dataset.num_classes):
         checksums["pretrained"] = identity
     return Run(
         config,
@@ -177,6 +192,34 @@ def build(
 prepare = hosts.together()(build)
 
 
+def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
+    """Builds a variant of a run with another partition, graph, algorithm or length.
+
+    This is much faster than `build`, because the model is not traced and the data are not hashed. The
+    result keeps the model, devices, directory and checksums of `run`, so it is meant for
+    `trainer.make_data_step`, not for `trainer.execute`.
+
+    Args:
+      run: The run whose model and devices are reused.
+      config: The new settings, with the same model and a batch size other than 0.
+      data: The new data, with the same image shape and classes.
+    """
+    steps = feeds.steps_per_epoch(data.partition, config.batch_size)
+    network, objective, schedule = _make_parts_for(config, data, steps, run.plan)
+    return dataclasses.replace(
+        run,
+        config=config,
+        data=data,
+        network=network,
+        algorithm=algorithms.get(config.algorithm).make(**config.hyperparameters(steps)),
+        objective=objective,
+        schedule=schedule,
+        steps=steps * config.epochs,
+        class_counts=data.report["samples_by_agent_and_class"],
+        shared_seen=None,
+    )
+
+
 def new_workdir(config: Config) -> str:
     """A directory name that no run has yet: runs/<dataset>-<date>-<time>."""
     stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
@@ -191,9 +234,10 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
     In the result, a checkpoint of the source `hub` is pinned to a commit or an absolute folder.
     """
     check_utf8(directory.path)
+    kind = kind_of(config.model)
     if not config.resume:
         directory.check_free()
-        return _pinning.pin(config)
+        return kind.pin(config)
     chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
     config = as_begun(config, directory, chosen)
     more = more_epochs(directory, config)
@@ -204,9 +248,9 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
     defaults = {field.name: field.default for field in dataclasses.fields(config)}
-    if _pinning.is_compared_by_content(config, directory):
+    if kind.is_compared_by_content(config, directory):
         directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
-        return _pinning.pin_for_resume(config, directory)
+        return kind.pin_for_resume(config, directory)
     directory.check_same(dataclasses.asdict(config), may_differ, defaults)
     return config
 
@@ -232,14 +276,7 @@ def more_epochs(directory: RunDirectory, config: Config) -> int:
 
 def make_model(config: Config, num_classes: int) -> finetuning.Model:
     """The network that each agent of a run trains."""
-    if pretrained.source_of(config.model):
-        return fine_tuning.make_model(config, num_classes)
-    if config.train != finetuning.ALL:
-        raise ValueError(
-            f"train is {config.train}, and {config.model} is not pretrained; leave train out, or take "
-            "--model=hub:NAME"
-        )
-    return models.make(config.model, num_classes, norm=config.norm, dtype=jnp.dtype(config.dtype))
+    return kind_of(config.model).make(config, num_classes)
 
 
 def prepare_memory(
@@ -263,6 +300,20 @@ def request_devices(config: Config) -> None:
     blocks = parallel.cpu_devices(config.agents, processes)
     most = min(blocks * config.batch_devices, parallel.MOST_CPU_DEVICES)
     parallel.request_cpu_devices(-(-(config.devices or most) // processes))
+
+
+def _make_parts_for(
+    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan
+) -> tuple[Network, training.Objective, optax.Schedule]:
+    """`_make_parts` for these data and devices, with the class weights of the data."""
+    dataset = data.dataset
+    # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
+    sites = not data.location.shares_models
+    network, objective, schedule = _make_parts(
+        config, dataset.num_classes, steps, plan.blocks, sites
+    )
+    weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
+    return network, dataclasses.replace(objective, class_weights=weights), schedule
 
 
 def _make_parts(
@@ -324,8 +375,9 @@ def check_settings(config: Config) -> None:
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
     run_data.check_data_settings(config)
     directory = RunDirectory(config.workdir or "")
-    if config.resume and _pinning.is_compared_by_content(config, directory):
-        config = _pinning.pin_for_resume(config, directory)
+    kind = kind_of(config.model)
+    if config.resume and kind.is_compared_by_content(config, directory):
+        config = kind.pin_for_resume(config, directory)
     make_model(config, num_classes=2)
     augment.make(config.augment)
     if config.agents <= _MANY_AGENTS:

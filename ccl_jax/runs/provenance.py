@@ -29,7 +29,8 @@ from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import _pinning, fine_tuning, formats
+from ccl_jax.runs import formats
+from ccl_jax.runs._model_kinds import kind_of
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.run_data import Data
@@ -174,7 +175,7 @@ def shared_model(config: Config, num_classes: int = 2) -> dict[str, str]:
 
     These are its weights, architecture and preprocessing, but not its path. Empty for other models.
     """
-    return _named_for_messages(fine_tuning.identity(config, num_classes))
+    return _named_for_messages(kind_of(config.model).identity(config, num_classes))
 
 
 def _named_for_messages(identity: Mapping[str, str]) -> dict[str, str]:
@@ -202,7 +203,8 @@ def check_unchanged(
     """
     before, path = directory.made_with(), directory.path
     now, then = checksums["data"], before.get("data", {})
-    _pinning.check_unchanged(directory, checksums.get("pretrained", {}))
+    kind = kind_of(directory.settings().get("model", Config.model))
+    kind.check_unchanged(directory, checksums.get("pretrained", {}))
     if "split" not in then and (path / "partition.json").exists():  # Format 1 has no checksums.
         then = {"split": directory.read_json("partition.json").get("samples_by_agent_and_class")}
         now = {"split": plain(counts)}

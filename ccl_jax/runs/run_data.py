@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -16,11 +16,9 @@ from ccl_jax.data.sets._sites import Layout
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import formats
+from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-
-if TYPE_CHECKING:
-    from ccl_jax.runs.sites import Sites
 
 AnyDataset = Dataset | StreamedDataset
 _Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
@@ -43,7 +41,7 @@ class Data:
       report: What is known about the split; see `describe`.
       notes: What a user should know of the files before training, one line each.
       batch_size: Samples per agent and step.
-      sites: Where each site has images of its own, to train and to test on; `ccl_jax.runs.sites`.
+      sites: The sites, if each has its own images to train and test on.
     """
 
     dataset: AnyDataset
@@ -53,13 +51,18 @@ class Data:
     report: dict[str, Any]
     notes: tuple[str, ...] = ()
     batch_size: int = _USUAL_BATCH
-    sites: "Sites | None" = None
+    sites: DataLocation | None = None
+
+    @property
+    def location(self) -> DataLocation:
+        """Where the data are: at sites, or all in one place."""
+        return self.sites or DataLocation()
 
     @property
     def class_totals(self) -> np.ndarray:
         """`[classes]` numbers of training images, summed over all agents."""
-        if self.sites is not None and self.sites.class_totals is not None:
-            return self.sites.class_totals
+        if self.location.class_totals is not None:
+            return self.location.class_totals
         return self.report["samples_by_agent_and_class"].sum(axis=0)
 
 

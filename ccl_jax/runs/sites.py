@@ -7,11 +7,10 @@ sees batches of its agents alone.
 
 import dataclasses
 import hashlib
-import json
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -22,18 +21,19 @@ from jax.sharding import NamedSharding, PartitionSpec
 from ccl_jax import randomness
 from ccl_jax.data import feeds, partition
 from ccl_jax.data._class_weights import BALANCED
-from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
+from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
-from ccl_jax.runs import _site_classes, _site_images, fine_tuning, provenance, run_data
+from ccl_jax.network import Network
+from ccl_jax.runs import _site_classes, _site_images, provenance, run_data
+from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import text_table
 from ccl_jax.training import evaluation, metrics
 from ccl_jax.version import __version__
-
-if TYPE_CHECKING:
-    from ccl_jax.runs.preparation import Run
 
 PyTree = Any
 
@@ -49,8 +49,8 @@ class Site(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
-class Sites:
-    """What a process knows of all sites.
+class Sites(DataLocation):
+    """What a process knows of all sites. The trainer knows it only as a `DataLocation`.
 
     Attributes:
       all: Each of them.
@@ -63,6 +63,8 @@ class Sites:
     here: tuple[int, ...]
     class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
 
+    shares_models: ClassVar[bool] = False
+
     @property
     def class_names(self) -> tuple[str, ...]:
         """The classes of all sites, in one order: numbers by value, then texts."""
@@ -73,6 +75,27 @@ class Sites:
     def of_agents(self) -> np.ndarray:
         """`[agents]` the site of each agent."""
         return np.repeat(np.arange(len(self.all)), [site.agents for site in self.all])
+
+    def checkpoint_policy(self, config: Config, plan: Plan) -> tuple[int, np.ndarray | None]:
+        """A real site saves its own agents. It keeps two checkpoints, as it may be one ahead."""
+        if not hosts.are_sites():
+            return super().checkpoint_policy(config, plan)
+        return max(2, config.keep), plan.agents_here(config.agents)
+
+    def make_evaluator(
+        self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
+    ) -> "Evaluator":
+        """Each model is evaluated at its own site."""
+        assert isinstance(dataset, Dataset)
+        return Evaluator(model, dataset, self, plan)
+
+    def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
+        """Sites keep their models, so the result is empty."""
+        return {}
+
+    def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str:
+        """Lists everything that a site sends."""
+        return _describe_exchange(config, network, start_bytes)
 
 
 def read(config: Config, found_at: Sequence[Path]) -> list[Dataset]:
@@ -85,8 +108,7 @@ places = _site_images.places
 
 def agents_in(directory: Path) -> list[int] | None:
     """The agents whose models a run directory has, if the run is of sites; else None."""
-    file = directory / "partition.json"
-    return json.loads(file.read_text()).get("agents") if file.exists() else None
+    return RunDirectory(directory).own_agents()
 
 
 def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
@@ -239,7 +261,7 @@ def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
 
 def epochs_between_evaluations(data: run_data.Data) -> int:
     """As often as evaluations take under a tenth of the time, wherever that is longest."""
-    assert data.sites is not None
+    assert isinstance(data.sites, Sites)
     most = max((site.agents + 1) * site.tests / site.agents for site in data.sites.all)
     steps = feeds.steps_per_epoch(data.partition, data.batch_size)
     return evaluation.interval(3 * steps * data.batch_size, most)
@@ -306,17 +328,21 @@ class Evaluator:
         return float(correct.mean()), loss / len(labels), balanced, *metrics.measure(logits, labels)
 
 
-def exchanged(run: "Run") -> str:
+def exchanged(run: Run) -> str:
     """What sites send each other, in one line, once the step of a run is compiled."""
-    sizes = [f"{name} ({size:,} bytes)" for name, size in run.network.sizes.items()]
+    return _describe_exchange(run.config, run.network, run.start_bytes)
+
+
+def _describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
+    sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
     seen = ", ".join(["losses", "numbers of right answers", *metrics.REGISTRY])
     said = (
         f"each step sends every neighbour: {', '.join(sizes) or 'nothing'}; all sites get {seen}, and "
         "for evaluations the mean of all models"
     )
-    if run.config.class_weights == BALANCED:
+    if config.class_weights == BALANCED:
         said += "; they got the numbers of images by class for the class weights"
-    if fine_tuning.start_bytes(run.config, run.seen.model, run.data):
+    if start_bytes:
         said += (
             "; they got sums of features and numbers of images by class for the first classifier"
         )

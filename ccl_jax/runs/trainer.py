@@ -16,8 +16,7 @@ from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Step
-from ccl_jax.models.finetuning import FineTuned
-from ccl_jax.runs import console, fine_tuning, known_problems, provenance, run_data, sites
+from ccl_jax.runs import console, known_problems, provenance, run_data
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
 from ccl_jax.runs.config import AUTO, Config
 from ccl_jax.runs.console import Reporter
@@ -175,9 +174,8 @@ def writing_to(path: Path) -> Iterator[None]:
 
 def _train(run: Run, stop: Callable[[], int]) -> dict[str, Any]:
     """Trains, and writes all files of the run directory but the first ones."""
-    config, agents, keep = run.config, None, run.config.keep
-    if hosts.are_sites():  # Each has its own agents, and perhaps one checkpoint more than another.
-        agents, keep = run.plan.agents_here(config.agents), max(2, keep)
+    config = run.config
+    keep, agents = run.data.location.checkpoint_policy(config, run.plan)
     for note in notes(run):
         hosts.note(f"note: {note}")
     write_data(run)
@@ -249,7 +247,7 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
     saved.keep_common()
     state, progress = first_state(run), Progress()
     # Agents may have fitted the first classifier together.
-    if sent := fine_tuning.start_bytes(run.config, run.seen.model, run.data):
+    if sent := run.start_bytes:
         progress = Progress(bytes_sent=(sent,) * run.config.agents)
     if saved.steps():
         state, progress = saved.restore(state)
@@ -271,7 +269,7 @@ def first_state(run: Run) -> training.TrainState:
         run.objective,
         dataset.image_shape,
         jax.random.key(run.config.seed),
-        params=fine_tuning.start(run.config, run.seen, run.data),
+        params=run.kind.initial_params(run.config, run.seen, run.data),
         gossip_batch_stats=run.config.gossip_batch_stats,
     )
 
@@ -289,28 +287,23 @@ def make_models_of(run: Run) -> ModelsOf:
 
 def fetch_models(run: Run, models: tuple[Any, Any]) -> dict[str, Any]:
     """The agents' models in the memory of each process, by flax's collections; {} of sites."""
-    if run.data.sites is not None:
-        return {}
-    params, model_state = run.plan.fetch(models)
-    return {"params": params, **model_state}
+    return run.data.location.fetch_models(run.plan, models)
 
 
 def make_feed(run: Run) -> Feed:
     """What training is fed from; its constants end with a pretrained network's frozen parameters."""
-    model, dataset = run.seen
-    data = dataclasses.replace(run.data, dataset=dataset)
+    data = dataclasses.replace(run.data, dataset=run.seen.dataset)
     feed = run_data.make_feed(data, run.config, run.plan.agents_here(run.config.agents))
-    return fine_tuning.Beside(feed, model.frozen) if isinstance(model, FineTuned) else feed
+    return run.kind.wrap_feed(feed, run.seen)
 
 
 def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
     """`make_step` with the way from a feed's items to a batch in front of it."""
-    step, (model, dataset) = make_step(run, rollbacks), run.seen
-    kept = isinstance(dataset, fine_tuning.Activations)
-    augmentation = dataset.augment if kept else run.augmentation
+    step, dataset = make_step(run, rollbacks), run.seen.dataset
+    augmentation = run.kind.augmentation(run.seen, run.augmentation)
 
     def data_step(state, constants, item):
-        frozen = constants[-1:] if isinstance(model, FineTuned) else ()
+        frozen = run.kind.step_arguments(constants)
         whole = lambda state, batch: step(state, batch, *frozen)
         return programs.make_data_step(whole, feed, dataset, augmentation)(state, constants, item)
 
@@ -328,7 +321,7 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
         schedule = lambda step: run.schedule(step) * 0.1**rollbacks
 
     def step(state, batch, *frozen):
-        own = model.with_frozen(*frozen) if frozen else model
+        own = run.kind.bind(model, *frozen)
         parts = (own, run.algorithm, run.network, run.objective, schedule)
         gossip = run.config.gossip_batch_stats
         return training.step.make_step(*parts, gossip_batch_stats=gossip)(state, batch)
@@ -340,18 +333,14 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
     """How a run trains."""
     config, topology, plan = run.config, run.network.topology, run.plan
     capabilities = algorithms.get(config.algorithm).capabilities
-    evaluator: Callable[..., evaluation.Evaluation]
+    location = run.data.location
+    evaluator = location.make_evaluator(config, *run.seen, plan)
     evaluate_gossiped = None
-    if run.data.sites is not None:  # They send nothing that the method does not.
-        evaluator = sites.Evaluator(*run.seen, run.data.sites, plan)
-    else:
-        about = {"workers": config.workers, "max_unreadable": config.max_unreadable}
-        evaluator = evaluation.Evaluator(*run.seen, plan=plan, **about)
-        if capabilities is None or capabilities.how == "gossip":
-            gossip = make_gossip(topology, plan, min(feed.steps, MOST_ROUNDS))
-            evaluate_gossiped = lambda state: evaluator(
-                *gossip(models_of(state), state.step), with_mean=False
-            )
+    if location.shares_models and (capabilities is None or capabilities.how == "gossip"):
+        gossip = make_gossip(topology, plan, min(feed.steps, MOST_ROUNDS))
+        evaluate_gossiped = lambda state: evaluator(
+            *gossip(models_of(state), state.step), with_mean=False
+        )
     return loop.Options(
         epochs=config.epochs,
         evaluate=lambda state: evaluator(*models_of(state)),

@@ -13,12 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms
-from ccl_jax.data import feeds
-from ccl_jax.data._class_weights import class_weights
 from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
-from ccl_jax.runs import _site_runs, fine_tuning, preparation, run_data, sites, trainer
+from ccl_jax.runs import _site_runs, preparation, run_data, sites, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import TrainState, evaluation
@@ -55,7 +53,8 @@ class SubsetTrainer:
 
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
-        assert isinstance(run.dataset, Dataset)
+        assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, sites.Sites)
+        self._sites = run.data.sites
         # A dataset needs a test image, but the runs here are evaluated by `predict`.
         self._dataset = dataclasses.replace(
             run.dataset.select_test(np.arange(1)),
@@ -63,7 +62,7 @@ class SubsetTrainer:
             train_labels=images.labels,
         )
         data = dataclasses.replace(run.data, dataset=self._dataset)
-        self._seen = fine_tuning.see(run.config, run.model, data)
+        self._seen = run.kind.see(run.config, run.model, data)
         assert isinstance(self._seen.dataset, Dataset)
         self._features: Dataset = self._seen.dataset
         self._programs: dict[Hashable, _Program] = {}
@@ -76,7 +75,7 @@ class SubsetTrainer:
             test_images=self._inputs(np.flatnonzero(is_test)),
             test_labels=self._images.labels[is_test],
         )
-        return _with_features(run, fine_tuning.Seen(self._seen.model, dataset))
+        return run.with_seen(self._seen._replace(dataset=dataset))
 
     def train(self, shards: Sequence[np.ndarray], seed: int) -> Variables:
         """Trains one agent on each shard of image indices, as `experiments.site` would.
@@ -137,31 +136,23 @@ class SubsetTrainer:
             config = config.replace(epochs=_site_runs.default_epochs(partition, batch_size))
         nowhere = np.zeros(len(self._images.labels), int)
         report = run_data.describe(partition, self._dataset, nowhere, nowhere)
-        return config, run_data.Data(self._dataset, partition, (), (), report, (), batch_size)
+        return config, dataclasses.replace(
+            self._run.data,
+            dataset=self._dataset,
+            partition=partition,
+            report=report,
+            batch_size=batch_size,
+            # The class weights are computed from these shards, not from all sites.
+            sites=dataclasses.replace(self._sites, class_totals=None),
+        )
 
     def _prepare(self, config: Config, data: run_data.Data) -> Run:
-        """Like `preparation.build`, but without tracing the backbone and hashing the images again."""
+        """Builds a run that shares the model and the features with all others."""
         try:
             preparation.make_topology(config)
         except ValueError:  # Some graphs exist only for certain numbers of agents.
             config = config.replace(topology="ring")
-        steps = feeds.steps_per_epoch(data.partition, config.batch_size)
-        names = self._images.class_names
-        network, objective, schedule = preparation._make_parts(
-            config, len(names), steps, sites=True
-        )
-        weights = class_weights(config.class_weights, names, data.class_totals)
-        run = dataclasses.replace(
-            self._run,
-            config=config,
-            data=data,
-            network=network,
-            algorithm=algorithms.get(config.algorithm).make(**config.hyperparameters(steps)),
-            objective=dataclasses.replace(objective, class_weights=weights),
-            schedule=schedule,
-            steps=steps * config.epochs,
-        )
-        return _with_features(run, self._seen)
+        return preparation.rebuild(self._run, config, data).with_seen(self._seen)
 
     def _program(self, run: Run) -> _Program:
         config = run.config
@@ -202,13 +193,7 @@ def _make_step(run: Run) -> Callable[..., TrainState]:
     ) -> TrainState:
         objective = dataclasses.replace(run.objective, class_weights=weights)
         changed = dataclasses.replace(run, objective=objective, schedule=lambda _: lr)
-        data_step = trainer.make_data_step(_with_features(changed, run.seen), feed)
+        data_step = trainer.make_data_step(changed.with_seen(run.seen), feed)
         return data_step(state, constants, item)[0]
 
     return step
-
-
-def _with_features(run: Run, seen: fine_tuning.Seen) -> Run:
-    """Fills the cached property `Run.seen`, so that the run does not compute it again."""
-    vars(run)["seen"] = seen
-    return run

@@ -30,6 +30,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.sites import Sites
 from experiments import _site_flags, cli, commands
 from experiments.site_report import _csv, _figure, _predictions, _results, _text
 from experiments.site_report._images import Images
@@ -121,7 +122,8 @@ def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ..
 
 def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | None) -> Images:
     dataset, config = run.dataset, run.config
-    assert isinstance(dataset, Dataset) and dataset.test_origins and run.data.sites
+    assert isinstance(dataset, Dataset) and dataset.test_origins
+    assert isinstance(run.data.sites, Sites)
     if cross_validate is None:
         frozen = bool(pretrained.source_of(config.model)) and config.train == finetuning.HEAD
         cross_validate = frozen and dataset.test_origins.drawn

@@ -1,0 +1,52 @@
+"""The interface for everything in a run that depends on where its data are.
+
+`DataLocation` itself describes the usual case, in which every process can read all data. Sites, which
+each keep their own data, provide a subclass as `Data.sites`.
+"""
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+import numpy as np
+
+from ccl_jax.data.dataset import Dataset, StreamedDataset
+from ccl_jax.devices.parallel import Plan
+from ccl_jax.models.finetuning import Model
+from ccl_jax.network import Network
+from ccl_jax.runs.config import Config
+from ccl_jax.training import evaluation
+
+PyTree = Any
+
+
+class DataLocation:
+    """All data are in one place.
+
+    Attributes:
+      shares_models: Whether models may be sent beyond what the algorithm sends, for diagnostics.
+      class_totals: `[classes]` training samples of all agents, if the local data do not show them.
+    """
+
+    shares_models: ClassVar[bool] = True
+    class_totals: np.ndarray | None = None
+
+    def checkpoint_policy(self, config: Config, plan: Plan) -> tuple[int, np.ndarray | None]:
+        """Returns how many checkpoints to keep, and whose states they hold (None for all agents)."""
+        return config.keep, None
+
+    def make_evaluator(
+        self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
+    ) -> Callable[..., evaluation.Evaluation]:
+        """Returns `evaluate(params, model_state)` for the stacked models of all agents."""
+        return evaluation.Evaluator(
+            model, dataset, plan=plan, workers=config.workers, max_unreadable=config.max_unreadable
+        )
+
+    def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
+        """Copies the agents' (params, model_state) to the host, as Flax variables."""
+        params, model_state = plan.fetch(models)
+        return {"params": params, **model_state}
+
+    def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str | None:
+        """Returns what leaves the owners of the data, if a user needs to know; the step is traced."""
+        return None
