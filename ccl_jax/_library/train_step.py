@@ -343,7 +343,7 @@ def _initial_variables(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyT
 def _strongly_typed(x: Any) -> jax.Array:
     """A weakly typed leaf would change its type in the first step, and cause a second compilation."""
     x = jnp.asarray(x)
-    return x.astype(x.dtype) if x.weak_type else x
+    return x.astype(x.dtype) if getattr(x, "weak_type", False) else x
 
 
 def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
