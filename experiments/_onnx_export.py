@@ -129,7 +129,7 @@ def _convert(forward: Forward, run: LoadedRun) -> Any:
     # also supports models that need a concrete batch size, for example for len(x).
     shape = run.dataset.image_shape
     one_image = jax.ShapeDtypeStruct((1, *shape), jnp.float32)
-    program = jax.make_jaxpr(rewrite(forward, _expand_max_pool))(one_image)
+    program = jax.make_jaxpr(rewrite(forward, _simplify))(one_image)
 
     def of_one_image(image: jax.Array) -> list[jax.Array]:
         outputs = core.jaxpr_as_fun(program)(jax.lax.expand_dims(image, [0]))
@@ -153,17 +153,26 @@ def _convert(forward: Forward, run: LoadedRun) -> Any:
         ) from error
 
 
-def _expand_max_pool(operation: core.JaxprEqn, arguments: list[Any]) -> list[Any] | None:
-    """Max pooling as elementwise maxima of shifted copies, one axis after another.
+def _simplify(operation: core.JaxprEqn, arguments: list[Any]) -> list[Any] | None:
+    """A rule for `rewrite` that expands the operations on which jax2onnx fails."""
+    name, params = operation.primitive.name, operation.params
+    if name in ("custom_jvp_call", "custom_vjp_call"):
+        # With JAX 0.12, jax2onnx cannot convert the `jax.jit` inside of them, as in ReLU.
+        body = core.jaxpr_as_fun(params["call_jaxpr"])
+    elif name == "reduce_window_max" and not _is_dilated(params):
+        # It would become a MaxPool over all four axes, which onnxruntime rejects.
+        body = functools.partial(_max_pool, params)
+    else:
+        return None
+    return rewrite(body, _simplify)(*arguments)
 
-    jax2onnx would convert it to a MaxPool over all four axes, which onnxruntime rejects.
-    """
-    params = operation.params
-    if operation.primitive.name != "reduce_window_max":
-        return None
-    if {*params["base_dilation"], *params["window_dilation"]} != {1}:
-        return None
-    (x,) = arguments
+
+def _is_dilated(params: Mapping[str, Any]) -> bool:
+    return max(*params["base_dilation"], *params["window_dilation"]) > 1
+
+
+def _max_pool(params: Mapping[str, Any], x: jax.Array) -> list[jax.Array]:
+    """Max pooling as elementwise maxima of shifted copies, one axis after another."""
     axes = zip(
         params["window_dimensions"], params["window_strides"], params["padding"], strict=True
     )
