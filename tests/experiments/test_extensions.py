@@ -170,13 +170,21 @@ def test_the_lists_have_it(mine, tmp_path, capsys):
         ("no.py", None, "no.py is not a .py file. Pass an existing Python file"),
         ("a.txt", "", "a.txt is not a .py file. Pass an existing Python file"),
         ("wrong.py", '\n\nint("twelve")\n', "wrong.py, line 3: invalid literal for int()"),
-        ("taken.py", MINE.replace('"mine"', '"dsgd"'), "'dsgd' is there already, in ccl_jax."),
-        ("taken.py", MINE.replace('"drifting"', '"moon"'), "'moon' is there already, in ccl_jax."),
-        ("taken.py", MINE.replace('"both-ways"', '"ring"'), "'ring' is there already, in ccl_jax."),
+        ("taken.py", MINE.replace('"mine"', '"dsgd"'), "'dsgd' is already registered by ccl_jax."),
+        (
+            "taken.py",
+            MINE.replace('"drifting"', '"moon"'),
+            "'moon' is already registered by ccl_jax.",
+        ),
+        (
+            "taken.py",
+            MINE.replace('"both-ways"', '"ring"'),
+            "'ring' is already registered by ccl_jax.",
+        ),
         (
             "taken.py",
             MINE.replace('"negatives"', '"npz"', 1),
-            "'npz' is there already, in ccl_jax.",
+            "'npz' is already registered by ccl_jax.",
         ),
     ],
 )

@@ -17,7 +17,7 @@ from tests.support.studies import SMALL
     [
         ("title", "titel", "unknown key of the study 'titel': did you mean 'title'"),
         ('"plain" = { algorithm', '"plain" = { algoritm', "did you mean 'algorithm'"),
-        ('"dsgdm-n" }', "3 }", "methods.plain.algorithm is 3; it must be a text"),
+        ('"dsgdm-n" }', "3 }", "methods.plain.algorithm is 3; it must be a string"),
         ("epochs = 2", "epochs = 2.5", "epochs is 2.5; it must be a whole number"),
         ("epochs = 2", "epochs = 0", "epochs is 0; it must be at least 1"),
         ("epochs = 2", "seed = 2", "unknown key of settings 'seed'"),
@@ -33,7 +33,11 @@ from tests.support.studies import SMALL
         ("alpha = 1.0", 'distance = "hubr"', "unknown distance 'hubr': did you mean 'huber'"),
         ("alpha = 1.0", 'augment = "flip-corp"', "unknown augmentation 'flip-corp'"),
         ("alpha = 1.0", 'feature_shift = ["rotat:0.5"]', "rotat"),
-        ("alpha = 1.0", 'label_noise = "2"', "label_noise is '2'; it must be a rate in [0, 1]"),
+        (
+            "alpha = 1.0",
+            'label_noise = "2"',
+            "--label_noise has the invalid value '2'. Pass a rate in [0, 1]",
+        ),
         ("alpha = 1.0", 'domain = ["mnist18"]', "unknown dataset 'mnist18': did you mean"),
         ('model = "mlp"', 'model = "mpl"', "unknown model 'mpl': did you mean 'mlp'"),
         ("alpha = 1.0", 'topology = "rign"', "unknown topology 'rign': did you mean 'ring'"),
