@@ -446,10 +446,10 @@ REFUSED = [
     ),
     (
         ["--coordinator=a:1", "--num_processes=2", "--process_id=2"],
-        "--process_id must be 0 .* got 2",
+        "0 to 1 with --num_processes=2, got 2",
     ),
-    (["--coordinator=a:1", "--num_processes=2", "--process_id=-1"], "process_id is -1"),
-    (["--coordinator=a:1", "--distributed"], "not both"),
+    (["--coordinator=a:1", "--num_processes=2", "--process_id=-1"], "--num_processes=2, got -1"),
+    (["--coordinator=a:1", "--distributed"], "Pass either --distributed or"),
     (["--coordinator=a:1", "--num_processes=2", "--process_id=1"], "JAX is already initialized"),
     (["--batch_devices=0"], "batch_devices is 0"),
     (["--batch_devices=3"], "batch_devices is 3; it must be a divisor of batch_size 32"),
