@@ -22,8 +22,9 @@ from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots
 from ccl_jax.models import finetuning
-from ccl_jax.runs import run_data, sites
+from ccl_jax.runs import _arrays, run_data, sites
 from ccl_jax.runs._intervals import accuracy_interval
+from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun
 from ccl_jax.runs.summary import describe_test_images, text_table
 from experiments import commands, csv_files, shown, trained
@@ -187,6 +188,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         output = None if values.output is None else commands.output(values.output)
         run, own = trained.load(values), values.images
         agent = trained.agent(values, run)
+        if _arrays.has_float_inputs(run.config, run.dataset):
+            raise ValueError(
+                f"{run.directory} was trained on float arrays, whose preprocessing is not stored. "
+                "Preprocess the images in the same way, and call ccl_jax.load_run(DIR).predict(images)."
+            )
         if own:
             images = shown.given(Path(own), run.dataset, run.config.label_column)
         else:
@@ -197,6 +203,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
+    # Earlier releases stored the default dataset's name for a run on arrays.
+    if run.config.dataset == IN_MEMORY or _arrays.names_other_data(run.config, run.dataset.name):
+        raise ValueError(
+            f"{run.directory} was trained on arrays in memory, so its test images are not stored. Pass "
+            "--images with a folder of images or a .npz file."
+        )
     config = run.config if data_dir is None else run.config.replace(data_dir=data_dir)
     if sites.agents_in(run.directory) is None:
         dataset = run_data.load(config).dataset

@@ -26,7 +26,7 @@ from flax import linen as nn
 from ccl_jax import _plain_layers, trees
 from ccl_jax._plain_layers import plain_layers
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
-from ccl_jax.models import hub
+from ccl_jax.models import _nnx, hub
 from ccl_jax.models.convert import from_torch, to_torch
 from ccl_jax.models.finetuning import FineTuned, Model
 from ccl_jax.models.lenet import LeNet5
@@ -72,19 +72,34 @@ MODELS: dict[str, Callable[..., nn.Module]] = {
 
 
 def register(name: str) -> Callable[..., Any]:
-    """Decorator that enters a model into `MODELS`.
+    """Decorator that registers a model, so that `Config` and the commands accept its name.
+
+    The model is a Linen or NNX class, or a function that builds a module. It is called with the keyword
+    arguments `num_classes` and `dtype`, and with `norm` if that setting is given. An NNX model also
+    gets `rngs`, and may omit `dtype`. The module maps images to `(features, logits)`.
 
     Args:
-        name: the model's name, for `make`, `Config` and on the command line.
+        name: The name of the model.
+
+    Returns:
+        A decorator that returns its argument unchanged.
 
     Raises:
-        ValueError: another module has a model of that name.
+        ValueError: If another Python module has registered a model of this name.
 
     Example:
-        >>> @register("mlp")
-        ... class MLP(nn.Module):
-        ...     num_classes: int
-        ...     dtype: jnp.dtype = jnp.float32
+        >>> @ccl_jax.models.register("nnx-mlp")
+        ... class MLP(nnx.Module):
+        ...     def __init__(self, num_classes, rngs):
+        ...         self.hidden = nnx.Linear(64, 32, rngs=rngs)
+        ...         self.head = nnx.Linear(32, num_classes, rngs=rngs)
+        ...     def __call__(self, images):
+        ...         features = nnx.relu(self.hidden(images.reshape(len(images), -1)))
+        ...         return features, self.head(features)
+        >>> model = ccl_jax.models.make("nnx-mlp", num_classes=10)
+        >>> params, _ = ccl_jax.models.init(model, jax.random.key(0), (8, 8, 1))
+        >>> params["head"]["kernel"].shape
+        (32, 10)
     """
 
     def enter(build: Callable[..., nn.Module]) -> Callable[..., nn.Module]:
@@ -117,19 +132,36 @@ def make(
         look_up("norm", norm, dict.fromkeys(NORMS))
     if num_classes < 1:
         raise ValueError(f"num_classes is {num_classes}; give the number of classes, at least 1")
-    published = {} if norm is None else {"norm": norm}
-    takes = inspect.signature(build, follow_wrapped=False).parameters.values()
-    free = any(parameter.kind is parameter.VAR_KEYWORD for parameter in takes)
-    for field in ("num_classes", "dtype", *published):
-        if not free and field not in {parameter.name for parameter in takes}:
+    options: dict[str, Any] = {"num_classes": num_classes, "dtype": dtype}
+    options |= {} if norm is None else {"norm": norm}
+    is_nnx_class = _nnx.is_module_class(build)
+    # The metaclass of NNX hides the signature of the constructor.
+    constructor = build.__init__ if is_nnx_class else build  # type: ignore[misc]
+    takes = inspect.signature(constructor, follow_wrapped=is_nnx_class).parameters
+    free = any(parameter.kind is parameter.VAR_KEYWORD for parameter in takes.values())
+    needs_rngs = "rngs" in takes and takes["rngs"].default is inspect.Parameter.empty
+    is_nnx = is_nnx_class or needs_rngs
+    if is_nnx and "dtype" not in takes and jnp.dtype(dtype) == jnp.float32:
+        del options["dtype"]
+    for field in (*options, *["rngs"] * is_nnx):
+        if not free and field not in takes:
             leave = "; leave out norm" if field == "norm" else ", which every model has"
             raise ValueError(f"model {name} has no field {field}{leave}")
-    return build(num_classes=num_classes, dtype=dtype, **published)
+    if is_nnx:
+        model: Any = _nnx.NnxModel(lambda rngs: build(**options, rngs=rngs), name, num_classes)
+        return model
+    return build(**options)
 
 
 def is_built_in(model: Model) -> bool:
     """Whether a model's class is one of this package, and not a user's own."""
-    return type(model).__module__.startswith(f"{__name__}.")
+    in_package = type(model).__module__.startswith(f"{__name__}.")
+    return in_package and not isinstance(model, _nnx.NnxModel)
+
+
+def _name(model: Any) -> str:
+    """What messages call a model; an adapter gives the name of the module that it wraps."""
+    return getattr(model, "display_name", type(model).__name__)
 
 
 def shared_by_runs(fn: Callable[..., Made]) -> Callable[..., Made]:
@@ -199,7 +231,7 @@ def shapes(model: Model, image_shape: tuple[int, int, int]) -> tuple[dict, dict]
         size = " x ".join(map(str, image_shape))
         fitting = ", ".join(itertools.islice(_fitting(image_shape), 3)) or "of your own"
         raise ValueError(
-            f"{type(model).__name__} cannot read images of {size} ({error}); take a model made for this "
+            f"{_name(model)} cannot read images of {size} ({error}); take a model made for this "
             f"size ({fitting}), or larger images"
         ) from error
 
@@ -250,7 +282,7 @@ def activation_bytes(model: Model, variables: tuple[Any, Any], images: Any) -> i
 
 def _check_outputs(model: Model, outputs: Any, batch_size: int) -> None:
     """Makes sure that a model has returned (features, logits), as far as shapes tell."""
-    name, classes = type(model).__name__, getattr(model, "num_classes", None)
+    name, classes = _name(model), getattr(model, "num_classes", None)
     if not isinstance(outputs, (tuple, list)) or len(outputs) != 2:
         is_ = (
             f"{len(outputs)} values" if isinstance(outputs, (tuple, list)) else trees.form(outputs)
@@ -317,12 +349,13 @@ def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, 
         return forward(variables, images)
     except errors.InvalidRngError as error:
         raise ValueError(
-            f"{type(model).__name__} draws random numbers, which is only for dropout in training: let "
+            f"{_name(model)} draws random numbers, which is only for dropout in training: let "
             "its call take train, and write nn.Dropout(rate, deterministic=not train)"
         ) from error
 
 
 def _train(model: Model, train: bool) -> dict[str, bool]:
     """The `train` argument, for modules that take one."""
-    takes_train = "train" in inspect.signature(type(model).__call__).parameters
+    call = type(model).__call__ if callable(model) else type(model).apply  # Adapters have no call.
+    takes_train = "train" in inspect.signature(call).parameters
     return {"train": train} if takes_train else {}

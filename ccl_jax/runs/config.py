@@ -8,6 +8,8 @@ read or written.
 
 import dataclasses
 import functools
+import numbers
+import os
 from pathlib import Path
 from typing import Any
 
@@ -34,14 +36,40 @@ setting = in_group(OUTPUT)
 class Config(
     DeviceSettings, LossSettings, TrainingSettings, TalkSettings, NetworkSettings, DataSettings
 ):
-    """All settings of one run: what `python -m experiments.digits --helpfull` shows as flags.
+    """All settings of one run, as an immutable value.
 
-    Its own defaults are 16 agents and 200 epochs, as in the paper, but on digits; mains have others for
-    their data.
+    Every field is also a command-line flag; `python -m experiments.digits --helpfull` describes all of
+    them. Pass them as keyword arguments. The defaults are the paper's 16 agents on a ring and 200
+    epochs, on scikit-learn's digits and without CCL. Fields hold only names and numbers, so that they
+    can be stored; pass arrays, modules, optimizers and graphs to `train`.
+
+    Attributes:
+      dataset: The name of a dataset, such as "cifar10", or "folder" for your images in `data_dir`.
+      partition: How the training data are divided among the agents, such as "dirichlet" or "iid".
+      alpha: The concentration of the Dirichlet partition. Smaller values are more heterogeneous.
+      agents: The number of agents.
+      topology: The name of the communication graph.
+      algorithm: The name of the decentralized algorithm.
+      lambda_m: The weight of CCL's model-variant loss.
+      lambda_d: The weight of CCL's data-variant loss.
+      model: The name of a registered model, or "hub:NAME" for a pretrained one.
+      lr: The peak learning rate.
+      schedule: The name of the learning-rate schedule.
+      batch_size: The number of samples per agent and step.
+      epochs: The number of epochs.
+      seed: The seed of all random choices.
+      workdir: The run directory. The default is a new one under `runs/`.
+      resume: Whether to continue the run in `workdir`.
 
     Raises:
-      TypeError: There is no such setting; the message has the one that was likely meant.
-      ValueError: A value out of its range; the message names it, what is allowed and what to do.
+      TypeError: If a setting does not exist. The message suggests a similar name.
+      ValueError: If a value has the wrong type or is out of range.
+
+    Example:
+      >>> baseline = ccl_jax.Config(agents=8, alpha=0.01, epochs=20)
+      >>> with_ccl = baseline.replace(lambda_m=0.1, lambda_d=0.1)
+      >>> baseline.label, with_ccl.label
+      ('qg-dsgdm-n', 'CCL + qg-dsgdm-n')
     """
 
     workdir: str | None = setting(None, "run directory; default: a new one under runs/")
@@ -102,6 +130,7 @@ class Config(
     )
 
     def __post_init__(self) -> None:
+        self._check_no_objects()
         for field in dataclasses.fields(self):
             value = settings.read(type(self), field.name, getattr(self, field.name))
             if isinstance(value, str):
@@ -130,6 +159,16 @@ class Config(
             if not good:
                 raise ValueError(f"{name} is {getattr(self, name)}; it must be {allowed}")
 
+    def _check_no_objects(self) -> None:
+        for name, argument in _ARGUMENTS_OF_TRAIN.items():
+            value = getattr(self, name)
+            is_plain = isinstance(value, (str, numbers.Number, os.PathLike, type(None)))
+            if not is_plain and (callable(value) or name != "lr"):
+                raise ValueError(
+                    f"{name} is a {type(value).__name__}, but a Config holds only names and numbers. "
+                    f"Pass the object as ccl_jax.train(config, {argument}=...)."
+                )
+
     def replace(self, **changes: Any) -> "Config":
         """A Config that differs in some settings."""
         return dataclasses.replace(self, **changes)
@@ -156,11 +195,13 @@ class Config(
     @property
     def has_own_data(self) -> bool:
         """Whether no settings are known to suit the data."""
-        return self.dataset in OWN or self.dataset.startswith("hub:")
+        return self.dataset in (*OWN, IN_MEMORY) or self.dataset.startswith("hub:")
 
     @property
     def data_name(self) -> str:
         """What figures call the data: the dataset, or the folder or file of a user's own."""
+        if self.dataset == IN_MEMORY:
+            return "in-memory data"
         return Path(self.data_dir).name if self.data_dir and self.dataset in OWN else self.dataset
 
     @property
@@ -173,6 +214,19 @@ class Config(
 
 
 OWN = ("folder", "folder-full", "npz", "table")  # Datasets that say nothing of what they show.
+
+IN_MEMORY = "in-memory"
+"""The value of `dataset` in a run whose data were passed in Python, and so cannot be read again."""
+
+# The argument of `train` that accepts an object in place of a setting.
+_ARGUMENTS_OF_TRAIN = {
+    "dataset": "data",
+    "model": "model",
+    "algorithm": "optimizer",
+    "lr": "schedule",
+    "schedule": "schedule",
+    "topology": "topology",
+}
 
 
 # The first settings, up to `validation`, have the same position in every release. The later ones
@@ -192,6 +246,8 @@ def _checked_init(self: Config, *values: Any, **given: Any) -> None:
     for name in given.keys() - known.keys():
         meant = nearest(name, known)
         hint = f"did you mean {meant!r}?" if meant else "`--helpfull` of a command lists all"
+        if name in ("data", "optimizer"):
+            hint = f"pass it as ccl_jax.train(config, {name}=...)"
         raise TypeError(f"there is no setting {name!r}; {hint}")
     _init(self, *values, **given)
 

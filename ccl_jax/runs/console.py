@@ -23,7 +23,7 @@ from ccl_jax import algorithms, launcher
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
-from ccl_jax.runs import run_data, sites
+from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.signals import nothing_to_save
@@ -160,7 +160,8 @@ class Reporter:
         self._shown = _is_shown(run.config)
         if self._shown and not start.rollbacks:  # Else it has been said.
             print(opening(run, parameters), file=sys.stderr)
-            print(f"run directory: {run.directory.path}", file=sys.stderr)
+            if run.is_saved:
+                print(f"run directory: {run.directory.path}", file=sys.stderr)
         self._evaluations = _evaluations_by_step(run, feed, options)
         self._evaluation_seconds: float | None = None  # The shortest one so far.
         self._bar = progress_bar(run, start.step)
@@ -176,8 +177,8 @@ class Reporter:
         said = waiting(f"compiling {programs}") if self._shown else contextlib.nullcontext()
         with nothing_to_save(self._stop, self._start.step, before="\n" * self._shown), said:
             yield
-        if self._run.data.sites is not None and not self._run.config.quiet:
-            hosts.note(sites.exchanged(self._run))
+        if not self._run.config.quiet and (exchange := self._run.describe_exchange()):
+            hosts.note(exchange)
         self._bar.unpause()  # Its speed is that of the steps.
         self._began = self._stepped = time.monotonic()
 

@@ -14,6 +14,7 @@ from ccl_jax.data import datasets
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.network import Network, Round
+from ccl_jax.runs import _objects
 from ccl_jax.runs.config import Config
 
 # From here on the model-variant loss, as squared error, has run away where nothing is normalised, on a
@@ -58,6 +59,8 @@ def _of_settings(config: Config) -> Iterator[str]:
     idle = [f"--{name}" for name in ("drop_burst", "drop_one_way") if getattr(config, name)]
     if idle and not config.drop:
         yield f"{' and '.join(idle)} without --drop: no message is lost; give --drop, as --drop=0.1"
+    if {"optimizer", "schedule"} & set(_objects.placeholders(config)):
+        return  # The learning rate is not known.
     usual = finetuning.learning_rate(config.train)
     adaptive = "adam" in config.algorithm or "muon" in config.algorithm
     if pretrained.source_of(config.model) and not adaptive and config.lr >= 10 * usual:

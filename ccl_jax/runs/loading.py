@@ -28,10 +28,10 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
-from ccl_jax.runs import console, preparation, run_data, trainer
+from ccl_jax.runs import _arrays, _objects, _unsaved, console, preparation, run_data
 from ccl_jax.runs._model_kinds import kind_of
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import IN_MEMORY, Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.training import TrainState, evaluation
 from ccl_jax.training.evaluation import consensus
@@ -42,18 +42,26 @@ PyTree = Any
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class LoadedRun:
-    """A run's model and parameters at one of its checkpoints.
+    """The trained models of a run, from `load_run` or from `TrainResult.run`.
 
     Attributes:
-      directory: The run directory.
-      config: Its settings.
-      dataset: Names of the classes, shape of an image, normalisation.
-      step: Steps done at the checkpoint.
-      row: The metrics of the epoch that ended there; None within an epoch.
-      model: A flax module, images -> (features, logits); `model.apply(run.consensus, normalised)`.
-      agents: The agents' models: its variables ("params", perhaps "batch_stats"), leaves
+      directory: The run directory; `os.devnull` for a run that was not saved.
+      config: The settings of the run.
+      dataset: The class names, the image shape and the normalisation.
+      step: The number of steps that were trained.
+      row: The metrics of the epoch that ended at that step; None within an epoch.
+      model: The model, with Linen's interface: `model.apply(run.consensus, normalised_images)` returns
+        `(features [n, F], logits [n, classes])`.
+      agents: The variables of all agents ("params" and any other collections), with leaves
         `[agents, ...]`.
-      consensus: Their mean, leaves `[...]`.
+      consensus: The variables of the consensus model, the mean of `agents` over the first axis.
+
+    Example:
+      >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, quiet=True)
+      >>> run = ccl_jax.train(config, save=False).run
+      >>> images = jnp.zeros((5, *run.dataset.image_shape), jnp.uint8)
+      >>> run.predict(images).shape, run.logits(images, agent=1).shape
+      ((5, 10), (5, 10))
     """
 
     directory: Path
@@ -77,17 +85,16 @@ class LoadedRun:
             return self.consensus
         last = self.config.agents - 1
         if not 0 <= agent <= last:
-            raise ValueError(f"agent is {agent}; {self.directory} has agents 0 to {last}")
+            raise ValueError(f"agent is {agent}; {self._name} has agents 0 to {last}")
         return jax.tree.map(lambda x: x[agent], self.agents)
 
     def features_and_logits(
         self, images: jax.typing.ArrayLike, agent: int | None = None
     ) -> tuple[jax.Array, jax.Array]:
         """What `predict` makes probabilities of: `[n, F]` and `[n, classes]` float32."""
-        images = jnp.asarray(images)
-        self._check_shape(images)
+        images = self._checked(jnp.asarray(images))
         variables = self.variables(agent)
-        with jax.enable_x64(False), trainer.precision(self.config):  # As in training.
+        with jax.enable_x64(False), preparation.precision(self.config):  # As in training.
             return evaluation.features_and_logits(self.model, self.dataset, variables, images)
 
     def logits_of_all_agents(
@@ -102,13 +109,12 @@ class LoadedRun:
         Returns:
           The consensus model's logits `[n, classes]` and the agents' `[agents, n, classes]`, float32.
         """
-        images = np.asarray(images)
-        self._check_shape(images)
+        images = self._checked(np.asarray(images))
         every_model = [self.consensus, *map(self.variables, range(self.config.agents))]
         logits = np.zeros((len(every_model), len(images), self.dataset.num_classes), np.float32)
         batch_size = min(evaluation.images_per_pass(), max(1, len(images)))
         bar = tqdm(total=len(images), unit="image", leave=False, disable=None if progress else True)
-        with bar, jax.enable_x64(False), trainer.precision(self.config):
+        with bar, jax.enable_x64(False), preparation.precision(self.config):
             backbone, top = self._backbone_and_top
             for start in range(0, len(images), batch_size):
                 batch = images[start : start + batch_size]
@@ -148,15 +154,31 @@ class LoadedRun:
 
         return backbone, model.above()
 
-    def _check_shape(self, images: jax.Array | np.ndarray) -> None:
+    @property
+    def _name(self) -> str:
+        """What messages call the run."""
+        return "the run" if self.directory == _unsaved.NOWHERE else str(self.directory)
+
+    def _checked(self, images: Any) -> Any:
+        """The images as `[n, H, W, C]`. A run on arrays accepts the layouts that `train` does."""
+        if isinstance(self.model, _arrays.VectorModel):
+            width = self.dataset.image_shape[-1]
+            if images.shape[1:] not in ((width,), self.dataset.image_shape):
+                raise ValueError(
+                    f"The inputs have shape {list(images.shape)}, but {self._name} was trained on "
+                    f"vectors. Pass an array of shape [n, {width}]."
+                )
+        if self.config.dataset == IN_MEMORY and images.shape[1:] != self.dataset.image_shape:
+            images = _arrays.to_image_layout(images)
         *size, channels = self.dataset.image_shape
         shapes = [(*size, channels), (self.dataset.side, self.dataset.side, channels)]
         if images.ndim != 4 or images.shape[1:] not in shapes:
             wanted = " or ".join(f"[n, {h}, {w}, {c}]" for h, w, c in dict.fromkeys(shapes))
             raise ValueError(
-                f"images are {list(images.shape)}; {self.directory} was trained on {wanted}: bring them "
+                f"images are {list(images.shape)}; {self._name} was trained on {wanted}: bring them "
                 "to that shape (`python -m experiments.predict --images=...` does it)"
             )
+        return images
 
     def logits(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
         """As `predict`, before the softmax: `[n, classes]` float32."""
@@ -169,7 +191,8 @@ class LoadedRun:
           images: `[n, H, W, C]` pixels as the dataset has them, uint8 or float, 0 to
             `dataset.scale`; they are normalised here. H and W are those of `dataset.image_shape`, or
             both `dataset.side`, of which the middle is seen. A warning tells of pixels in another
-            range, as a model would answer all the same.
+            range, as a model would answer all the same. For a run on arrays, pass inputs of the
+            same form as in training.
           agent: Whose model; None for the consensus model.
 
         Raises:
@@ -177,11 +200,12 @@ class LoadedRun:
         """
         images, scale = jnp.asarray(images), self.dataset.scale
         logits = self.logits(images, agent)  # First, as it checks the shape.
-        if images.size and not isinstance(images, jax.core.Tracer):
+        are_pixels = not _arrays.has_float_inputs(self.config, self.dataset)
+        if are_pixels and images.size and not isinstance(images, jax.core.Tracer):
             low, high = float(images.min()), float(images.max())
             if low < 0 or high > scale or 0 < high <= 1 < scale:
                 warnings.warn(
-                    f"pixels go from {low:g} to {high:g}, those of {self.directory} from 0 to "
+                    f"pixels go from {low:g} to {high:g}, those of {self._name} from 0 to "
                     f"{scale:g}: bring them there, or the answers mean little",
                     stacklevel=2,
                 )
@@ -193,19 +217,29 @@ class LoadedRun:
         return f"LoadedRun({str(self.directory)!r}: {trained}, step {self.step})"
 
 
-def load_run(directory: str | os.PathLike, checkpoint: str | int = "last") -> LoadedRun:
-    """Loads what a run has trained; its data are not needed.
+def load_run(
+    directory: str | os.PathLike, checkpoint: str | int = "last", *, model: Any = None
+) -> LoadedRun:
+    """Loads the trained models of a saved run. The training data are not needed.
 
     Args:
-      directory: The run directory, of a run that has ended or not.
-      checkpoint: "last", "best" (by consensus accuracy) or a step.
+      directory: The run directory. The run does not need to be finished.
+      checkpoint: "last", "best" (by consensus accuracy) or a step number.
+      model: The Linen or NNX module, if `train` was given one. Only its structure is used.
+
+    Returns:
+      A `LoadedRun` with the variables of all agents (leaves `[agents, ...]`) and their mean.
 
     Raises:
-      ValueError: It is no run, it has no such checkpoint, or it does not fit this version.
+      ValueError: If the directory holds no run, if the checkpoint does not exist or does not fit the
+        model, or if the run needs `model` and it is missing.
 
     Example:
-      >>> run = load_run("runs/mine", checkpoint="best")
-      >>> run.predict(images).argmax(axis=-1)
+      >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, figures=False, quiet=True)
+      >>> result = ccl_jax.train(config.replace(workdir="runs/example"))
+      >>> run = ccl_jax.load_run("runs/example", checkpoint="best")
+      >>> run.predict(jnp.zeros((5, 8, 8, 1), jnp.uint8)).shape
+      (5, 10)
     """
     environment.check_fork()
     files = RunDirectory(directory)
@@ -215,7 +249,7 @@ def load_run(directory: str | os.PathLike, checkpoint: str | int = "last") -> Lo
     info = _info(files, config)
     kind = kind_of(config.model)
     config = kind.locate(config, files)
-    model = kind.make(config, info.num_classes)
+    model = _arrays.fit_model(_make_model(files, config, info, model), config, info)
     kind.check_unchanged(files, kind.identity(config, info.num_classes))
     model = kind.as_recorded(model, config, files)
     evaluation.forget_own(model)
@@ -228,6 +262,23 @@ def load_run(directory: str | os.PathLike, checkpoint: str | int = "last") -> Lo
         )
 
 
+def _make_model(files: RunDirectory, config: Config, info: DatasetInfo, given: Any) -> Any:
+    """The model that the settings name, or the module that the caller has `given` in its place."""
+    if "model" not in _objects.placeholders(config):
+        if given is not None:
+            raise ValueError(
+                f"{files.path} was trained with the registered model {config.model}. Omit `model`."
+            )
+        return kind_of(config.model).make(config, info.num_classes)
+    if given is None:
+        raise ValueError(
+            f"{files.path} was trained with a module that was passed in Python ({config.model}). Load "
+            "it with ccl_jax.load_run(directory, model=module). To use the commands, train with a "
+            "model that is registered with ccl_jax.models.register."
+        )
+    return _objects.as_model(given)
+
+
 def _config(files: RunDirectory) -> Config:
     """The settings of a run, of this version or an older one, whose method and model are known here."""
     there = files.settings()
@@ -236,7 +287,7 @@ def _config(files: RunDirectory) -> Config:
         # No path of the machine that made it is asked for, and no processes are joined.
         config = Config(**there | {"workdir": str(files.path), "resume": False})
         algorithms.get(config.algorithm)
-        if not pretrained.source_of(config.model):
+        if not pretrained.source_of(config.model) and "model" not in _objects.placeholders(config):
             look_up_own("model", config.model, models.MODELS)
         return config
     except (TypeError, ValueError) as error:
@@ -267,6 +318,10 @@ def _models(
     like = TrainState(**dict.fromkeys(TrainState._fields))._replace(
         params=stack(params, held), model_state=stack(model_state, held)
     )
+    # Which models an algorithm uses depends neither on an Optax optimizer nor on the edges of the graph.
+    placeholders = _objects.placeholders(config)
+    config = config.replace(hparam=()) if "optimizer" in placeholders else config
+    config = config.replace(topology="ring") if "topology" in placeholders else config
     algorithm = algorithms.get(config.algorithm).make(**config.hyperparameters())
     if algorithm.models is not algorithms.Algorithm._field_defaults["models"]:
         talk = Round(Network(preparation.make_topology(config)), 0)

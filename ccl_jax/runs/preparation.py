@@ -1,11 +1,13 @@
 """A run: from its settings all is built and checked, ready to train; nothing is written."""
 
+import contextlib
 import dataclasses
 import datetime
 import functools
 from collections.abc import Sequence
 from pathlib import Path
 
+import jax
 import numpy as np
 import optax
 
@@ -19,10 +21,11 @@ from ccl_jax.models import finetuning
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, compression
 from ccl_jax.network.setup import TalkSettings
-from ccl_jax.runs import formats, provenance, run_data, trackers
+from ccl_jax.runs import _arrays, _objects, _unsaved, formats, provenance, run_data, trackers
 from ccl_jax.runs._model_kinds import ModelKind, Seen, kind_of
+from ccl_jax.runs._objects import Objects
 from ccl_jax.runs.checkpoints import check_utf8
-from ccl_jax.runs.config import MAY_DIFFER, Config
+from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.training import schedules
 from ccl_jax.training.merge import make_merge
@@ -82,6 +85,11 @@ class Run:
         return dataclasses.replace(self, shared_seen=seen)
 
     @property
+    def is_saved(self) -> bool:
+        """Whether the run writes a run directory."""
+        return not isinstance(self.directory, _unsaved.NoDirectory)
+
+    @property
     def kind(self) -> ModelKind:
         """How the model is built and trained: from scratch, or by fine-tuning."""
         return kind_of(self.config.model)
@@ -125,21 +133,40 @@ def build(
     Raises:
       ValueError: Something in the settings, the data or the work directory does not fit.
     """
+    return _build(config, dataset, plan, data, Objects(), save=True)
+
+
+def _build(
+    config: Config,
+    dataset: datasets.Dataset | datasets.StreamedDataset | None,
+    plan: parallel.Plan | None,
+    data: run_data.Data | None,
+    objects: Objects,
+    save: bool,
+) -> Run:
+    """Like `build`, with objects in place of the placeholders, and optionally without a directory."""
+    objects.check_complete(config)
+    if dataset is not None and _arrays.names_other_data(config, dataset.name):
+        config = _arrays.as_in_memory(config)
     if config.seeds > 1:
         raise ValueError(
             f"seeds is {config.seeds}, and this makes one run; take ccl_jax.train_seeds for several"
         )
     environment.check_jax()
     environment.keep_programs(config.compile_cache)
-    directory = RunDirectory(config.workdir or new_workdir(config))
-    batch_size, config = config.batch_size, check_directory(config, directory)
+    batch_size = config.batch_size
+    if save:
+        directory = RunDirectory(config.workdir or new_workdir(config))
+        config = check_directory(config, directory)
+    else:
+        directory, config = _unsaved.NoDirectory(), kind_of(config.model).pin(config)
     trackers.check_installed(["tensorboard"] * config.tensorboard)
     for name in config.track:  # Without its package, a run warns and continues.
         look_up_own("tracker", name, trackers.REGISTRY)
     if plan is None:
         request_devices(config)  # Some methods start JAX where they are built, as optax does.
     method = algorithms.get(config.algorithm)
-    method.make(**config.hyperparameters())  # Raises before data are read.
+    objects.make_algorithm(config)  # Raises before data are read.
 
     # Data before the graph: a graph of far too many agents would not fit in memory.
     format = directory.format if config.resume else formats.FORMAT
@@ -157,15 +184,18 @@ def build(
             f"{(2**31 - 1) // steps}"
         )
     kind = kind_of(config.model)
-    model = kind.make(config, dataset.num_classes)
+    model = kind.make(config, dataset.num_classes) if objects.model is None else objects.model
+    model = _arrays.fit_model(model, config, dataset)
     if config.resume:
         model = kind.as_recorded(model, config, directory)
     data = kind.adapt_data(model, data)
     # Before JAX starts. Raises where images are too small for the model.
     prepare_memory(model, dataset.image_shape, config.batch_size)
     plan = plan or make_plan(config)
+    if objects.model is not None:
+        _objects.check_logits(model, dataset.image_shape, dataset.num_classes)
     capabilities.check_platform(method, plan.platform)
-    network, objective, schedule = _make_parts_for(config, data, steps, plan)
+    network, objective, schedule = _make_parts_for(config, data, steps, plan, objects)
     if config.final_merge:
         make_merge(network.topology, plan)  # Raises where models cannot be merged.
     weights = kind.checksum(config, dataset.num_classes)
@@ -178,7 +208,7 @@ def build(
         data,
         plan,
         network,
-        method.make(**config.hyperparameters(steps)),
+        objects.make_algorithm(config, steps),
         model,
         objective,
         schedule,
@@ -205,7 +235,7 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
       data: The new data, with the same image shape and classes.
     """
     steps = feeds.steps_per_epoch(data.partition, config.batch_size)
-    network, objective, schedule = _make_parts_for(config, data, steps, run.plan)
+    network, objective, schedule = _make_parts_for(config, data, steps, run.plan, Objects())
     return dataclasses.replace(
         run,
         config=config,
@@ -247,12 +277,25 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
             f"which it cannot go on to {config.epochs}; leave out --epochs, or start another run"
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
+    if _is_on_arrays(config, directory):
+        may_differ |= {"dataset"}
     defaults = {field.name: field.default for field in dataclasses.fields(config)}
     if kind.is_compared_by_content(config, directory):
         directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
         return kind.pin_for_resume(config, directory)
     directory.check_same(dataclasses.asdict(config), may_differ, defaults)
     return config
+
+
+def _is_on_arrays(config: Config, directory: RunDirectory) -> bool:
+    """Whether a resumed run is compared with the stored one by the checksums of its data, not by name.
+
+    Earlier releases stored the name of a built-in dataset for a run on arrays, and a list of runs is
+    checked before it is known that its data are arrays.
+    """
+    if not (directory.path / "config.json").exists():
+        return False
+    return IN_MEMORY in (config.dataset, directory.settings().get("dataset"))
 
 
 def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> Config:
@@ -287,6 +330,13 @@ def prepare_memory(
         memory.keep_freed()
 
 
+def precision(config: Config) -> contextlib.AbstractContextManager[None]:
+    """A context in which matrix products have the precision that the settings ask for."""
+    if config.precision == "highest":
+        return jax.default_matmul_precision("highest")
+    return contextlib.nullcontext()
+
+
 def make_plan(config: Config) -> parallel.Plan:
     """Where the agents of a run are; on a CPU it asks for virtual devices first."""
     request_devices(config)
@@ -303,28 +353,33 @@ def request_devices(config: Config) -> None:
 
 
 def _make_parts_for(
-    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan
+    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan, objects: Objects
 ) -> tuple[Network, training.Objective, optax.Schedule]:
     """`_make_parts` for these data and devices, with the class weights of the data."""
     dataset = data.dataset
     # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
     sites = not data.location.shares_models
     network, objective, schedule = _make_parts(
-        config, dataset.num_classes, steps, plan.blocks, sites
+        config, objects, dataset.num_classes, steps, plan.blocks, sites
     )
     weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
     return network, dataclasses.replace(objective, class_weights=weights), schedule
 
 
 def _make_parts(
-    config: Config, num_classes: int = 2, steps: int = 1, blocks: int = 1, sites: bool = False
+    config: Config,
+    objects: Objects,
+    num_classes: int = 2,
+    steps: int = 1,
+    blocks: int = 1,
+    sites: bool = False,
 ) -> tuple[Network, training.Objective, optax.Schedule]:
     """What depends neither on images nor on devices, checked to fit the method and each other.
 
     There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
     """
     method, hyperparameters = algorithms.get(config.algorithm), config.hyperparameters(steps)
-    topology = make_topology(config)
+    topology = objects.topology or make_topology(config)
     method.check(topology, **hyperparameters, gossip_steps=config.gossip_steps)
     network = Network(
         topology,
@@ -349,7 +404,7 @@ def _make_parts(
         lambda_warmup_steps=steps * config.lambda_warmup_epochs,
     ).on(network)
     objective.check_method(method, hyperparameters)
-    schedule = schedules.make(
+    schedule = objects.schedule or schedules.make(
         config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
     )
     return network, objective, schedule
@@ -372,6 +427,7 @@ def check_settings(config: Config) -> None:
     A method is not built, which may start JAX, nor is a graph of many agents, for which there may be too
     few samples.
     """
+    Objects().check_complete(config)
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
     run_data.check_data_settings(config)
     directory = RunDirectory(config.workdir or "")
@@ -381,4 +437,4 @@ def check_settings(config: Config) -> None:
     make_model(config, num_classes=2)
     augment.make(config.augment)
     if config.agents <= _MANY_AGENTS:
-        _make_parts(config)
+        _make_parts(config, Objects())

@@ -17,7 +17,7 @@ from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import formats
 from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import IN_MEMORY, Config
 from ccl_jax.runs.directory import RunDirectory
 
 AnyDataset = Dataset | StreamedDataset
@@ -183,6 +183,11 @@ def _call(name: str, place: str | None) -> str:
 def _read(config: Config, source: _Source, beside: int | None = None) -> AnyDataset:
     """Loads one of the sets: the first, or one `beside` it, whose image files then have its size."""
     (name, place), size = source, beside or config.image_size
+    if name == IN_MEMORY:
+        raise ValueError(
+            "These settings belong to a run on arrays in memory, which are not stored. Pass the same "
+            "arrays again: ccl_jax.train(config, data)."
+        )
     if beside or pretrained.source_of(config.model):
         sized = datasets.look_up_source(name).sized
         # What has a size of its own, a pretrained network resizes.

@@ -65,19 +65,29 @@ class Ended(NamedTuple):
 
 
 def train_seeds(config: Config, seeds: Sequence[int]) -> dict[int, Result]:
-    """Trains one run for each seed, in `seed-N` below the work directory.
+    """Trains one run for each seed, in the subdirectories `seed-N` of the work directory.
 
-        summaries = ccl_jax.train_seeds(config.replace(workdir="runs/five"), range(5))
+    The dataset is read once, and a run that diverges does not stop the others. To use arrays or other
+    objects, call `train` in a loop instead.
 
     Args:
-      config: The settings but for the seed. With `resume`, runs that have begun go on.
-      seeds: The seeds.
+      config: The settings of all runs, except for the seed. With `resume`, runs that were started
+        continue.
+      seeds: Distinct seeds, at least one.
 
     Returns:
-      By seed, the summary as of `train`, or the `Diverged` with which it ended.
+      A dictionary from each seed to the summary of its run (the content of `summary.json`), or to the
+      `Diverged` error that ended it. `load_run` reads the models from the subdirectories.
 
     Raises:
-      checkpoints.Stopped, OSError, ValueError: As `trainer.execute`.
+      ValueError: If the seeds, the settings or the work directory cannot be used.
+      Stopped: If a signal interrupts a run. The same call with `resume=True` continues.
+
+    Example:
+      >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, figures=False, quiet=True)
+      >>> summaries = ccl_jax.train_seeds(config.replace(workdir="runs/seeds"), [0, 1])
+      >>> [summary["seed"] for summary in summaries.values()]
+      [0, 1]
     """
     seeds = as_given(tuple(seeds))  # An array of NumPy has no truth value.
     if len(set(seeds)) < len(seeds) or not seeds:

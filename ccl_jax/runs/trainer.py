@@ -9,19 +9,32 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import optax
 
 from ccl_jax import algorithms, models, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data import datasets
+from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Step
-from ccl_jax.runs import console, known_problems, provenance, run_data
+from ccl_jax.runs import (
+    _arrays,
+    _objects,
+    _unsaved,
+    console,
+    known_problems,
+    loading,
+    preparation,
+    provenance,
+    run_data,
+)
+from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
 from ccl_jax.runs.config import AUTO, Config
 from ccl_jax.runs.console import Reporter
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import Run, more_epochs, prepare
+from ccl_jax.runs.preparation import Run, more_epochs, precision
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
 from ccl_jax.runs.summary import Trained, write_data, write_results
 from ccl_jax.runs.trackers import Trackers
@@ -46,20 +59,93 @@ ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
 
 
 @accepts_old_form("prepared_run", config=Config)
-def train(config: Config) -> dict[str, Any]:
-    """One run from its settings to its summary; `prepare` and `execute` in one."""
-    run = prepare(config)
+def train(
+    config: Config,
+    data: Any = None,
+    *,
+    model: Any = None,
+    optimizer: optax.GradientTransformation | None = None,
+    schedule: optax.Schedule | str | None = None,
+    topology: Any = None,
+    save: bool | None = None,
+) -> TrainResult:
+    """Trains and evaluates one run, and returns its summary and its models.
+
+    The other arguments replace parts of `config` by Python objects. Objects are not stored: pass them
+    again to resume the run, and pass the model to `load_run`.
+
+    Args:
+      config: The settings.
+      data: `(x_train, y_train, x_test, y_test)`; or `(x, y)`, of which 20% are held out for testing;
+        or a `Dataset`. Inputs are images `[n, H, W, C]` or `[n, H, W]`, or vectors `[n, D]`. Integer
+        pixels from 0 to 255 are standardized per channel; other inputs reach the model unchanged, as
+        float32. Labels are `[n]` class indices or strings. The default is `config.dataset`.
+      model: A Linen or NNX module that maps inputs `[batch, H, W, C]` or `[batch, D]` to
+        `(features [batch, F], logits [batch, classes])`. A Linen module is initialized from
+        `config.seed`. An NNX module starts from its own parameters, and is not modified.
+      optimizer: An Optax optimizer, which every agent applies after gossip. It replaces the algorithm
+        and the learning rate of `config`; the metric "lr" is then 1, the factor of its updates.
+      schedule: An Optax schedule, which maps the step to the learning rate of `config.algorithm`.
+      topology: A networkx graph, a mixing matrix `[agents, agents]` or a `Topology`. It also sets the
+        number of agents. A networkx graph gets the mixing weights that `config.weights` names.
+      save: Whether to write a run directory. With False, the run writes no files, and does not use the
+        default compilation cache. By default, a run that is given data or objects is saved only if
+        `config` asks for files, for example with `workdir`; any other run is saved.
+
+    Returns:
+      A `TrainResult`: the summary as a dictionary, with the attributes `params` (leaves
+      `[agents, ...]`), `consensus` and `history`, and the method `predict`.
+
+    Raises:
+      ValueError: If the settings, the data or the run directory cannot be used.
+      Diverged: If the loss is not finite.
+      Stopped: If a signal interrupts a saved run, which can then be resumed.
+
+    Example:
+      >>> import networkx as nx
+      >>> class Net(nn.Module):
+      ...     @nn.compact
+      ...     def __call__(self, x):
+      ...         features = nn.relu(nn.Dense(16)(x))
+      ...         return features, nn.Dense(2, name="head")(features)
+      >>> x = jax.random.normal(jax.random.key(0), (500, 5))
+      >>> config = ccl_jax.Config(partition="iid", lambda_m=0.1, lambda_d=0.1, epochs=10, quiet=True)
+      >>> data, ring = (x, x[:, 0] > 0), nx.cycle_graph(4)
+      >>> result = ccl_jax.train(config, data, model=Net(), optimizer=optax.adam(0.03), topology=ring)
+      >>> result["consensus_accuracy"] > 0.9, result.params["head"]["kernel"].shape
+      (True, (4, 16, 2))
+    """
+    if not isinstance(config, Config):
+        raise ValueError(
+            f"config is a {type(config).__name__}. Pass a ccl_jax.Config first, as in "
+            "ccl_jax.train(ccl_jax.Config(epochs=10), data)."
+        )
+    with hosts.together():
+        config, objects = _objects.collect(config, model, optimizer, schedule, topology)
+        dataset = None
+        if data is not None:
+            config, dataset = _arrays.as_in_memory(config), _arrays.as_dataset(data)
+            _arrays.check_settings(config, dataset)
+        if save is None:
+            has_objects = data is not None or bool(_objects.placeholders(config))
+            save = not has_objects or bool(_unsaved.settings_that_need_files(config))
+        if not save:
+            config = _unsaved.without_files(config)
+        run = preparation._build(config, dataset, None, None, objects, save)
+    if not save:
+        return _execute_unsaved(run)
     try:
-        summary = execute(run)
-        if config.workdir is None and not config.quiet:
-            path = str(run.directory.path)
-            hosts.note(f"the run is in {path}: ccl_jax.load_run({path!r}) has its models")
-        return summary
+        result = _execute(run, model=None if objects.model is None else model)
     except Stopped as error:
-        # Who calls this has no flags, and may not have chosen the directory.
+        # The caller has no flags, and may not have chosen the directory.
         settings = f"workdir={str(run.directory.path)!r}, resume=True"
-        error.args = (f"{error}, in Python ccl_jax.train(config.replace({settings}))",)
+        rest = ", ..." if data is not None or _objects.placeholders(config) else ""
+        error.args = (f"{error} To continue: ccl_jax.train(config.replace({settings}){rest})",)
         raise
+    if config.workdir is None and not config.quiet:
+        path = str(run.directory.path)
+        hosts.note(f"the run is in {path}: ccl_jax.load_run({path!r}) has its models")
+    return result
 
 
 def execute(run: Run) -> dict[str, Any]:
@@ -73,17 +159,30 @@ def execute(run: Run) -> dict[str, Any]:
       OSError: A file could not be written.
       ValueError: The work directory cannot be used, or another run is using it.
     """
+    return dict(_execute(run))  # Lists of runs would otherwise keep all their models in memory.
+
+
+def _execute(run: Run, model: Any = None) -> TrainResult:
+    """Like `execute`, with the models. `model` is the module that `train` was given, if any."""
     with contextlib.ExitStack() as stack:
         # Models are of float32; JAX would make parts of a step float64 where a user has allowed it.
         stack.enter_context(jax.enable_x64(False))
         open_directory(run, stack)
         stop = stack.enter_context(stop_signals())
         if (summary := go_on(run)) is not None:
-            return summary
+            load = functools.partial(loading.load_run, run.directory.path.absolute(), model=model)
+            return TrainResult(summary, run.directory.read_metrics, load)
         stack.enter_context(precision(run.config))
         stack.enter_context(console.heedless_stderr())
         stack.enter_context(writing_to(run.directory.path))
         return _train(run, stop)
+
+
+def _execute_unsaved(run: Run) -> TrainResult:
+    """Trains without a run directory. Signals are not caught, because there is nothing to save."""
+    provenance.agree(run.config, run.checksums)
+    with jax.enable_x64(False), precision(run.config), console.heedless_stderr():
+        return _train(run, stop=lambda: 0)
 
 
 def open_directory(run: Run, stack: contextlib.ExitStack) -> None:
@@ -150,13 +249,6 @@ def read_result(config: Config) -> dict[str, Any] | None:
     return summary
 
 
-def precision(config: Config) -> contextlib.AbstractContextManager[None]:
-    """In which products are as precise as the settings ask for."""
-    if config.precision == "highest":
-        return jax.default_matmul_precision("highest")
-    return contextlib.nullcontext()
-
-
 @contextlib.contextmanager
 def writing_to(path: Path) -> Iterator[None]:
     """Names the run directory, and what to do, where the system says only that a disk is full."""
@@ -172,19 +264,42 @@ def writing_to(path: Path) -> Iterator[None]:
         ) from error
 
 
-def _train(run: Run, stop: Callable[[], int]) -> dict[str, Any]:
+def _train(run: Run, stop: Callable[[], int]) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
     config = run.config
-    keep, agents = run.data.location.checkpoint_policy(config, run.plan)
     for note in notes(run):
         hosts.note(f"note: {note}")
     write_data(run)
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
-        with Checkpoints(run.directory.checkpoints, keep, agents=agents) as saved:
+        with _open_checkpoints(run) as saved:
             trained = _fit(run, saved, trackers, stop)
         summary = write_results(run, trained, saved.best())
         trackers.finish(summary)
-        return summary
+        return _make_result(run, summary, trained)
+
+
+def _open_checkpoints(run: Run) -> Checkpoints:
+    if not run.is_saved:
+        return _unsaved.NoCheckpoints()
+    keep, agents = run.data.location.checkpoint_policy(run.config, run.plan)
+    return Checkpoints(run.directory.checkpoints, keep, agents=agents)
+
+
+def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainResult:
+    """The result of a run that has just ended. It refers to the models, but not to the data."""
+    path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
+    model: Any = run.model
+    rows, variables = trained.rows, trained.variables
+
+    def load() -> loading.LoadedRun:
+        with jax.enable_x64(False):
+            agents = jax.device_put(variables)
+            mean = evaluation.consensus(agents)
+        return loading.LoadedRun(
+            path, config, info, rows[-1]["step"], rows[-1], model, agents, mean
+        )
+
+    return TrainResult(summary, lambda: rows, load)
 
 
 def notes(run: Run) -> list[str]:
@@ -197,7 +312,7 @@ def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], in
     """From the newest checkpoint to the end; goes back to one where the settings say so."""
     config, feed, models_of, rollbacks = run.config, make_feed(run), make_models_of(run), None
     every, minutes = config.checkpoint_every, config.checkpoint_minutes
-    options = vars(loop_options(run, feed, models_of))
+    options = loop_options(run, feed, models_of)
     while True:
         with nothing_to_save(stop):
             state, progress = restore_or_init(run, saved)
@@ -208,7 +323,7 @@ def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], in
         autosave = Autosave(saved, config.epochs, every, minutes, stop)
         trackers.start(progress.rows)
         run.directory.replace_metrics(progress.rows)
-        report = Reporter(run, feed, progress, stop, trackers.log, parameters)
+        report = Reporter(run, feed, progress, stop, trackers.log, parameters, options=options)
         try:
             with contextlib.closing(report):
                 state, timing = loop.fit(
@@ -222,7 +337,7 @@ def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], in
                     compiling=report.compiling,
                     due=autosave.due,
                     on_progress=autosave,
-                    **options,
+                    **vars(options),
                 )
                 return Trained(report.rows, timing, parameters, fetch_models(run, models_of(state)))
         except Diverged as error:
