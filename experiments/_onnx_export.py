@@ -39,7 +39,8 @@ def check_installed() -> None:
     """Raises a ValueError if the `onnx` extra is missing."""
     if not all(map(importlib.util.find_spec, ("jax2onnx", "onnxruntime"))):
         raise ValueError(
-            "--format=onnx requires the onnx extra. Install it with: pip install jax2onnx onnxruntime"
+            "--format=onnx requires two more packages. Install them with: "
+            "pip install jax2onnx onnxruntime"
         )
 
 

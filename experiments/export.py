@@ -8,14 +8,14 @@ Formats:
     orbax              a directory, for JAX programs
     pytorch            safetensors for load_state_dict of the paper's PyTorch models
     pretrained         a directory for transformers or timm, and for --model=hub:DIR
-    onnx               the whole model with its normalisation, for onnxruntime; needs the onnx extra
+    onnx               the whole model with its normalisation, for onnxruntime; requires jax2onnx
 
-The default model is the consensus model, the mean of all agents' models. --agent=K exports that of agent
-K, --agent=all those of all agents, stacked. Python lines that load the file and predict are printed.
+By default the consensus model is exported, which is the mean of all agents' models. --agent=K exports
+the model of agent K, and --agent=all stacks all agents' models. The command prints Python code that
+loads the export and predicts with it.
 
-Of a fine-tuned network, pretrained has all parameters, with low-rank updates added to the weights, and
-onnx is complete as well. The other formats contain only the trained parameters, so loading them also
-needs the pretrained network.
+For a fine-tuned model, pretrained and onnx contain all parameters, including LoRA updates. The other
+formats contain only the trained parameters, so loading them also requires the pretrained checkpoint.
 """
 
 import functools
@@ -90,14 +90,17 @@ def export(
     path = path or run.directory / "export" / f"{whose}{format_.ending}"
     beside = path.with_name(f"{path.name}.json")
     if beside.exists() and not path.exists():
-        raise ValueError(f"{beside} is there, and no export that it describes; give another name")
+        raise ValueError(f"{beside} exists and would be overwritten. Choose another --output.")
     about = json.dumps(plain(describe(run, form, whose, arrays)), indent=2) + "\n"
     path.parent.mkdir(parents=True, exist_ok=True)
     with commands.whole(path) as partial:
         format_.write(partial, arrays, run)
         files = lambda place: {file.name for file in place.iterdir()} if place.is_dir() else set()
         if others := files(path) - files(partial):
-            raise ValueError(f"{path} has {min(others)}, which no export wrote; give another name")
+            raise ValueError(
+                f"{path} contains {min(others)}, which is not part of an export. Choose another "
+                "--output."
+            )
     with commands.whole(beside) as partial:
         partial.write_text(about)
     return path
@@ -115,13 +118,17 @@ def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
     fine_tuned = isinstance(run.model, FineTuned)
     own_norm = run.config.model != "lenet5" or run.config.norm in (None, "none")
     for name, fits, text in (
-        ("pretrained", fine_tuned and not everybody, "one model of a fine-tuned network"),
-        ("pytorch", own_norm and not fine_tuned, "the paper's networks, LeNet-5 without a norm"),
+        ("pretrained", fine_tuned and not everybody, "a single fine-tuned model"),
+        (
+            "pytorch",
+            own_norm and not fine_tuned,
+            "the paper's models (LeNet-5 only without --norm)",
+        ),
     ):
         if form == name and not fits:
             raise ValueError(
-                f"{form} is for {text}; take --format=safetensors or npz, or pretrained for a "
-                "fine-tuned network"
+                f"--format={form} supports only {text}. Use --format=safetensors or --format=npz, or "
+                "--format=pretrained for a fine-tuned model."
             )
 
 
@@ -266,13 +273,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Writes what the command line asks for; returns the exit code."""
     values = trained.define(f"{trained.CONSENSUS}, a number, or {trained.ALL} (stacked)")
     names = ", ".join(FORMATS)
-    output = "file to write; default: in export/ of the run directory"
-    values.define_texts(format=f"one of {names}", output=output)
+    output = "path of the export; default: a file in export/ in the run directory"
+    values.define_texts(format=f"format of the export: one of {names}", output=output)
 
     def body() -> None:
         form = values.format
         if form is None:
-            raise ValueError(f"give --format=FORMAT, one of {names}")
+            raise ValueError(f"--format is required. Choose one of {names}.")
         format_, everybody = check(form), values.agent == trained.ALL
         if form == "onnx":
             _onnx_export.check_installed()

@@ -176,7 +176,7 @@ def reading_notes(paths: Sequence[pathlib.Path], brightest: int = 255) -> tuple[
         ]
     for what in _CHANGED:
         number = sum(what in said for _, said in found)
-        dark = f"; the brightest pixel is {brightest} of 255, so that few shades are left"
+        dark = f"; the brightest pixel is {brightest} of 255, so few intensity levels remain"
         more = dark if what == _DEEP and brightest < _DARK else ""
         notes += [f"{number:,} of {total} {what}{more}"] if number else []
     return tuple(notes)

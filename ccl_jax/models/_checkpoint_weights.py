@@ -85,7 +85,7 @@ def _weight_files(location: Location) -> list[Path]:
         path = location.first_file(*_FILES)
     except MissingFile as error:
         raise ValueError(
-            f"{error}, shards of it, or pytorch_model.bin; save the weights with transformers' "
+            f"{error}, sharded safetensors or pytorch_model.bin. Save the weights with transformers' "
             "`model.save_pretrained(DIR)` or with `timm.models.save_for_hf(model, DIR, "
             "safe_serialization=True)`"
         ) from error

@@ -92,7 +92,8 @@ def parameter_names(module: ResNet | ViT, library: str) -> str:
             if plain and module.blocks == blocks:
                 return f"resnet{depth}"
     raise ValueError(
-        f"{library} has no such {type(module).__name__}; it can be written for {SUPPORTED}"
+        f"This {type(module).__name__} cannot be exported for {library}. The supported models are "
+        f"{SUPPORTED}."
     )
 
 
@@ -111,7 +112,7 @@ def read(config: Mapping[str, Any], preprocessor: Mapping[str, Any] | None) -> D
         return _read_timm(config)
     family = config.get("model_type")
     if family not in _FIXED:
-        raise ValueError(f"model_type is {family!r}; supported are {SUPPORTED}")
+        raise ValueError(f"model_type is {family!r}; the supported models are {SUPPORTED}")
     for setting, value in _FIXED[family].items():
         if config.get(setting, value) != value:
             raise ValueError(
@@ -134,7 +135,7 @@ def _read_timm(config: Mapping[str, Any]) -> Description:
     name = config["architecture"]
     depths = {f"resnet{depth}": depth for depth in IMAGENET_BLOCKS}
     if name not in depths:
-        raise ValueError(f"architecture is {name}; supported are {SUPPORTED}")
+        raise ValueError(f"architecture is {name}; the supported models are {SUPPORTED}")
     arguments = config.get("model_args") or {}
     for argument, value in arguments.items():
         average_pooling = argument == "global_pool" and value in ("avg", "")

@@ -180,7 +180,7 @@ def from_torch(
             continue
         if module is None or kind not in ("weight", "bias", *_SINGLE):
             raise ValueError(
-                f"{torch_name!r} is not a parameter of {name}; leave it out or name it right"
+                f"{torch_name!r} is not a parameter of {name}. Remove the entry or correct its name."
             )
         if kind in _SINGLE:
             leaf = kind
@@ -230,7 +230,7 @@ def to_torch(
         torch_module = _rename(module, modules)
         if torch_module is None or leaf not in (*_LEAVES, *_SINGLE):
             raise ValueError(
-                f"{path!r} is not a parameter of {name}; leave it out or name it right"
+                f"{path!r} is not a parameter of {name}. Remove the entry or correct its name."
             )
         array = np.asarray(array, np.float32)
         if "norm" in module and norm == "evonorm" and name not in _TRANSFORMERS:
@@ -246,8 +246,8 @@ def _module_names(name: str, norm: str) -> dict[str, str]:
     tables = _MODULES | _TRANSFORMERS
     if name not in tables:
         raise ValueError(
-            f"no table of PyTorch's parameter names for model {name!r}; there is one for "
-            + ", ".join(sorted(tables))
+            f"Model {name!r} has no mapping to PyTorch's parameter names. The supported models are "
+            f"{', '.join(sorted(tables))}."
         )
     return _VGG_RELU if name == "vgg11" and norm != "evonorm" else tables[name]
 

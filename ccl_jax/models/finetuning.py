@@ -141,8 +141,8 @@ def fine_tune(
         trained = {HEAD} if train == HEAD else {*variables["params"]}
     else:
         raise ValueError(
-            f"train is {train}, and {type(module).__name__} does not say what its layers are; take "
-            f"{HEAD} or {ALL}"
+            f"--train={train} requires a model with a `layers` attribute, which "
+            f"{type(module).__name__} lacks. Use --train={HEAD} or --train={ALL}."
         )
     flat = traverse_util.flatten_dict(variables["params"])
     # The mean of products is the product of means only where agents have one factor in common.
@@ -178,7 +178,9 @@ def _parse(train: str) -> re.Match[str]:
     """The numbers in one of `TRAINED`."""
     found = _FORM.fullmatch(train)
     if found is None:
-        raise ValueError(f"train is {train}; it must be {TRAINED}, as last:1 or lora:8")
+        raise ValueError(
+            f"--train={train} is invalid. Use {TRAINED}, for example last:1 or lora:8."
+        )
     return found
 
 
@@ -206,7 +208,8 @@ def _first_trained(module: nn.Module, train: str) -> int:
     blocks = [k for k, (name, *_) in enumerate(module.layers) if name not in ("norm", HEAD)][1:]
     if count > len(blocks):
         raise ValueError(
-            f"train is {train}; the network has {len(blocks)} blocks: take fewer, or all"
+            f"--train={train} selects more than the {len(blocks)} blocks of the model. Select fewer "
+            "blocks, or use --train=all."
         )
     return blocks[-count]
 

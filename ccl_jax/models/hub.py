@@ -126,11 +126,13 @@ def save(
     """
     if not isinstance(module, (ResNet, ViT)):
         raise ValueError(
-            f"transformers and timm have no {type(module).__name__}; take another format, as npz"
+            f"{type(module).__name__} cannot be exported for transformers or timm. Use another format, "
+            "for example --format=npz."
         )
     if class_names and len(class_names) != module.num_classes:
         raise ValueError(
-            f"there are {len(class_names)} names for {module.num_classes} classes; give one for each"
+            f"class_names has {len(class_names)} entries, but the model has {module.num_classes} "
+            "classes. Pass one name per class."
         )
     params, statistics = variables["params"], variables.get("batch_stats")
     size = image_size or configurations.IMAGE_SIZE
@@ -177,8 +179,9 @@ def _describe(location: Location) -> Description:
         raise ValueError(f"{location} cannot be loaded: its {error}") from error
     except (KeyError, TypeError, AttributeError, IndexError) as error:
         raise ValueError(
-            f"{location} cannot be loaded: a setting is missing or wrong in its configuration "
-            f"({type(error).__name__}: {error}); supported are {configurations.SUPPORTED}"
+            f"{location} cannot be loaded: its configuration has a missing or invalid setting "
+            f"({type(error).__name__}: {error}); the supported models are "
+            f"{configurations.SUPPORTED}"
         ) from error
 
 
@@ -218,7 +221,7 @@ def _advice_without_config(location: Location) -> str:
     if inside := sorted([*folder.glob("*/config.json"), *folder.glob("snapshots/*/config.json")]):
         return f"pass one of its subfolders, for example {inside[-1].parent}"
     return (
-        f"give a folder with config.json, {WEIGHTS} and, unless timm wrote it, "
+        f"pass a folder that contains config.json, {WEIGHTS} and, unless timm wrote it, "
         "preprocessor_config.json"
     )
 

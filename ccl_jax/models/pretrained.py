@@ -122,20 +122,26 @@ def load(
     """
     for what, number in (("image_size", image_size), ("num_classes", num_classes)):
         if number is not None and number < 1:
-            raise ValueError(f"{what} is {number}; give at least 1, or None for the checkpoint's")
+            raise ValueError(
+                f"{what} must be at least 1, got {number}. Pass None to use the checkpoint's value."
+            )
     if lora < 0:
-        raise ValueError(f"lora is {lora}; give the rank of the update, or 0 for none")
+        raise ValueError(
+            f"lora must not be negative, got {lora}. Pass the LoRA rank, or 0 to disable LoRA."
+        )
     source, own = _divide(name)
     found = REGISTRY[source][0](own)
     if not isinstance(found, Checkpoint):
-        raise ValueError(f"source {source} returns {found!r:.40}; it must return a Checkpoint")
+        raise ValueError(
+            f"Source {source} returned {found!r:.40}, but it must return a Checkpoint."
+        )
     for field in ("num_classes", "dtype"):
         if not hasattr(found.module, field):
-            raise ValueError(f"the network of {name} has no field {field}, which every model has")
+            raise ValueError(f"The model of {name} has no field {field}. Add it to the module.")
     if lora and not isinstance(found.module, ViT):
         raise ValueError(
-            f"lora is {lora}, but {name} is not a vision transformer: train its last layers instead "
-            "(last:N)"
+            f"LoRA requires a vision transformer, but {name} is not one. Use --train=last:N to train "
+            "its last blocks instead."
         )
     flat = traverse_util.flatten_dict(found.variables)
     flat = {at: np.asarray(x, np.float32) for at, x in flat.items()}
@@ -186,7 +192,9 @@ def _shapes(name: str, module: nn.Module, image_shape: tuple[int, ...]) -> dict[
             return jax.eval_shape(lambda images: module.init(jax.random.key(0), images), images)
     except (TypeError, ArithmeticError) as error:
         reason = str(error).partition("\n")[0]
-        raise ValueError(f"the settings of {name} do not make a network: {reason}") from error
+        raise ValueError(
+            f"The configuration of {name} does not describe a valid model: {reason}"
+        ) from error
 
 
 def _complete(params: dict[str, Any], expected: Mapping[str, Any]) -> None:
@@ -214,8 +222,9 @@ def _check(name: str, variables: Mapping[str, Any], expected: Mapping[str, Any])
         if found.get(leaf) != needed.get(leaf):
             has, needs = (shapes.get(leaf, "missing") for shapes in (found, needed))
             raise ValueError(
-                f"the weights of {name} do not fit its settings: {leaf} is {has} among them and {needs} "
-                f"in the network; give both of one network, whose last layer is called {HEAD}"
+                f"The weights of {name} do not match its configuration: {leaf} is {has} in the weights "
+                f"and {needs} in the model. Both must belong to the same model, whose last layer must "
+                f"be named {HEAD}."
             )
 
 

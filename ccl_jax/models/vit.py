@@ -100,7 +100,7 @@ class Embedding(nn.Module):
         if height % side or width % side or not height or not width:
             raise ValueError(
                 f"images of {height} x {width} pixels do not divide into patches of {side} x {side}; "
-                f"give a multiple of {side}, e.g. {max(round(height / side), 1) * side}"
+                f"set --image_size to a multiple of {side}, e.g. {max(round(height / side), 1) * side}"
             )
         make = partial(conv, stride=side, padding=0, use_bias=True, dtype=self.dtype)
         patches = make(images, self.width, side, name="projection").reshape(batch, -1, self.width)
@@ -112,8 +112,8 @@ class Embedding(nn.Module):
             if tokens != x.shape[1]:
                 own = side * math.isqrt(tokens - 1)
                 raise ValueError(
-                    f"images have {height} x {width} pixels, and the network was loaded for {own} x "
-                    f"{own}; load it with the images' image_size"
+                    f"images have {height} x {width} pixels, but the model was loaded for {own} x "
+                    f"{own}; pass their size as image_size when loading it"
                 )
         positions = self.param("position_embeddings", start, (1, *x.shape[1:]))
         return x + positions.astype(self.dtype)

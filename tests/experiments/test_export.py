@@ -171,7 +171,7 @@ def test_pytorch_computes_the_same(case, tmp_path, capsys):
 def test_the_pytorch_model_of_lenet5_has_no_normalisation(tmp_path, capsys):
     saved_run.save(tmp_path, Config(model="lenet5", norm="group"), saved_run.facts(7, (28, 28, 1)))
     assert export.main(["export", f"--run={tmp_path}", "--format=pytorch"]) == 2
-    assert "is for the paper's networks, LeNet-5 without a norm; take" in capsys.readouterr().err
+    assert "only the paper's models (LeNet-5 only without --norm). Use" in capsys.readouterr().err
 
 
 @pytest.fixture(scope="module")
@@ -198,7 +198,7 @@ def test_a_fine_tuned_network_is_exported_whole(fine_tuned, tmp_path):
     np.testing.assert_allclose(logits, fine_tuned.logits(pixels), rtol=1e-4, atol=1e-4)
     assert export.export(fine_tuned, "pretrained", path=path) == path  # It is replaced.
     (path / "thesis.tex").touch()
-    with pytest.raises(ValueError, match="give another name"):
+    with pytest.raises(ValueError, match="Choose another --output"):
         export.export(fine_tuned, "pretrained", path=path)
 
 
@@ -221,8 +221,8 @@ def test_the_lines_that_are_printed_know_a_fine_tuned_network(fine_tuned, tmp_pa
 @pytest.mark.parametrize(
     ("form", "agent", "message"),
     [
-        ("pytorch", None, "or npz, or pretrained for a fine-tuned network"),
-        ("pretrained", "all", "is for one model of a fine-tuned network"),
+        ("pytorch", None, "or --format=pretrained for a fine-tuned model"),
+        ("pretrained", "all", "supports only a single fine-tuned model"),
     ],
 )
 def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agent, message):
@@ -237,7 +237,7 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--format=npz"], "give --run=DIR"),
         (
             ["--run={saved}"],
-            "give --format=FORMAT, one of safetensors, npz, orbax, pytorch, pretrained, onnx",
+            "--format is required. Choose one of safetensors, npz, orbax, pytorch, pretrained, onnx",
         ),
         (["--run={saved}", "--format=tflite"], "'tflite'"),
         (["--run={empty}", "--format=npz"], "is not a run directory (no config.json)"),
@@ -245,10 +245,10 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--run={saved}", "--format=npz", "--checkpoint=7"], "give last, best or a step"),
         (["--run={saved}", "--format=npz", "--agent=3"], "give consensus or 0 to 2"),
         (["--run={saved}", "--format=npz", "--agent=-1"], "give consensus or 0 to 2"),
-        (["--run={saved}", "--format=pytorch"], "no table of PyTorch's parameter names"),
+        (["--run={saved}", "--format=pytorch"], "no mapping to PyTorch's parameter names"),
         (
             ["--run={saved}", "--format=pretrained"],
-            "pretrained is for one model of a fine-tuned network",
+            "pretrained supports only a single fine-tuned model",
         ),
     ],
 )
@@ -273,7 +273,10 @@ def test_a_directory_that_is_no_export_is_left_alone(form, saved, tmp_path, caps
     (mine / "thesis.tex").write_text("all of it")
     assert export_to(mine) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line == f"error: {mine} has thesis.tex, which no export wrote; give another name"
+    assert (
+        line
+        == f"error: {mine} contains thesis.tex, which is not part of an export. Choose another --output."
+    )
     assert [path.name for path in mine.iterdir()] == ["thesis.tex"]
     assert (mine / "thesis.tex").read_text() == "all of it"
     for _ in range(2):  # An export of its own is replaced.
@@ -286,7 +289,7 @@ def test_a_file_that_would_be_taken_for_the_description_is_left_alone(saved, cap
         export.main(["export", f"--run={saved}", "--format=npz", f"--output={saved / 'config'}"])
         == 2
     )
-    assert "config.json is there, and no export that it describes" in capsys.readouterr().err
+    assert "config.json exists and would be overwritten" in capsys.readouterr().err
     assert (saved / "config.json").read_text() == settings and not (saved / "config").exists()
 
 

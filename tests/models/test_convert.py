@@ -100,7 +100,9 @@ def test_leading_agents_axis(name, key, shape):
 
 
 def test_wrong_names():
-    with pytest.raises(ValueError, match="no table of PyTorch's parameter names for model 'plain'"):
+    with pytest.raises(
+        ValueError, match="Model 'plain' has no mapping to PyTorch's parameter names"
+    ):
         from_torch("plain", {})
     with pytest.raises(ValueError, match=r"'layer1\.conv\.weight' is not a parameter of resnet20"):
         from_torch("resnet20", {"layer1.conv.weight": np.zeros(1)})

@@ -47,10 +47,10 @@ def test_what_frozen_layers_make_of_images_is_enough_for_the_others(variables):
 
 @pytest.mark.parametrize("train", ["lora:2:0", "lora:2:", "last:1:1", "lora-a:2", "head:1"])
 def test_what_has_another_form_is_refused(train):
-    with pytest.raises(ValueError, match=f"train is {train}; it must be head, "):
+    with pytest.raises(ValueError, match=f"--train={train} is invalid. Use head, "):
         finetuning.rank(train)
 
 
 def test_more_blocks_than_there_are_are_refused(variables):
-    with pytest.raises(ValueError, match="train is lora:2:4; the network has 3 blocks"):
+    with pytest.raises(ValueError, match="--train=lora:2:4 selects more than the 3 blocks"):
         finetuning.fine_tune(VIT, variables, "lora:2:4", pixels=None)

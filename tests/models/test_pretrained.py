@@ -248,19 +248,24 @@ def test_a_new_classifier_starts_at_zero(tmp_path):
     ("family", "changed", "arguments", "message"),
     [
         ("vit", {}, {"image_size": 5}, "5 x 5 pixels do not divide into patches of 2 x 2"),
-        ("vit", {}, {"num_classes": 0}, "num_classes is 0; give at least 1"),
-        ("vit", {"model_type": "swin"}, {}, "model_type is 'swin'; supported are ResNet, ViT and"),
+        ("vit", {}, {"num_classes": 0}, "num_classes must be at least 1, got 0"),
+        (
+            "vit",
+            {"model_type": "swin"},
+            {},
+            "model_type is 'swin'; the supported models are ResNet, ViT and",
+        ),
         ("vit", {"hidden_act": "relu"}, {}, "hidden_act is 'relu', but only 'gelu' is supported"),
-        ("vit", {"patch_size": None}, {}, "the settings of .* do not make a network"),
+        ("vit", {"patch_size": None}, {}, "configuration of .* does not describe a valid model"),
         (
             "vit",
             {"intermediate_size": 9},
             {},
-            r"block0/fc1/bias is \(16,\) among them and \(9,\) in",
+            r"block0/fc1/bias is \(16,\) in the weights and \(9,\) in",
         ),
-        ("vit", {"num_hidden_layers": 3}, {}, "block2/fc1/bias is missing among them"),
-        ("resnet", {}, {"lora": 2}, r"not a vision transformer: train its last layers instead"),
-        ("vit", {"architecture": "vgg11"}, {}, "architecture is vgg11; supported"),
+        ("vit", {"num_hidden_layers": 3}, {}, "block2/fc1/bias is missing in the weights"),
+        ("resnet", {}, {"lora": 2}, r"requires a vision transformer, .* Use --train=last:N"),
+        ("vit", {"architecture": "vgg11"}, {}, "architecture is vgg11; the supported"),
     ],
 )
 def test_what_does_not_fit_is_refused(family, changed, arguments, message, tmp_path):
@@ -270,7 +275,7 @@ def test_what_does_not_fit_is_refused(family, changed, arguments, message, tmp_p
 
 def test_images_of_another_size_are_refused(tmp_path):
     module, variables = load_pretrained(write("vit", tmp_path), 6)
-    with pytest.raises(ValueError, match="4 x 4 pixels, and the network was loaded for 6 x 6"):
+    with pytest.raises(ValueError, match="4 x 4 pixels, but the model was loaded for 6 x 6"):
         jax.eval_shape(module.apply, variables, images(4))
 
 
@@ -284,7 +289,7 @@ def test_damaged_and_missing_files(tmp_path):
     with pytest.raises(ValueError, match=r"config\.json is damaged"):
         pretrained.load(folder)
     (tmp_path / "config.json").unlink()
-    with pytest.raises(ValueError, match=r"has no config\.json; give a folder with"):
+    with pytest.raises(ValueError, match=r"has no config\.json; pass a folder that contains"):
         pretrained.load(folder)
 
 

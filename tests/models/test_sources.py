@@ -77,8 +77,8 @@ def test_its_networks_are_trained_and_loaded(train, mine, tmp_path):
 @pytest.mark.parametrize(
     ("old", "new", "flags", "message"),
     [
-        ('name="head"', 'name="last"', (), "last/bias is (3,) among them and (10,)"),
-        ("dtype: jnp", "type: jnp", (), "the network of zoo:7 has no field dtype, which every mod"),
+        ('name="head"', 'name="last"', (), "last/bias is (3,) in the weights and (10,)"),
+        ("dtype: jnp", "type: jnp", (), "The model of zoo:7 has no field dtype. Add it"),
         (
             "return pretrained.Checkpoint(",
             "return tuple(",
@@ -89,9 +89,9 @@ def test_its_networks_are_trained_and_loaded(train, mine, tmp_path):
             "return pretrained.",
             "pretrained.",
             (),
-            "source zoo returns None; it must return a Checkpoint",
+            "Source zoo returned None, but it must return a Checkpoint",
         ),
-        ("", "", ("--train=last:1",), "Net does not say what its layers are; take head or all"),
+        ("", "", ("--train=last:1",), "which Net lacks. Use --train=head or --train=all"),
         ("", "", ("--model=zo:7",), "unknown model 'zo:7'"),
     ],
 )

@@ -119,7 +119,7 @@ def _converted(snapshot: Snapshot, requested: str, infos: Mapping[str, Any]) -> 
         raise snapshot.incomplete(f"configuration {requested or 'default'} has no files")
     if not configs:
         raise ValueError(
-            "the Hub has no Parquet files of it: download its files and use --dataset=folder."
+            "the dataset is not available as Parquet. Download its images and use --dataset=folder."
         )
     config = _choose_config(requested, configs, [key for key in configs if key == "default"])
     return _layout(snapshot, config, configs[config], {}, infos.get(config) or {})
@@ -151,7 +151,7 @@ def _choose_config(requested: str, available: Collection[str], defaults: Collect
     if not requested and len(defaults or available) == 1:
         return next(iter(defaults or available))
     raise ValueError(
-        f"which configuration? Add one of {', '.join(available)}, as "
+        f"a configuration must be selected. Choose one of {', '.join(available)}, for example "
         f"hub:OWNER/NAME:{next(iter(available))}."
     )
 
@@ -166,7 +166,7 @@ def choose_splits(layout: Layout, name: Name) -> tuple[str, list[str]]:
     available = f"Its splits are {', '.join(splits)}."
     for requested in filter(None, (name.train, name.test)):
         if requested not in splits:
-            raise ValueError(f"has no split {requested!r}. {available}")
+            raise ValueError(f"the dataset has no split {requested!r}. {available}")
 
     def ambiguous(purpose: str, train: str, test: str) -> ValueError:
         example = name._replace(config=layout.config, train=train, test=test)

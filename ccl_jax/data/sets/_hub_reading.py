@@ -28,7 +28,7 @@ def read(request: Request) -> tuple[arrays.Arrays, list[str]]:
         _fetch(layout, split)
     training = read_split(train)
     if training is None:
-        raise ValueError("has no column of images: choose a set of images.")
+        raise ValueError("the dataset has no image column. Choose an image dataset.")
     used, unlabelled = {train: training}, []
     for split in tests:
         _check_disjoint(layout, train, split)
@@ -117,7 +117,7 @@ def _describe(
 def _caveats(layout: Layout, name: Name, used: dict[str, Columns]) -> list[str]:
     """Notes on data that may be missing or in the wrong split."""
     notes = [
-        f"split {split} is only a part, its first 5 GB: the Hub converts no more."
+        f"split {split} is truncated, because the Hub converts only its first 5 GB."
         for split in used
         if _is_truncated(layout, split)
     ]

@@ -134,24 +134,24 @@ def _clear_errors(request: Request, repository: str, revision: str | None) -> It
         yield
     except errors.GatedRepoError as error:
         raise ValueError(
-            f"it is gated: accept its terms at {page} and run `hf auth login`."
+            f"the dataset is gated. Accept its terms at {page} and run `hf auth login`."
         ) from error
     except (errors.RepositoryNotFoundError, errors.HFValidationError) as error:
         raise ValueError(
-            f"the Hub has no dataset {repository!r}, or it is private: give hub:OWNER/NAME, as "
-            "hub:uoft-cs/cifar10, and for a private one run `hf auth login`."
+            f"dataset {repository!r} does not exist on the Hub or is private. Use hub:OWNER/NAME, for "
+            "example hub:uoft-cs/cifar10. For a private dataset, run `hf auth login` first."
         ) from error
     except errors.RevisionNotFoundError as error:
         if revision == CONVERTED:
             raise ValueError(
-                "the Hub has no Parquet files of it: download its files and use --dataset=folder."
+                "the dataset is not available as Parquet. Download its images and use --dataset=folder."
             ) from error
         raise ValueError(
             f"the repository has no revision {revision!r}. Use a branch, tag or commit from {page}."
         ) from error
     except (errors.LocalEntryNotFoundError, errors.HTTPError) as error:
         reason = str(error.__cause__ or error).partition("\n")[0]
-        remedy = f"the Hub does not give them ({reason}): check the connection"
+        remedy = f"the download failed ({reason}). Check the connection"
         if not request.download:
-            remedy = "allow their download: leave out --nodownload and CCL_DOWNLOAD=0"
-        raise NotCached(f"its files are not on this machine: {remedy}.") from error
+            remedy = "downloads are disabled. Remove --nodownload and unset CCL_DOWNLOAD"
+        raise NotCached(f"the dataset is not in the cache, and {remedy}.") from error

@@ -214,15 +214,15 @@ def test_files_that_the_hub_converted():
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("old/script", {}, r"which configuration\? Add one of a, b, as hub:OWNER/NAME:a"),
-        ("uoft-cs/cifar10:b", {}, r"which configuration\? Add one of plain_text"),
-        ("uoft-cs/cifar10", {"label_column": "fine"}, "which column has the labels.* label"),
-        ("some/texts", {}, "has no Parquet files of it"),
-        ("meta/gated", {}, "is gated: accept its terms at .*/datasets/meta/gated"),
-        ("my/private", {}, "no dataset 'my/private', or it is private"),
-        ("a b", {}, "no dataset 'a b'"),
-        ("at/night", {}, r"the Hub does not give them \(.*503.*\): check the connection"),
-        ("uoft-cs/mnist", {"download": False}, "not on this machine: allow their download"),
+        ("old/script", {}, r"Choose one of a, b, for example hub:OWNER/NAME:a"),
+        ("uoft-cs/cifar10:b", {}, r"must be selected. Choose one of plain_text"),
+        ("uoft-cs/cifar10", {"label_column": "fine"}, "has no label column.* label"),
+        ("some/texts", {}, "is not available as Parquet"),
+        ("meta/gated", {}, "is gated. Accept its terms at .*/datasets/meta/gated"),
+        ("my/private", {}, "dataset 'my/private' does not exist on the Hub or is private"),
+        ("a b", {}, "dataset 'a b' does not exist"),
+        ("at/night", {}, r"the download failed \(.*503.*\). Check the connection"),
+        ("uoft-cs/mnist", {"download": False}, "not in the cache, and downloads are disabled"),
     ],
 )
 def test_what_cannot_be_read_is_said(name, options, message):
@@ -358,7 +358,7 @@ def test_converted_splits_stay_apart_and_are_reported(publish, tmp_path):
 
 def test_configurations_of_the_converted_branch_are_named(publish, tmp_path):
     publish("160px/train/0000.parquet 320px/train/0000.parquet", branch=CONVERTED)
-    with pytest.raises(ValueError, match=r"which configuration\? Add one of 160px, 320px"):
+    with pytest.raises(ValueError, match=r"must be selected. Choose one of 160px, 320px"):
         load(tmp_path)
     assert files_of(load(tmp_path, ":320px")) == ([1], [1])
 
