@@ -40,7 +40,7 @@ def room(module: str) -> str:
 
 def test_they_go_the_way_that_the_docs_say():
     page = (ROOT / "docs/code.md").read_text()
-    said = re.search(r"Imports go one way: (.*?files) beside", page, re.DOTALL)[1]
+    said = re.search(r"Imports go one way: (.*?top-level files)", page, re.DOTALL)[1]
     rows = [re.findall(r"`(\w+)`", row) or ["files"] for row in said.split("→")]
     depth = {room: number for number, row in enumerate(rows) for room in row}
     inside = FILES.keys() - DOORS

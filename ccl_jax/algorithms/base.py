@@ -178,7 +178,7 @@ GOSSIP = Capabilities()
 # Recursions over steps, published for one graph that is used in every step.
 EVERY_STEP = Capabilities(
     rarely=False,
-    lossless="is made for a graph that does not change, which losses make it do",
+    lossless="requires a static graph, but dropped messages make it time-varying",
     adds_up=True,
 )
 # Trackers, whose sum over all agents is that of what they track.
@@ -241,7 +241,8 @@ class Method:
         built = self.build(**self.fixed, **hyperparameters)
         if not isinstance(built, Algorithm):
             raise ValueError(
-                f"what builds {self.name} returns {type(built).__name__}; it must return an Algorithm"
+                f"The builder of {self.name} returns {type(built).__name__}. It must return an "
+                "Algorithm."
             )
         contracts.check_functions(self.name, built)
         return built
@@ -306,8 +307,8 @@ def register(
         unknown = sorted(set(fixed) - set(inspect.signature(build).parameters))
         if unknown and not signatures.takes_any(build):
             raise ValueError(
-                f"{name} fixes {', '.join(unknown)}, which its builder does not take; it takes "
-                f"{', '.join(options) or 'nothing else'}"
+                f"{name} fixes {', '.join(unknown)}, which its builder does not take. Its other "
+                f"arguments are: {', '.join(options) or 'none'}."
             )
         REGISTRY[name] = Method(
             name, build, fixed, summary, reference, graph, checks, stochastic, capabilities
@@ -366,8 +367,8 @@ def get(name: str) -> Method:
     """
     if name.lower() == "ccl":
         raise ValueError(
-            "ccl is not an algorithm but a loss on top of any algorithm: name the algorithm (the "
-            "published one is qg-dsgdm-n) and set lambda_m and lambda_d"
+            "ccl is not an algorithm but a loss that can be added to any algorithm. Choose an "
+            "algorithm (the paper uses qg-dsgdm-n) and set lambda_m and lambda_d."
         )
     return look_up_own("algorithm", name, REGISTRY)
 

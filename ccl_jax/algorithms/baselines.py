@@ -13,7 +13,7 @@ import optax
 from ccl_jax import trees
 from ccl_jax.algorithms import base, dsgd, graph_checks
 
-EXACT = "takes exact averages over all agents, which no lost message can reach"
+EXACT = "computes exact averages over all agents, which do not support dropped messages"
 
 
 class LocalState(NamedTuple):
@@ -60,7 +60,7 @@ def all_reduce(
 
 @base.register(
     "isolated",
-    summary="lower bound: agents that never talk",
+    summary="lower bound: agents that never communicate",
     reference="local SGD without communication",
     capabilities=base.Capabilities("none"),
     graph="not used",

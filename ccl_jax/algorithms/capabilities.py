@@ -31,52 +31,54 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
     name, bears = method.name, method.capabilities
     if bears is None:
         raise ValueError(
-            f"{name} declares nothing about {', '.join(asked)}: leave it out, or give `capabilities=` "
-            "where the method is registered"
+            f"{name} does not declare support for {', '.join(asked)}. Remove that setting, or pass "
+            "`capabilities=` when you register the algorithm."
         )
     if wanted["local_steps"] and not bears.rarely:
         raise ValueError(
-            f"local_steps is {network.local_steps}, and {name} needs an exchange in every step; "
-            "leave it out, or take another method"
+            f"local_steps is {network.local_steps}, but {name} needs an exchange in every step. "
+            "Remove --local_steps, or use another algorithm."
         )
     if wanted["local_steps"] and bears.by_chance and network.coins is None:
         raise ValueError(
-            f"local_steps is {network.local_steps}, and {name} throws a coin for every step; give the "
-            "network `coins=SEED`, or take led for regular exchanges"
+            f"local_steps is {network.local_steps}, and {name} communicates at random steps. Pass "
+            "`coins=SEED` to the network, or use led for regular exchanges."
         )
     if wanted["gossip_steps"] and bears.how != "gossip":
         raise ValueError(
-            f"gossip_steps is {network.gossip_steps}, and {name} does not gossip; leave it out"
+            f"gossip_steps is {network.gossip_steps}, but {name} does not gossip. Remove "
+            "--gossip_steps."
         )
     if wanted["compression"] and bears.how != "gossip":
         raise ValueError(
-            f"compression is for what agents mix, and {name} does not gossip; leave it out"
+            f"Compression applies to gossip, but {name} does not gossip. Remove --compression."
         )
     if wanted["compression"] and bears.uncompressed:
-        raise ValueError(f"{name} {bears.uncompressed}, or leave out compression")
+        raise ValueError(f"{name} {bears.uncompressed}, or remove --compression.")
     if wanted["message_noise"] and bears.how == "average":
         raise ValueError(
-            f"message_noise is for what neighbours say to each other, and {name} takes exact averages "
-            "over all agents; leave it out"
+            f"message_noise applies to messages between neighbours, but {name} takes exact averages "
+            "over all agents. Remove --message_noise."
         )
     if wanted["message_noise"] and bears.noiseless:
         raise ValueError(
-            f"{name} {bears.noiseless}; leave out message_noise, or take another method"
+            f"{name} {bears.noiseless}. Remove --message_noise, or use another algorithm."
         )
     if wanted["message_noise"] and bears.adds_up:
         raise ValueError(
-            f"{name} adds up what it receives from step to step, and noise would add up with it without "
-            "bound (arXiv:2210.00551); leave out message_noise, or take a method without trackers, "
-            "corrections and push-sum, as dsgdm-n"
+            f"{name} accumulates received values, so noise would grow without bound "
+            "(arXiv:2210.00551). Remove --message_noise, or use an algorithm without gradient "
+            "tracking, bias correction or push-sum, such as dsgdm-n."
         )
     if wanted["merge_at"] and bears.how != "gossip":
         raise ValueError(
-            f"merge_at is for what agents mix, and {name} does not gossip; leave it out"
+            f"merge_at replaces gossip by exact averages, but {name} does not gossip. Remove "
+            "--merge_at."
         )
     if wanted["merge_at"] and graph_checks.static in method.checks:
         raise ValueError(
-            f"merge_at changes who averages with whom, and {name} is made for a graph that does not "
-            "change; give --final_merge, which averages after the last step, or take another method"
+            f"merge_at changes the graph, but {name} requires a static graph. Use --final_merge, "
+            "which averages after the last step, or another algorithm."
         )
     if wanted["faults"]:
         _check_faults(method, bears, network, hyperparameters)
@@ -94,8 +96,8 @@ def check_platform(method: base.Method, platform: str) -> None:
     """
     if platform == "tpu" and method.capabilities and method.capabilities.float64:
         raise ValueError(
-            f"{method.name} needs float64, which a TPU does not have, and what stands in for it there "
-            "has not been checked; run it on a CPU or a GPU, or take another method (ngc is near)"
+            f"{method.name} needs float64, which TPUs do not support natively. Run it on a CPU or a "
+            "GPU, or use a similar algorithm, such as ngc."
         )
 
 
@@ -107,7 +109,8 @@ def check_mixed_statistics(method: base.Method) -> None:
     """
     if method.capabilities and method.capabilities.how != "gossip":
         raise ValueError(
-            f"gossip_batch_stats mixes with neighbours, and {method.name} does not gossip; leave it out"
+            f"gossip_batch_stats mixes with neighbours, but {method.name} does not gossip. Remove "
+            "--gossip_batch_stats."
         )
 
 
@@ -125,16 +128,18 @@ def _check_faults(
         broken = (
             "keeps sums over all agents" if bears.keeps_sums else "needs the messages of its step"
         )
-        _refuse(method, f"{broken}, which old messages break; leave out straggle")
+        _refuse(method, f"{broken}, so it does not support stale messages. Remove --straggle")
     if why and (network.faults.drop or network.faults.offline):
         _refuse(method, why)
     if network.faults.one_way and any(check in method.checks for check in both_ways):
-        _refuse(method, "needs links that fail in both directions; leave out drop_one_way")
+        _refuse(method, "needs links that fail in both directions. Remove --drop_one_way")
     if graph_checks.doubly_stochastic in method.checks and not np.allclose(
         weights, weights.transpose(0, 2, 1)
     ):
-        _refuse(method, "keeps its sums only with symmetric weights; take another graph")
+        _refuse(method, "tolerates faults only with symmetric weights. Use another graph")
 
 
 def _refuse(method: base.Method, why: str) -> None:
-    raise ValueError(f"{method.name} {why}; or take another method for a network with faults")
+    raise ValueError(
+        f"{method.name} {why}. For a network with faults, you can also use another algorithm."
+    )

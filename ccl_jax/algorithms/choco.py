@@ -16,7 +16,7 @@ from ccl_jax.algorithms import base, dsgd
 
 @base.register(
     "choco-sgd",
-    summary="DSGD over compressed differences: give compression and a small gossip rate",
+    summary="DSGD over compressed differences; use it with compression and a small gossip rate",
     reference="Koloskova et al., ICML 2019, arXiv:1902.00340",
     capabilities=base.GOSSIP,
 )

@@ -60,8 +60,8 @@ def check_exchange(eval_params: PyTree, models: Any, params: PyTree) -> None:
     """
     if not (models is None or isinstance(models, Message)):
         raise ValueError(
-            f"communicate of the method returns {type(models).__name__} as models; it must be what "
-            "talk.send has returned for them, or None"
+            f"communicate of the method returns {type(models).__name__} as models. It must return "
+            "the message from talk.send, or None."
         )
     if type(eval_params) is tuple and not isinstance(params, tuple):
         raise ValueError(
@@ -74,8 +74,9 @@ def check_exchange(eval_params: PyTree, models: Any, params: PyTree) -> None:
             at, now, due = found
             is_ = f"{at} as {now or 'nothing'}, which in params is {due or 'nothing'}"
             raise ValueError(
-                f"communicate of the method returns {what}"
-                f"{is_ if now or due else ' in other containers than params'}; they must be of one form"
+                "communicate of the method returns "
+                f"{what}{is_ if now or due else ' in other containers than params'}. Both must have "
+                "the same structure, shapes and dtypes."
             )
 
 
@@ -88,8 +89,8 @@ def check_start(state: PyTree, agents: int) -> None:
     for path, x in jax.tree_util.tree_leaves_with_path(state):
         if not trees.is_number(x) or jnp.shape(x)[:1] not in ((), (agents,)):
             raise ValueError(
-                f"init of the method returns state{jax.tree_util.keystr(path)} as {trees.form(x)}; it "
-                f"must be of numbers, one alone or [{agents}, ...], something of each agent"
+                f"init of the method returns state{jax.tree_util.keystr(path)} as {trees.form(x)}. "
+                f"State leaves must be numeric scalars or arrays of shape [{agents}, ...]."
             )
 
 
@@ -115,9 +116,9 @@ def _differs(what: str, found: trees.Difference) -> str:
     if now and before:
         return f"{what}{at} as {now}; it was {before} and must stay so"
     if now:
-        return f"the {what} with {now} at {at}, where nothing was; it must stay of one form"
+        return f"the {what} with a new leaf {now} at {at}. Its structure must not change."
     if before:
-        return f"the {what} without {at}, which was {before}; it must stay of one form"
+        return f"the {what} without {at}, which was {before}. Its structure must not change."
     return f"the {what} in other containers than before, such as a list for a tuple"
 
 

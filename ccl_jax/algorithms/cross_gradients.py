@@ -19,8 +19,8 @@ from ccl_jax.algorithms import base
 from ccl_jax.network import compression
 
 # Why the network leaves these methods' messages alone.
-UNCOMPRESSED = "sends gradients, too, which the network does not compress; take its comp- form"
-NOISELESS = "compresses its own replies, after which noise would come"
+UNCOMPRESSED = "also sends gradients, which the network does not compress. Use its comp- variant"
+NOISELESS = "compresses its own replies, but noise must be added before compression"
 
 
 class CrossGradientState(NamedTuple):

@@ -99,10 +99,9 @@ def check_stable(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     if smallest <= lowest + 1e-6:
         instead = "exact-diffusion" if rho is None else "a smaller correction_rate"
         raise ValueError(
-            f"correcting the bias does not converge on {topology.name} with {topology.agents} agents: "
+            f"bias correction does not converge on {topology.name} with {topology.agents} agents: "
             f"the smallest eigenvalue of its mixing matrix is {smallest:.3f} and must be above "
-            f"{lowest:.3g}; take {instead}, lazy weights, gossip_rate 0.5 "
-            "or gossip_steps 2"
+            f"{lowest:.3g}. Use {instead}, lazy weights, --gossip_rate=0.5 or --gossip_steps=2."
         )
 
 
@@ -196,7 +195,9 @@ def d2(
     if base.choice("form", form, ("lr-safe", "published", "correction")) == "correction":
         return _corrected(momentum, nesterov, weight_decay, gossip_rate)
     if momentum:
-        raise ValueError(f"D2 in its {form} form has no momentum; take form=correction for one")
+        raise ValueError(
+            f"D2 in its {form} form has no momentum. Use --hparam=form=correction for momentum."
+        )
 
     if form == "published":
         return _published(weight_decay, gossip_rate)

@@ -88,9 +88,10 @@ def check_stable(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     lowest = -(2 - f) / (2 - f + 2 * f * beta)
     if smallest <= lowest + 1e-6:
         raise ValueError(
-            f"with momentum {beta:g} and ema_factor {f:g} the smallest eigenvalue of the mixing matrix "
-            f"must be above {lowest:.3f}, and that of {topology.name} with {topology.agents} agents is "
-            f"{smallest:.3f}; take a smaller ema_factor, lazy weights or gossip_rate 0.8"
+            f"with momentum {beta:g} and ema_factor {f:g}, the smallest eigenvalue of the mixing "
+            f"matrix must be above {lowest:.3f}, but for {topology.name} with {topology.agents} "
+            f"agents it is {smallest:.3f}. Use a smaller ema_factor, lazy weights or "
+            "--gossip_rate=0.8."
         )
 
 

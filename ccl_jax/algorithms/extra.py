@@ -46,7 +46,7 @@ class ExtraState(NamedTuple):
     summary="EXTRA with the whole bias corrected at once",
     reference="team-decent/decent-bench",
     capabilities=dataclasses.replace(
-        base.EVERY_STEP, uncompressed="does not damp what compression leaves out; take extra"
+        base.EVERY_STEP, uncompressed="does not damp compression errors. Use extra"
     ),
     correction_rate=1.0,
     **graph_checks.ONE_GRAPH,

@@ -7,7 +7,7 @@ from ccl_jax.graphs.topology import Topology
 
 def static(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses graphs over time."""
-    _need(topology.rounds == 1, topology, "a graph that does not change", "ring or torus")
+    _need(topology.rounds == 1, topology, "a static graph", "ring or torus")
 
 
 def undirected(topology: Topology, hyperparameters: dict[str, Any]) -> None:
@@ -38,8 +38,8 @@ def star(topology: Topology, hyperparameters: dict[str, Any]) -> None:
 def _need(fits: bool, topology: Topology, what: str, instead: str) -> None:
     if not fits:
         raise ValueError(
-            f"the method needs {what}, and {topology.name} with {topology.agents} agents is none; "
-            f"take {instead}, or another method"
+            f"the algorithm needs {what}, which {topology.name} with {topology.agents} agents does "
+            f"not provide. Use {instead}, or another algorithm."
         )
 
 

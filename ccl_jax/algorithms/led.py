@@ -54,7 +54,7 @@ def led(
 
 @base.register(
     "proxskip",
-    summary="exact diffusion that skips exchanges by chance",
+    summary="exact diffusion that skips exchanges at random",
     reference="Mishchenko et al., ICML 2022, arXiv:2202.09357; arXiv:2310.07983",
     capabilities=dataclasses.replace(_CAPABILITIES, by_chance=True),
     graph=_GRAPH,

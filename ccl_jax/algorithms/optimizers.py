@@ -83,7 +83,9 @@ def from_optax(
     if "learning_rate" not in parameters:
         raise ValueError(f"optax has no optimizer {optimizer!r}; try lion, adagrad, lamb, rmsprop")
     if "learning_rate" in options:
-        raise ValueError(f"the learning rate of optax.{optimizer} is that of the run: set lr")
+        raise ValueError(
+            f"The learning rate of optax.{optimizer} cannot be a hyperparameter. Set it with --lr."
+        )
     unknown = sorted(set(options) - set(parameters))
     if unknown:
         raise ValueError(f"optax.{optimizer} does not take {', '.join(unknown)}")

@@ -47,7 +47,7 @@ def _lossless(hyperparameters: dict[str, Any]) -> str:
     # It divides by the number of models that did arrive, whatever the graph.
     if hyperparameters["fill"] == "counts":
         return ""
-    return "counts what has not arrived as the start; give --hparam fill=counts"
+    return "replaces missing models by the initial model. Pass --hparam=fill=counts"
 
 
 @base.register(

@@ -72,9 +72,9 @@ def steps_per_epoch(partition: Partition, batch_size: int) -> int:
     if batch_size > sizes.min():
         raise ValueError(
             f"batch_size {batch_size} is larger than the shard of agent {sizes.argmin()}, which "
-            f"holds {sizes.min()} samples (agent {sizes.argmax()} holds {sizes.max()}): take a "
-            f"batch_size of at most {sizes.min()} (better {smaller_batch(partition)}, for several steps "
-            "an epoch), fewer agents or a less heterogeneous split."
+            f"holds {sizes.min()} samples (agent {sizes.argmax()} holds {sizes.max()}). Use a "
+            f"batch_size of at most {sizes.min()} ({smaller_batch(partition)} gives several steps "
+            "per epoch), fewer agents or a less heterogeneous split."
         )
     return -(-int(sizes.max()) // batch_size)
 
@@ -246,8 +246,9 @@ class Skipped:
             self.indices.add(index)
             if len(self.indices) > self.limit:
                 raise ValueError(
-                    f"{name}: {error}; it is image number {len(self.indices)} that cannot be read, "
-                    f"max_unreadable is {self.limit}: mend or remove it, or raise max_unreadable."
+                    f"{name}: {error}. This is unreadable image number {len(self.indices)}, but "
+                    f"max_unreadable is {self.limit}. Repair or remove it, or raise "
+                    "--max_unreadable."
                 )
 
 

@@ -56,8 +56,8 @@ class Partition:
         for agent, held in enumerate(self.indices):
             if len(held) == 0:
                 raise ValueError(
-                    f"{self.name}: agent {agent} of {self.agents} would hold no samples: take "
-                    "fewer agents, more samples or a less heterogeneous split."
+                    f"{self.name}: agent {agent} of {self.agents} would hold no samples. Use fewer "
+                    "agents, more samples or a less heterogeneous split."
                 )
         values, counts = np.unique(np.concatenate(self.indices), return_counts=True)
         if counts.max() > 1 or values[0] < 0:
@@ -143,9 +143,9 @@ def _deal_chunk(
         if held.min() >= int(0.5 * share):
             return cuts
     raise ValueError(
-        f"alpha {alpha} with {workers} agents and {len(class_sizes)} classes: every agent must "
-        f"hold half an equal share, and none of {MAX_DEALS} deals was like that (in the last, agent "
-        f"{first + held.argmin()} got {held.min()} samples): take a larger alpha or the split "
+        f"With alpha {alpha}, {workers} agents and {len(class_sizes)} classes, none of {MAX_DEALS} "
+        "Dirichlet draws gave every agent half the mean shard size (in the last, agent "
+        f"{first + held.argmin()} got {held.min()} samples). Use a larger alpha or the partition "
         "'dirichlet-clean'."
     )
 
@@ -224,7 +224,7 @@ def classes_per_agent(labels: np.ndarray, agents: int, k: int, seed: int) -> Par
         holders = np.flatnonzero(holds[:, column])
         if len(members) < len(holders):
             raise ValueError(
-                f"class {label} has {len(members)} samples for {len(holders)} agents: take fewer "
+                f"class {label} has {len(members)} samples for {len(holders)} agents. Use fewer "
                 "agents or a smaller classes_per_agent."
             )
         pieces = np.array_split(members, max(1, len(holders)))
@@ -242,16 +242,19 @@ def by_user(labels: np.ndarray, agents: int, users: np.ndarray | None, seed: int
     labels = _check(labels, agents)
     if users is None:
         raise ValueError(
-            "partition users needs the user of each training image, which these data do not have: "
-            "give them as an array users in an .npz (--dataset=npz, without --domain), or take "
+            "partition users needs the user of each training image, but the data have no users. "
+            "Add an array `users` to an .npz file (--dataset=npz, without --domain), or use "
             "another partition."
         )
     if np.shape(users) != (len(labels),):
-        raise ValueError(f"users are {np.shape(users)}, expected one a sample, {labels.shape}.")
+        raise ValueError(
+            f"users has shape {np.shape(users)}. Pass one user per sample, {labels.shape}."
+        )
     _, number, sizes = np.unique(users, return_inverse=True, return_counts=True)
     if len(sizes) < agents:
         raise ValueError(
-            f"{len(sizes)} users cannot be dealt to {agents} agents: take at most {len(sizes)} agents."
+            f"{len(sizes)} users cannot be divided among {agents} agents. Use at most {len(sizes)} "
+            "agents."
         )
     rng = generator(Stream.PARTITION, seed)
     largest_first = np.lexsort((rng.random(len(sizes)), -sizes))
@@ -270,7 +273,7 @@ def by_site(labels: np.ndarray, agents: int, sites: np.ndarray | None, seed: int
     """
     if sites is None:
         raise ValueError(
-            "partition sites needs a folder for each site that has one for each class, as "
+            "partition sites needs the site of each training image. Use folders "
             "DIR/<site>/<class>/, with --dataset=folder --data_dir=DIR."
         )
     labels = _check(labels, agents)
@@ -456,8 +459,7 @@ def _check(labels: np.ndarray, agents: int) -> np.ndarray:
         raise ValueError(f"labels must be integers [n], got {labels.dtype} {labels.shape}.")
     if len(labels) < agents:
         raise ValueError(
-            f"{agents} agents cannot share {len(labels)} samples: take at most {len(labels)} "
-            "agents."
+            f"{agents} agents cannot share {len(labels)} samples. Use at most {len(labels)} agents."
         )
     if labels.min() < 0:
         raise ValueError(f"labels must be 0 or more, the lowest is {labels.min()}.")
@@ -467,8 +469,8 @@ def _check(labels: np.ndarray, agents: int) -> np.ndarray:
 def _check_share(name: str, value: int, labels: np.ndarray, agents: int) -> None:
     if not 1 <= value <= (most := len(labels) // agents):
         raise ValueError(
-            f"{name} must be 1 to {most} ({len(labels)} samples / {agents} agents), got {value}: lower "
-            "it or take fewer agents."
+            f"{name} must be 1 to {most} ({len(labels)} samples / {agents} agents), got {value}. "
+            "Lower it, or use fewer agents."
         )
 
 

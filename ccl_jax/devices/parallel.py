@@ -62,8 +62,8 @@ def _say_too_few(there: int, wanted: int) -> None:
     if there < wanted:
         devices = f"{there} CPU device{'s' * (there > 1)}"
         hosts.note(
-            f"note: JAX had started before this run, with {devices}; training can take longer than on "
-            f"{wanted}: for those, start Python with JAX_NUM_CPU_DEVICES={wanted}"
+            f"note: JAX had started before this run, with {devices}. Training can be faster on "
+            f"{wanted}; to use them, start Python with JAX_NUM_CPU_DEVICES={wanted}"
         )
 
 
@@ -114,8 +114,9 @@ def usable_devices(agents: int, batch_devices: int = 1) -> int:
     if not possible:
         raise ValueError(
             f"{agents} agents with batch_devices {batch_devices} cannot be spread evenly over "
-            f"{processes} processes of {here} devices; take a number that is batch_devices x a divisor "
-            f"of {agents}, a multiple of {processes} and at most {here * processes}{_or_more()}"
+            f"{processes} processes of {here} devices. The number of devices must be batch_devices "
+            f"x a divisor of {agents}, a multiple of {processes} and at most "
+            f"{here * processes}{_or_more()}"
         )
     used, there = max(possible), here * processes
     if used < there and jax.default_backend() != "cpu":  # A CPU's are as many as we have asked for.
@@ -162,18 +163,19 @@ class Plan:
         )
         if form == "pmap" and batch_devices > 1:
             raise ValueError(
-                f"spmd is 'pmap' and batch_devices is {batch_devices}; with pmap it must be 1: leave "
-                "it out, or take shard_map"
+                f"spmd is 'pmap' and batch_devices is {batch_devices}; with pmap it must be 1. "
+                "Remove --batch_devices, or use --spmd=shard_map."
             )
         if not 1 <= devices <= processes * here:
             raise ValueError(
-                f"{devices} devices were asked for, and there are {processes * here}; take 1 to "
+                f"{devices} devices were requested, but {processes * here} are available. Use 1 to "
                 f"{processes * here}{_or_more() if among is None else ''}"
             )
         for name, part in (("batch_devices", batch_devices), ("num_processes", processes)):
             if devices % part:
                 raise ValueError(
-                    f"{devices} devices cannot be divided by {name} {part}; take a multiple of it"
+                    f"{devices} devices cannot be divided by {name} {part}. Use a multiple of "
+                    f"{part}."
                 )
         self.devices = devices
         self.form = form

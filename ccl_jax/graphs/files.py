@@ -59,7 +59,7 @@ def read(path: str, agents: int, directed: bool = False) -> nx.Graph:
     try:
         content = pathlib.Path(os.path.expanduser(path)).read_bytes()
     except OSError as error:
-        raise ValueError(f"{name} cannot be read ({error.strerror}); give {FORMS}") from error
+        raise ValueError(f"{name} cannot be read ({error.strerror}). Pass {FORMS}.") from error
     if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         content = content.decode("utf-16", errors="replace").encode()
     content = content.removeprefix(b"\xef\xbb\xbf")
@@ -156,7 +156,7 @@ def _of_matrix(
     if matrix.shape != (agents, agents):
         size = " x ".join(map(str, matrix.shape))
         raise ValueError(
-            f"{name} has a matrix of {size}; for {agents} agents give {agents} x {agents}"
+            f"{name} has a matrix of {size}, but {agents} agents need {agents} x {agents}."
         )
     matrix = matrix if isinstance(matrix, np.ndarray) else matrix.toarray()
     others = ~np.eye(agents, dtype=bool)
@@ -173,7 +173,7 @@ def _numbered(name: str, graph: nx.Graph, agents: int) -> nx.Graph:
     """The graph with nodes 0 to agents - 1, by the numbers at the end of their names, as in n0."""
     if len(graph) != agents:
         raise ValueError(
-            f"{name} has {len(graph)} agents, and the run {agents}; give as many agents as the file has"
+            f"{name} has {len(graph)} agents, but the run has {agents}. Use --agents={len(graph)}."
         )
     found = {node: re.search(r"(\d{1,9})(\.0)?$", str(node)) for node in graph}
     numbers = {node: int(match[1]) if match else -1 for node, match in found.items()}
@@ -192,7 +192,8 @@ def _one_way_or_both(name: str, graph: nx.Graph, directed: bool) -> nx.Graph:
         return nx.DiGraph(graph)
     if graph.is_directed() and not all(graph.has_edge(j, i) for i, j in graph.edges()):
         raise ValueError(
-            f"{name} has edges in one direction only; give directed-file:PATH, or write both directions"
+            f"{name} has edges in one direction only. Use directed-file:PATH, or write both "
+            "directions."
         )
     return nx.Graph(graph)
 
@@ -205,7 +206,7 @@ def _rows(name: str, content: bytes) -> list[Row]:
     try:
         text = content.decode()
     except UnicodeDecodeError as error:
-        raise ValueError(f"{name} is not a text file in UTF-8; give {FORMS}") from error
+        raise ValueError(f"{name} is not a text file in UTF-8. Pass {FORMS}.") from error
     rows = []
     for number, line in enumerate(text.splitlines(), start=1):
         # Spreadsheets write #N/A and #REF! where a value is missing: no comments.

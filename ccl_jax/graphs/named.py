@@ -104,7 +104,7 @@ _ENTRIES = (
           static.tree, _fields(branching=int)),
     Graph("circulant:OFFSET,OFFSET,...", "agents i and i + offset connected, for each offset",
           static.circulant, _fields(offsets=_offsets), "circulant:1,3"),
-    Graph("circulant-torus", "offsets 1 and 4: what the CCL authors' code calls torus",
+    Graph("circulant-torus", "offsets 1 and 4: the torus of the CCL authors' code",
           static.circulant_torus),
     Graph("torus[:ROWSxCOLUMNS]", "a grid closed in both directions, nearly square unless given",
           static.torus, _fields(size=_size)),
@@ -112,9 +112,9 @@ _ENTRIES = (
           static.hypercube),
     Graph("exponential", "directed: agent i receives from i - 1, i - 2, i - 4, ...",
           static.exponential),
-    Graph("dyck", "what the CCL authors' code calls the Dyck graph: cubic, 32 agents",
+    Graph("dyck", "the Dyck graph of the CCL authors' code: cubic, 32 agents",
           static.dyck, agents=32),
-    Graph("true-dyck", "the Dyck graph of the mathematicians: cubic, 32 agents",
+    Graph("true-dyck", "the Dyck graph of graph theory: cubic, 32 agents",
           static.true_dyck, agents=32),
     Graph("petersen", "the Petersen graph: cubic, 10 agents", static.petersen, agents=10),
     Graph("networkx:GENERATOR[:ARGUMENT...]", "a (seeded) graph of a networkx generator",
@@ -144,10 +144,10 @@ _ENTRIES = (
           weighted_over_time.base, _fields(k=int), "base-graph:1", weighs=True),
     Graph("simple-base-graph:K", "Simple Base-(K+1): the same, often in more rounds",
           weighted_over_time.simple_base, _fields(k=int), "simple-base-graph:1", weighs=True),
-    Graph("d-equistatic:OFFSETS", "directed: so many random offsets",
+    Graph("d-equistatic:OFFSETS", "directed: OFFSETS random offsets",
           partial(weighted_over_time.equi_static, directed=True), _fields(offsets=int), "d-equistatic:4",
           weighs=True),
-    Graph("u-equistatic:OFFSETS", "so many random offsets, both ways",
+    Graph("u-equistatic:OFFSETS", "OFFSETS random offsets, in both directions",
           partial(weighted_over_time.equi_static, directed=False), _fields(offsets=int),
           "u-equistatic:4", weighs=True),
     Graph("od-equidyn[:ETA[:ROUNDS]]", "directed: a random offset a round, 64 rounds, ETA 0.5",
@@ -269,8 +269,8 @@ def make(
         built = (built + np.eye(agents)) / 2
     elif weights != "uniform":
         raise ValueError(
-            f"topology {name} has weights of its own, and weights is {weights!r}; leave weights out, "
-            "or take lazy"
+            f"topology {name} has weights of its own, but weights is {weights!r}. Remove --weights, "
+            "or use --weights=lazy."
         )
     _check_connected(name, (built != 0).astype(int))
     return topology.from_matrix(name, built, stochastic=stochastic)
@@ -304,7 +304,7 @@ def from_networkx(
       (34, True)
     """
     if len(graph) == 0:
-        raise ValueError(f"{name}: the graph has no nodes; give one with at least one agent")
+        raise ValueError(f"{name}: the graph has no nodes. It needs at least one agent.")
     return _topology(name, static.edge_counts(graph), weights, stochastic)
 
 
@@ -370,7 +370,7 @@ def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
     given = {"seed": seed, "build": _edge_counts}
     if not parameters:
         raise ValueError(
-            f"what builds topology {key} takes nothing; it must take the number of agents"
+            f"The builder of topology {key} has no arguments; it must take the number of agents."
         )
     takes = [key for key in list(parameters)[1:] if key not in ("directed", *given)]
     for option in options:
@@ -398,16 +398,16 @@ def _checked(made: Any, key: str, agents: int) -> np.ndarray:
         array = isinstance(made, np.ndarray)
         is_ = f"{made.dtype}{list(made.shape)}" if array else type(made).__name__
         raise ValueError(
-            f"what builds topology {key} returns {is_}; it must return a matrix [{agents}, {agents}], "
-            "or one a round: how many edges lead from j to i"
+            f"The builder of topology {key} returns {is_}; it must return a matrix [{agents}, "
+            f"{agents}], or one per round, that counts the edges from j to i."
         )
     if GRAPHS[key].weighs:
         return built
     counted = (built >= 0) & (built == np.floor(built)) & np.isfinite(built)
     if not counted.all():
         raise ValueError(
-            f"what builds topology {key} returns {built[~counted][0]:g}; it must return whole numbers "
-            "of edges, or mixing weights if it is registered with weighs=True"
+            f"The builder of topology {key} returns {built[~counted][0]:g}; it must return whole "
+            "numbers of edges, or mixing weights if it is registered with weighs=True."
         )
     return built.astype(int) * (1 - np.eye(agents, dtype=int))
 
@@ -434,8 +434,8 @@ def _check_connected(name: str, counts: np.ndarray) -> None:
     if len(parts) > 1:
         sizes = ", ".join(map(str, parts[:8])) + (", ..." if len(parts) > 8 else "")
         raise ValueError(
-            f"topology {name} is disconnected: {len(parts)} components of {sizes} agents between "
-            "which news does not pass both ways; add edges (or rounds, or try another seed)"
+            f"topology {name} is disconnected: {len(parts)} components of {sizes} agents. The graph "
+            "must be strongly connected; add edges or rounds, or try another seed."
         )
 
 

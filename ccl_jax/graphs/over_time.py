@@ -112,8 +112,8 @@ def edges_come_and_go(
     _check_rounds("edges-come-and-go", rounds)
     if not 0 < probability <= 1:
         raise ValueError(
-            f"edges-come-and-go: {probability:g} is not a probability; give a "
-            "number above 0 and at most 1"
+            f"edges-come-and-go: {probability:g} is not a probability. Use a number above 0 and at "
+            "most 1."
         )
     base = build(graph, agents, seed)
     works = np.random.default_rng(seed).random((rounds, agents, agents)) < probability

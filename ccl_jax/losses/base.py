@@ -125,8 +125,8 @@ class FeatureLoss:
         if found := trees.difference(memory, received["memory"]):
             now, before = found.now or "in other parts", found.before or "nothing"
             raise ValueError(
-                f"feature loss {self.name} returns the memory{found.at} {now}; it must stay of the form "
-                f"that it began with, {before}"
+                f"feature loss {self.name} returns the memory{found.at} {now}. It must keep its "
+                f"initial structure, shape and dtype: {before}."
             )
         return value, jax.lax.stop_gradient(memory)
 
@@ -204,7 +204,7 @@ def register(
     for argument, names in {"needs": needs, "apart": apart or ()}.items():
         if isinstance(names, str):
             raise ValueError(
-                f"{argument} of feature loss {name} are a text, {names!r}; write ({names!r},)"
+                f"{argument} of feature loss {name} is the string {names!r}; write ({names!r},)"
             )
         if not isinstance(names, (tuple, list)) or not all(isinstance(x, str) for x in names):
             raise ValueError(
@@ -251,8 +251,8 @@ def masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
     if values.ndim > mask.ndim:
         # No error: programs may have given `[neighbors, batch]`, for the sum of their means.
         warnings.warn(
-            f"masked_mean takes one value a sample, and was given {values.shape}: its mask goes along "
-            "the last axis; sum or average over features first",
+            f"masked_mean takes one value per sample, but got shape {values.shape}, so the mask "
+            "applies to the last axis. Sum or average over the features first.",
             stacklevel=2,
         )
     count = jnp.maximum(mask.sum(dtype=values.dtype), 1.0)

@@ -95,7 +95,7 @@ def data_variant_loss(
 @base.register(
     "model_variant",
     needs=("neighbor_features",),
-    summary="towards the features that my neighbours' models give on my data",
+    summary="pulls features towards the neighbours' models' features on the local batch",
     reference=_REFERENCE,
 )
 def _model_variant(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:
@@ -106,7 +106,7 @@ def _model_variant(own: Own, received: Mapping[str, Any], distance: Distance) ->
 @base.register(
     "data_variant",
     needs=("class_sums",),
-    summary="towards the class means of my model over my neighbours' data and mine",
+    summary="pulls features towards their class means over local and neighbours' data",
     reference=_REFERENCE,
 )
 def _data_variant(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:

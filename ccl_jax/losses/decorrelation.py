@@ -23,7 +23,7 @@ from ccl_jax.losses.base import Distance, Own
 
 @base.register(
     "decorrelation",
-    summary="against features that are correlated",
+    summary="penalizes correlated features",
     reference="Shi et al., ICLR 2023, arXiv:2210.00226",
 )
 @accepts_old_form("heard")

@@ -26,7 +26,7 @@ from ccl_jax.losses.base import Distance, Own
 @base.register(
     "logit_distillation",
     needs=("neighbor_logits",),
-    summary="towards what my neighbours' models say of my data",
+    summary="pulls predictions towards the neighbours' predictions on the local batch",
     reference="Hinton et al., arXiv:1503.02531",
 )
 @accepts_old_form("heard")

@@ -100,14 +100,18 @@ class Need(NamedTuple):
 
 
 NEEDS = {
-    "neighbor_features": Need("neighbours' models on my data", True, ""),
-    "neighbor_logits": Need("what neighbours' models say of my data", True, ""),
-    "class_sums": Need("class sums of my model on my neighbours' data", True, "S"),
-    "neighbor_prototypes": Need(
-        "class means of my neighbours' own features", False, "S", keeps="S"
+    "neighbor_features": Need("the neighbours' features on the local batch", True, ""),
+    "neighbor_logits": Need("the neighbours' logits on the local batch", True, ""),
+    "class_sums": Need(
+        "class sums of the local model's features on the neighbours' batches", True, "S"
     ),
-    "previous_features": Need("my model before it was mixed, on my data", False, "", True, "P"),
-    "mixed_features": Need("my model as it was last mixed, on my data", False, "", True, "P"),
+    "neighbor_prototypes": Need(
+        "class means of the neighbours' own features", False, "S", keeps="S"
+    ),
+    "previous_features": Need("features of the local model before mixing", False, "", True, "P"),
+    "mixed_features": Need(
+        "features of the local model after the last mixing", False, "", True, "P"
+    ),
 }
 
 

@@ -35,7 +35,7 @@ def mean_prototypes(prototypes: NeighborPrototypes) -> tuple[jax.Array, jax.Arra
 @base.register(
     "prototype",
     needs=("neighbor_prototypes",),
-    summary="towards the class means of my neighbours' own features",
+    summary="pulls features towards the class means of the neighbours' own features",
     reference="Tan et al., AAAI 2022, arXiv:2105.00243",
 )
 @accepts_old_form("heard")

@@ -135,5 +135,6 @@ def _fraction(option: str) -> float:
         return float(option)
     except ValueError:
         raise ValueError(
-            f"top-k needs the fraction that it keeps, as top-k:0.01; got {option!r}"
+            f"top-k needs the fraction of entries to keep, but got {option!r}. Write, for example, "
+            "top-k:0.01."
         ) from None

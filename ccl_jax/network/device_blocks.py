@@ -74,8 +74,8 @@ def make_schedule(topology: Topology, devices: int, sites: bool = False) -> Sche
     agents = topology.agents
     if devices < 1 or agents % devices:
         raise ValueError(
-            f"{agents} agents cannot be divided evenly among {devices} devices; take a number of "
-            f"devices that divides {agents}"
+            f"{agents} agents cannot be divided evenly among {devices} devices. Use a number of "
+            f"devices that divides {agents}."
         )
     gathered = _all_gather(agents, devices)
     passed = _passing(topology, devices)

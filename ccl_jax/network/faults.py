@@ -266,7 +266,7 @@ def parse_pair(name: str, text: str | None) -> tuple[float, float]:
     except ValueError:
         pair = math.nan, math.nan
     if not all(map(math.isfinite, pair)):
-        raise ValueError(f"{name} is {text!r}; it must be two numbers, as {name}=0.1:20")
+        raise ValueError(f"{name} is {text!r}; it must be two numbers, such as --{name}=0.1:20")
     return pair
 
 

@@ -331,15 +331,17 @@ class Round:
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""
         if message.channel is None:
-            raise ValueError("what is mixed went through two channels; mix each by itself")
+            raise ValueError(
+                "The joined messages went through two channels. Mix each message separately."
+            )
         mixed = _channel_average(self._links, message.own, message.known, message.channel)
         more = self._network.gossip_steps - 1
         if more == 0:
             return mixed
         if message.name is None:
             raise ValueError(
-                f"gossip_steps is {more + 1}, and what is mixed was derived from a message, so that it "
-                "cannot be sent again; mix the message and derive from the average"
+                f"gossip_steps is {more + 1}, but a derived message cannot be sent again. Mix the "
+                "original message, and apply the function to the result."
             )
         if message.name in self._mixed:
             return self._mixed[message.name]
@@ -393,14 +395,15 @@ class Round:
             return tree
         if name in self._new:
             raise ValueError(
-                f"{name!r} has been sent in this step already; each message needs a name of its own"
+                f"{name!r} has already been sent in this step. Each message needs its own name."
             )
         before = self._memory.messages
         memory = before.get(name, channel.start(tree))
         if before and name not in before and jax.tree.leaves(memory):
             raise ValueError(
-                f"{name!r} is sent, and in the step before {', '.join(map(repr, before))} were: the "
-                "channel remembers by these names, so they must be the same in every step"
+                f"This step sends {name!r}, but the previous step sent "
+                f"{', '.join(map(repr, before))}. Message names must be the same in every step, "
+                "because channels store their state by name."
             )
         known, self._new[name] = channel.send(tree, memory, self._moment_of(name), alike)
         return known

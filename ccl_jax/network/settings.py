@@ -14,23 +14,27 @@ class NetworkSettings:
     """The graph, what its messages go through and what fails."""
 
     agents: int = setting(16, "number of agents", ranges.at_least(1))
-    topology: str = setting("ring", "graph; `python -m experiments.topologies` lists all")
+    topology: str = setting(
+        "ring", "communication graph; `python -m experiments.topologies` lists all graphs"
+    )
     weights: str = setting("uniform", f"mixing weights: {listed(graphs.WEIGHTS)}")
     compression: str = setting(
         "none",
         f"message compression: {listed(compressions.NAMES)}:FRACTION; top-k needs a small "
         "--gossip_rate: start at the fraction with qg-dsgdm and qg-dsgdm-n, otherwise at 3 times it",
     )
-    drop: float = setting(0.0, "probability that a link loses its messages in a step")
+    drop: float = setting(0.0, "probability that a link drops its messages in a step")
     drop_burst: float | None = setting(
         None, "mean length of a link failure in steps; default: independent steps"
     )
     drop_one_way: bool = setting(False, "independent failures in the two directions of a link")
     offline: str | None = setting(
         None,
-        "SHARE:LENGTH, as 0.1:20: fraction of time that agents are offline, and mean length in steps",
+        "fraction of time that agents are offline and mean length in steps, SHARE:LENGTH, for "
+        "example 0.1:20",
     )
     straggle: str | None = setting(
         None,
-        "PROBABILITY:ROUNDS, as 0.2:3: probability of stale messages, and their age in exchanges",
+        "probability of stale messages and their age in exchanges, PROBABILITY:ROUNDS, for example "
+        "0.2:3",
     )

@@ -89,8 +89,8 @@ class Setup(TalkSettings):
         self.average_from = average_from
         if average_from is not None and (compressor is not None or self.faults.any):
             raise ValueError(
-                "merge_at averages exactly over all agents, which compressed or lost messages cannot; "
-                "leave it out, or compression and faults"
+                "merge_at computes exact averages, so it cannot be combined with compression or "
+                "faults. Remove --merge_at, or the compression and faults."
             )
         # Bytes of one message by what it is, of every step that has been traced.
         self.sizes: dict[str, int] = {}
@@ -163,20 +163,20 @@ def _channels(
     if compressor is None:
         if start != "model":
             raise ValueError(
-                f"compression_start is {start}, and nothing is compressed; leave it out, or name a "
-                "compression"
+                f"compression_start is {start}, but nothing is compressed. Remove "
+                "--compression_start, or set --compression."
             )
         return Channels(untouched, exact, exact, replies, replies)
-    why = "compression sends differences to what all neighbours know"
+    why = "Compression requires that all neighbours hold the same copy of a model"
     if faults.drop or faults.offline:
         raise ValueError(
-            f"{why}, and where messages are lost they know different things; leave out compression, "
-            "or the faults that lose messages"
+            f"{why}, but dropped messages make the copies differ. Remove --compression, or --drop "
+            "and --offline."
         )
     if topology.rounds > 1:
         raise ValueError(
-            f"{why}, and on {topology.name} neighbours change; leave out compression, or take a graph "
-            "that stays"
+            f"{why}, but on {topology.name} the neighbours change. Remove --compression, or use a "
+            "static graph."
         )
     smaller = Compressed(compressor, exact, start == "zero")
     return Channels(untouched, exact, smaller, replies, Feedback(compressor, replies))

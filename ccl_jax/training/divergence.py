@@ -95,7 +95,7 @@ def _outweighs(metrics: StepMetrics, weights: Mapping[str, float]) -> str | None
 
 def _remedy(name: str) -> str:
     """What to change; without normalisation, smaller weights may diverge as well."""
-    return f"take --norm=evonorm if the network has no normalisation, else lower {_weight(name)}"
+    return f"use --norm=evonorm if the model has no normalisation, else lower {_weight(name)}"
 
 
 def _spoken(name: str) -> str:

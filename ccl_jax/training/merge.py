@@ -27,8 +27,8 @@ def make_merge(topology: Topology, plan: Plan) -> Merge:
     """
     if topology.stochastic != "row":
         raise ValueError(
-            "final_merge averages parameters, and the models of a push-sum method are ratios of two "
-            "sums; leave it out, and read consensus_accuracy"
+            "final_merge averages parameters, but the models of a push-sum method are ratios of "
+            "two sums. Remove --final_merge, and read consensus_accuracy instead."
         )
     # Without local steps and faults: at the end everybody is there.
     network = Network(topology, devices=plan.blocks)

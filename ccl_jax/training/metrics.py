@@ -47,7 +47,7 @@ def register(name: str) -> Callable[[Metric], Metric]:
 
     def enter(metric: Metric) -> Metric:
         if name in _TAKEN:
-            raise ValueError(f"metric {name!r} is always recorded; take another name")
+            raise ValueError(f"metric {name!r} is always recorded. Choose another name.")
         check_free("metric", name, metric.__module__, REGISTRY)
         signatures.check_callable(f"metric {name}", metric, "logits", "labels")
         REGISTRY[name] = metric

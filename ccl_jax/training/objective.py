@@ -38,7 +38,7 @@ class LossSettings:
     sam_rho: float = setting(0.0, "SAM radius rho; 0 for plain gradients", ranges.NOT_NEGATIVE)
     sam_adaptive: bool = setting(False, "adaptive SAM (ASAM)")
     label_smoothing: float = setting(
-        0.0, "part of each label that is shared among all classes, in [0, 1)", ranges.BELOW_1
+        0.0, "fraction of each label that is spread over all classes, in [0, 1)", ranges.BELOW_1
     )
 
 
@@ -95,7 +95,7 @@ class Objective(LossSettings, _Classes):
             if name in LAMBDAS:
                 raise ValueError(f"feature loss {name} has a setting of its own: {LAMBDAS[name]}")
             if names.count(name) > 1:
-                raise ValueError(f"feature loss {name} is given twice; give it once")
+                raise ValueError(f"feature loss {name} is given twice. List it only once.")
         for name, options in self.loss_options.items():
             losses.get(name).check_options(options)
         look_up("distance", self.distance, losses.DISTANCES)
@@ -114,11 +114,11 @@ class Objective(LossSettings, _Classes):
         choosable = settings.get("gradient_at") == "unmixed"
         always = method.capabilities is not None and method.capabilities.unmixed
         if "mixed_features" in self.needs and (choosable or always):
-            remedy = "give --hparam=gradient_at=mixed, or leave" if choosable else "leave"
+            remedy = "Pass --hparam=gradient_at=mixed, or remove" if choosable else "Remove"
             names = [name for name in self.weights if "mixed_features" in self.needs_of(name)]
             raise ValueError(
                 f"local_steps is {self.local_steps}, so {', '.join(names)} compares with the mixed "
-                f"model, and {method.name} takes its gradient before mixing; {remedy} the loss out"
+                f"model, but {method.name} takes its gradient before mixing. {remedy} the loss."
             )
 
     def on(self, network: Network) -> "Objective":

@@ -111,6 +111,6 @@ def gossip_rate(text: str, epoch_steps: int) -> float | AveragingRate:
         start, growth = map(float, text.split(":")[1:])
     except ValueError:
         raise ValueError(
-            f"gossip_rate is {text}; it must be {ranges.RATE.allowed}, as ars:0.09:1.01"
+            f"gossip_rate is {text}; it must be {ranges.RATE.allowed}, such as ars:0.09:1.01"
         ) from None
     return AveragingRate(start, growth, epoch_steps)

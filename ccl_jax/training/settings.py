@@ -41,7 +41,10 @@ class TrainingSettings:
     )
     feature_loss: tuple[str, ...] = of_method(
         (),
-        "another feature loss NAME:WEIGHT, with options as moon:1:temperature=0.2; repeatable. Names: "
+        (
+            "additional feature loss, NAME:WEIGHT[:OPTION=VALUE], for example moon:1:temperature=0.2; "
+            "repeatable. Names: "
+        )
         + listed(name for name in losses.REGISTRY if name not in LAMBDAS),
     )
     lambda_warmup_epochs: int = of_method(
@@ -52,13 +55,11 @@ class TrainingSettings:
 
     model: str = of_training(
         "digits-cnn",
-        f"network: {listed(models.MODELS)}; or hub:NAME, pretrained",
+        f"model: {listed(models.MODELS)}; or hub:NAME for a pretrained model",
     )
-    train: str = of_training(
-        "all", f"what is trained of a pretrained network: {finetuning.TRAINED}"
-    )
+    train: str = of_training("all", f"trainable part of a pretrained model: {finetuning.TRAINED}")
     norm: str | None = of_training(
-        None, f"normalisation: {listed(models.NORMS)}; default: the network's own"
+        None, f"normalisation: {listed(models.NORMS)}; default: the model's own"
     )
     dtype: str = of_training(
         "float32",
@@ -81,7 +82,7 @@ class TrainingSettings:
         None,
         "epoch from which agents take global averages (all-reduce) instead of gossip",
     )
-    lr: float = of_training(0.1, "learning rate at its peak", ranges.POSITIVE)
+    lr: float = of_training(0.1, "peak learning rate", ranges.POSITIVE)
     schedule: str = of_training(
         "step",
         f"learning-rate schedule: {listed(schedules.SCHEDULES)}; step divides by 10 at 50% and 75%",
@@ -91,8 +92,8 @@ class TrainingSettings:
     )
     batch_size: int = of_training(
         32,
-        "samples per agent and step; 0, the default for your own data: 32, or fewer where an agent has "
-        "few samples",
+        "samples per agent and step; 0 (the default for your own data) uses 32, or fewer for small "
+        "shards",
         ranges.at_least(0),
     )
     epochs: int = of_training(200, "number of epochs", ranges.at_least(1))
@@ -106,13 +107,13 @@ class TrainingSettings:
     )
     pack_seeds: str = of_training(
         AUTO,
-        "of no effect any more: seeds train one after another",
+        "deprecated and ignored: seeds train one after another",
         ranges.one_of((AUTO, "yes", "no")),
         may_differ=True,
     )
     chunk_steps: int = of_training(
         0,
-        "steps per program call; 0: up to 50, but 1 with streamed data and for long steps on CPUs",
+        "steps per compiled call; 0: up to 50, but 1 with streamed data and for long steps on CPUs",
         ranges.at_least(0),
         may_differ=True,
     )
@@ -164,11 +165,13 @@ def _hparams(texts: Iterable[str]) -> dict[str, Any]:
     for text in texts:
         name, equals, value = text.partition("=")
         if not equals or not name:
-            raise ValueError(f"hparam {text!r} is not of the form NAME=VALUE, as ema_factor=0.1")
+            raise ValueError(
+                f"hparam {text!r} is not of the form NAME=VALUE, such as ema_factor=0.1"
+            )
         if name in _FLAGS:
             raise ValueError(f"hparam {text!r}: {name} has a flag of its own; write --{text}")
         if name in found:
-            raise ValueError(f"hparam {text!r}: {name} is given twice; give it once")
+            raise ValueError(f"hparam {text!r}: {name} is given twice. Set it only once.")
         found[name] = literal(value)
     return found
 
@@ -183,7 +186,7 @@ def _feature_loss(text: str) -> tuple[str, float, dict[str, Any]]:
     entry = losses.get(name)
     example = "moon:1:temperature=0.2" if len(rest) > 1 else "prototype:0.1"
     form = "NAME:WEIGHT:OPTION=VALUE" if len(rest) > 1 else "NAME:WEIGHT"
-    wrong = ValueError(f"feature_loss {text!r} is not of the form {form}, as {example}")
+    wrong = ValueError(f"feature_loss {text!r} is not of the form {form}, such as {example}")
     try:
         weight = float("".join(rest[:1]))
     except ValueError:

@@ -226,7 +226,8 @@ def make_step(
     """
     if gossip_batch_stats and network.topology.stochastic != "row":
         raise ValueError(
-            "gossip_batch_stats needs weights whose rows sum to 1; with a push-sum method leave it out"
+            "gossip_batch_stats needs weights whose rows sum to 1. With a push-sum method, remove "
+            "--gossip_batch_stats."
         )
     model, objective = as_functional(model), objective.on(network)
     if objective.clip_norm is not None:

@@ -151,7 +151,10 @@ VARIANTS: dict[str, dict[str, Variant | Callable[[Config], Variant] | str]] = {
     "epfml/ChocoSGD": {
         "CHOCO-SGD": _first("choco-sgd", "model", gradient_at="unmixed"),
         "CHOCO-SGD (deep-learning code)": _first("choco-sgd", "zero", gradient_at="unmixed"),
-        "DCD-PSGD": "it compresses the steps of the models; we compress what neighbours know of models",
+        "DCD-PSGD": (
+            "it compresses model updates, whereas ccl_jax compresses differences to the "
+            "neighbours' copies"
+        ),
         "DeepSqueeze": "it sends whole models compressed; we send compressed differences",
         "ECD-PSGD": "it sends models extrapolated and compressed; we send compressed differences",
         "plain decentralized SGD": _last("dsgd"),

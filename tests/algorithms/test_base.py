@@ -49,7 +49,7 @@ def test_an_unknown_name_is_answered_with_the_nearest(wrong, right):
 
 @pytest.mark.parametrize("name", ["ccl", "CCL"])
 def test_ccl_is_explained(name):
-    with pytest.raises(ValueError, match=r"loss on top of any .* lambda_m and lambda_d"):
+    with pytest.raises(ValueError, match=r"loss that can be added to any .* lambda_m and lambda_d"):
         algorithms.make(name)
 
 
@@ -153,11 +153,13 @@ def test_options_of_another_kind_are_refused(own, given, says):
 def test_one_check_of_the_graph_needs_no_tuple(registries):
     enter = partial(base.register, "own", summary="-", reference="-")
     enter(check=graph_checks.star)(dsgd.dsgd)
-    with pytest.raises(ValueError, match="own: the method needs a star"):
+    with pytest.raises(ValueError, match="own: the algorithm needs a star"):
         base.get("own").check(graphs.make("ring", 5))
     enter(check=None)(dsgd.dsgd)
     base.get("own").check(graphs.make("ring", 5))
-    with pytest.raises(ValueError, match=r"own is called with \(topology, hyperparameters\)"):
+    with pytest.raises(
+        ValueError, match=r"own must accept the arguments \(topology, hyperparameters\)"
+    ):
         enter(check=lambda topology: None)
 
 
@@ -169,7 +171,7 @@ def test_one_check_of_the_graph_needs_no_tuple(registries):
         ({"check": "star"}, "check of own is 'star'; it must be a function"),
         (
             {"momentun": 0.5},
-            "own fixes momentun, which its builder does not take; it takes momentum",
+            "own fixes momentun, which its builder does not take. Its other arguments are: momentum",
         ),
     ],
 )

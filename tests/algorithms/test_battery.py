@@ -324,7 +324,7 @@ def test_dtypes_are_kept_and_nothing_recompiles(name):
 @every_kind()
 def test_a_graph_over_time_compiles_once_or_is_refused(name):
     if not EXPECTED[name].over_time:
-        with pytest.raises(ValueError, match="a graph that does not change"):
+        with pytest.raises(ValueError, match="a static graph"):
             Runner(name, "random-regular:2:3", 6)
         return
     runner, (a, c, x0) = Runner(name, "random-regular:2:3", 6), problem(6)

@@ -51,7 +51,9 @@ def test_methods_that_a_setting_would_change_are_refused(setting):
         try:
             capabilities.check_network(method, network)
         except ValueError as error:
-            assert name in str(error) and ("leave" in str(error) or "take" in str(error))
+            assert name in str(error) and (
+                "Remove --" in str(error) or " use " in str(error).lower()
+            )
             refused.add(name)
     assert refused == REFUSED[setting]
 
@@ -85,7 +87,7 @@ def test_methods_that_need_float64_are_refused_on_tpus_only():
         try:
             capabilities.check_platform(method, "tpu")
         except ValueError as error:
-            assert f"{name} needs float64" in str(error) and "take another method" in str(error)
+            assert f"{name} needs float64" in str(error) and "use a similar algorithm" in str(error)
             refused.add(name)
     assert refused == {"cga", "comp-cga"}
 
@@ -96,7 +98,7 @@ def test_nothing_is_refused_on_a_plain_network():
 
 
 def test_compression_needs_neighbours_that_stay():
-    with pytest.raises(ValueError, match="neighbours change; leave out compression"):
+    with pytest.raises(ValueError, match=r"neighbours change. Remove --compression"):
         Network(graphs.make("random-matching", 4), compressor=compression.make("int8"))
 
 
@@ -124,8 +126,8 @@ def test_who_declares_nothing_is_refused_with_what_needs_a_declaration(setting, 
     with pytest.raises(ValueError) as error:
         capabilities.check_network(register(), network)
     assert str(error.value) == (
-        f"stranger declares nothing about {CALLED.get(setting, setting)}: leave it out, or give "
-        "`capabilities=` where the method is registered"
+        f"stranger does not declare support for {CALLED.get(setting, setting)}. Remove that setting, "
+        "or pass `capabilities=` when you register the algorithm."
     )
 
 
@@ -133,7 +135,7 @@ def test_all_that_needs_a_declaration_is_named_at_once(register):
     every = SETTINGS | {"faults": Faults(straggle=0.1)}
     del every["average_from"]  # does not go with the others
     network = Network(graphs.make("ring", 5), **every)
-    with pytest.raises(ValueError, match="compression, faults, message_noise: leave"):
+    with pytest.raises(ValueError, match=r"compression, faults, message_noise. Remove"):
         capabilities.check_network(register(), network)
     capabilities.check_network(register(capabilities=base.GOSSIP), network)
 
@@ -146,19 +148,27 @@ def test_who_declares_nothing_runs_on_a_plain_network(register):
     "declared, settings, why",
     [
         ({"rarely": False}, {"local_steps": 2}, "needs an exchange in every step"),
-        ({"by_chance": True}, {"local_steps": 2}, "throws a coin.* take led"),
-        ({"how": "relay"}, {"gossip_steps": 2}, "does not gossip; leave it out"),
-        ({"how": "average"}, {"compressor": compression.SIGN}, "does not gossip; leave it out"),
-        ({"uncompressed": "sends dates"}, {"compressor": compression.SIGN}, "sends dates, or lea"),
-        ({"lossless": "counts"}, {"faults": Faults(drop=0.1)}, "counts; or take another method"),
-        ({"noiseless": "whispers"}, {"message_noise": 0.1}, "whispers; leave out message_noise"),
+        ({"by_chance": True}, {"local_steps": 2}, "at random steps.* use led"),
+        ({"how": "relay"}, {"gossip_steps": 2}, "does not gossip. Remove --"),
+        ({"how": "average"}, {"compressor": compression.SIGN}, "does not gossip. Remove --"),
+        (
+            {"uncompressed": "sends dates"},
+            {"compressor": compression.SIGN},
+            "sends dates, or remove",
+        ),
+        (
+            {"lossless": "counts"},
+            {"faults": Faults(drop=0.1)},
+            "counts. For a network with faults, .* another algorithm",
+        ),
+        ({"noiseless": "whispers"}, {"message_noise": 0.1}, "whispers. Remove --message_noise"),
         (
             {"lossless": "counts"},
             {"faults": Faults(straggle=0.1)},
-            "its step, .* leave out straggle",
+            "its step, .* Remove --straggle",
         ),
-        ({"adds_up": True}, {"message_noise": 0.1}, "adds up .* leave out message_noise"),
-        ({"keeps_sums": True}, {"faults": Faults(straggle=0.1)}, "sums .* leave out straggle"),
+        ({"adds_up": True}, {"message_noise": 0.1}, "accumulates .* Remove --message_noise"),
+        ({"keeps_sums": True}, {"faults": Faults(straggle=0.1)}, "sums .* Remove --straggle"),
     ],
 )
 def test_what_is_declared_is_what_is_refused(declared, settings, why, register):
@@ -178,5 +188,5 @@ def test_a_reason_may_depend_on_the_hyper_parameters(register):
     network = Network(graphs.make("ring", 5), faults=Faults(drop=0.1))
     capabilities.check_network(method, network, momentum=0.1)
     for hyper in ({}, {"momentum": 0.8}):  # 0.9 by default
-        with pytest.raises(ValueError, match="stranger is nervous; or take another method"):
+        with pytest.raises(ValueError, match=r"stranger is nervous. For a network with faults"):
             capabilities.check_network(method, network, **hyper)

@@ -119,7 +119,7 @@ def test_edm_needs_what_d2_needs():
     algorithms.get("edm").check(graphs.make("ring", 8), gossip_rate=0.5)
     for name in ("ed", "nids", "extra", "simplegt"):
         algorithms.get(name).check(graphs.make("torus", 16))
-        with pytest.raises(ValueError, match="does not change"):
+        with pytest.raises(ValueError, match="static graph"):
             algorithms.get(name).check(graphs.make("random-matching:4", 6))
 
 

@@ -23,7 +23,7 @@ def test_refuses_small_eigenvalues_and_says_what_to_take(graph, agents, eigenval
 def test_accepts_an_odd_ring_and_refuses_other_graphs():
     check = algorithms.get("d2").check
     check(graphs.make("ring", 7))
-    with pytest.raises(ValueError, match="does not change"):
+    with pytest.raises(ValueError, match="static graph"):
         check(graphs.make("random-matching:4", 6))
     with pytest.raises(ValueError, match="doubly stochastic"):
         check(graphs.make("star", 5))
@@ -35,7 +35,7 @@ def test_an_even_number_of_gossip_steps_is_stable_where_one_is_not(name):
     check, ring = algorithms.get(name).check, graphs.make("ring", 4)
     for gossip_steps in (2, 3, 4):
         check(ring, gossip_steps=gossip_steps)
-    with pytest.raises(ValueError, match=r"is -0\.333 .* or gossip_steps 2"):
+    with pytest.raises(ValueError, match=r"is -0\.333 .* or --gossip_steps=2"):
         check(ring)
     quadratics = Quadratics(agents=4, size=3, seed=0, gossip_steps=2)
     x = quadratics.run(algorithms.make(name, weight_decay=0.0), [0.05] * 600)[-1]
@@ -71,5 +71,5 @@ def test_steps_at_rate_zero_change_nothing(eps):
 def test_refuses():
     with pytest.raises(ValueError, match="form is 'newest'; it must be lr-safe or"):
         algorithms.make("d2", form="newest")
-    with pytest.raises(ValueError, match="no momentum; take form=correction"):
+    with pytest.raises(ValueError, match=r"no momentum. Use --hparam=form=correction"):
         algorithms.make("d2", momentum=0.9)

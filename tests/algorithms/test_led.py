@@ -90,7 +90,7 @@ def test_coins_are_fair_depend_on_the_seed_and_send_nothing_at_tails():
 )
 def test_refuses_small_eigenvalues_and_says_what_to_take(graph, agents, rate, bound):
     check, topology = algorithms.get("led").check, graphs.make(graph, agents)
-    with pytest.raises(ValueError, match=rf"above {bound}; take a smaller correction_rate, lazy"):
+    with pytest.raises(ValueError, match=rf"above {bound}. Use a smaller correction_rate, lazy"):
         check(topology, correction_rate=rate)
     check(topology, correction_rate=0.8 * rate)
     check(topology, correction_rate=rate, gossip_rate=0.5)
@@ -116,5 +116,5 @@ def test_a_run_throws_coins_of_its_seed_for_proxskip_only():
 def test_proxskip_needs_coins():
     method = algorithms.get("proxskip")
     algorithms.capabilities.check_network(method, network(2, coins=0))
-    with pytest.raises(ValueError, match="throws a coin for every step; give the network"):
+    with pytest.raises(ValueError, match=r"communicates at random steps. Pass `coins=SEED`"):
         algorithms.capabilities.check_network(method, network(2))

@@ -52,7 +52,7 @@ def test_refuses():
     with pytest.raises(ValueError, match=r"alpha of NGC is 1.5; it must be in \[0, 1\]"):
         algorithms.make("ngc", alpha=1.5)
     for name in ("ngc", "comp-ngc", "cga", "comp-cga"):
-        with pytest.raises(ValueError, match=r"undirected|does not change"):
+        with pytest.raises(ValueError, match=r"undirected|static graph"):
             algorithms.get(name).check(graphs.make("one-peer-exponential", 8))
-    with pytest.raises(ValueError, match="does not change"):  # memories belong to neighbours
+    with pytest.raises(ValueError, match="static graph"):  # memories belong to neighbours
         algorithms.get("comp-ngc").check(graphs.make("random-matching:4", 6))

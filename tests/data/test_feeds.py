@@ -157,7 +157,7 @@ def test_unreadable_images_are_skipped_counted_and_in_the_end_an_error(folder):
 
     (folder / "train" / "cat" / "0.png").unlink()
     with pytest.raises(
-        ValueError, match=r"\.png: .*number 3 that cannot be read, max_unreadable is 2"
+        ValueError, match=r"\.png: .*unreadable image number 3, but max_unreadable is 2"
     ):
         list(feed.epoch(3))
 
@@ -269,5 +269,5 @@ def test_images_that_a_run_knew_of_count_when_it_goes_on(folder):
     list(make().epoch(2))
     again = make()
     again.unreadable.update(first.unreadable)
-    with pytest.raises(ValueError, match=r"cat/1\.png: .*number 3 that cannot be read"):
+    with pytest.raises(ValueError, match=r"cat/1\.png: .*unreadable image number 3"):
         list(again.epoch(2))

@@ -102,7 +102,7 @@ def test_published_split_gives_up_with_a_clear_error():
     # So small an alpha underflows: every class would go to the last agent, for ever.
     with pytest.raises(
         ValueError,
-        match=r"alpha 1e-05 with 4 agents and 2 classes.*agent 0 got 0 samples.*larger alpha",
+        match=r"alpha 1e-05, 4 agents and 2 classes.*agent 0 got 0 samples.*larger alpha",
     ):
         partition.dirichlet_authors(np.arange(100) % 2, 4, 1e-5, 0)
     assert partition.MAX_DEALS >= 1000  # Published settings need up to a few hundred.
@@ -269,10 +269,16 @@ LABELS = np.arange(100) % 10
         ("dirichlet-clean", LABELS, 11, {}, "min_samples must be 1 to 9 .*got 10"),
         ("shards", LABELS, 60, {}, r"shards_per_agent must be 1 to 1 \(100 samples"),
         ("classes", LABELS, 4, {"classes_per_agent": 11}, r"1 to 10 \(classes\), got 11"),
-        ("users", LABELS, 4, {}, "an array users in an .npz"),
-        ("users", LABELS, 4, {"users": LABELS % 3}, "3 users cannot be dealt to 4 agents: take at"),
+        ("users", LABELS, 4, {}, "an array `users` to an .npz"),
+        (
+            "users",
+            LABELS,
+            4,
+            {"users": LABELS % 3},
+            "3 users cannot be divided among 4 agents. Use at",
+        ),
         ("users", LABELS, 0, {"users": LABELS}, "agents must be 1 or more, got 0"),
-        ("users", LABELS, 4, {"users": LABELS[1:]}, r"\(99,\), expected one a sample, \(100,\)"),
+        ("users", LABELS, 4, {"users": LABELS[1:]}, r"\(99,\). Pass one user per sample, \(100,\)"),
     ],
 )
 def test_bad_input(name, labels, agents, options, message):
@@ -405,8 +411,12 @@ def test_a_run_on_users(file, tmp_path):
 @pytest.mark.parametrize(
     ("name", "flags", "answer"),
     [
-        ("own.npz", ["--agents=7"], "6 users cannot be dealt to 7 agents: take at most 6 agents"),
-        ("without.npz", ["--agents=3"], "give them as an array users in an .npz"),
+        (
+            "own.npz",
+            ["--agents=7"],
+            "6 users cannot be divided among 7 agents. Use at most 6 agents",
+        ),
+        ("without.npz", ["--agents=3"], "Add an array `users` to an .npz"),
     ],
 )
 def test_what_users_cannot_do(file, tmp_path, capsys, name, flags, answer):
@@ -427,5 +437,5 @@ def test_agents_hold_images_of_one_site_each():
     # Fewer agents hold whole sites.
     (whole,) = partition.make("sites", labels, 1, alpha=1, seed=0, users=sites).indices
     assert sorted(whole) == list(range(10))
-    with pytest.raises(ValueError, match="partition sites needs a folder for each site"):
+    with pytest.raises(ValueError, match="partition sites needs the site of each training image"):
         partition.make("sites", labels, 3, alpha=1, seed=0)

@@ -454,7 +454,7 @@ REFUSED = [
     (["--batch_devices=0"], "batch_devices is 0"),
     (["--batch_devices=3"], "batch_devices is 3; it must be a divisor of batch_size 32"),
     (["--batch_devices=2", "--devices=3"], "3 devices cannot be divided by batch_devices 2"),
-    (["--batch_devices=2", "--spmd=pmap"], "take shard_map"),
+    (["--batch_devices=2", "--spmd=pmap"], "use --spmd=shard_map"),
     (["--batch_devices=16"], "cannot be spread evenly"),
 ]
 

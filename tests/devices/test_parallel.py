@@ -354,7 +354,7 @@ def test_images_stay_at_their_site():
 
 
 def test_more_devices_than_there_are_is_refused():
-    with pytest.raises(ValueError, match="there are 8"):
+    with pytest.raises(ValueError, match="8 are available"):
         parallel.Plan(9)
     with pytest.raises(ValueError, match="divides 6"):
         Network(graphs.make("ring", 6), devices=4)
@@ -371,7 +371,7 @@ def test_what_a_program_has_to_expect_is_what_put_gives():
     for name, x in given.items():
         assert (expected[name].shape, expected[name].dtype) == (x.shape, x.dtype)
         assert expected[name].sharding.is_equivalent_to(x.sharding, x.ndim)
-    with pytest.raises(ValueError, match="5 devices were asked for, and there are 4"):
+    with pytest.raises(ValueError, match="5 devices were requested, but 4 are available"):
         parallel.Plan(5, among=jax.devices()[4:])
 
 
@@ -443,7 +443,9 @@ def test_too_many_devices_are_refused_with_the_setting_that_limits_them(monkeypa
     monkeypatch.setenv("XLA_FLAGS", "--xla_force_host_platform_device_count=8")
     monkeypatch.setattr(parallel, "_requested", jax.config.values["jax_num_cpu_devices"])
     setting = "--xla_force_host_platform_device_count"
-    with pytest.raises(ValueError, match=f"there are 8; take 1 to 8, or set {setting} to another"):
+    with pytest.raises(
+        ValueError, match=f"8 are available. Use 1 to 8, or set {setting} to another"
+    ):
         parallel.Plan(9)
     with pytest.raises(ValueError, match=f"at most 8, or set {setting} to another"):
         parallel.usable_devices(1, batch_devices=9)

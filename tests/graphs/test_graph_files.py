@@ -108,7 +108,7 @@ def test_forms_that_say_the_direction(tmp_path, write):
     assert found.tolist() == [[0, 0, 0, 1], [1, 0, 0, 0], [0, 1, 0, 0], [0, 0, 1, 0]]
     if write != nx.write_multiline_adjlist:
         with pytest.raises(
-            ValueError, match="edges in one direction only; give directed-file:PATH"
+            ValueError, match=r"edges in one direction only. Use directed-file:PATH"
         ):
             graphs.make(f"file:{tmp_path}/g", 4)
 
@@ -121,13 +121,13 @@ def test_forms_that_say_the_direction(tmp_path, write):
         (b"0 .5 .5\n.5 .5 0\n.5 0 .5\n", "matrix with other numbers than 0 and 1; write 1 for"),
         (
             b"%%MatrixMarket matrix array real general\n2 1\n1\n0\n",
-            "has a matrix of 2 x 1; for 3 agents",
+            "has a matrix of 2 x 1, but 3 agents",
         ),
         (b"0 0 1 x\n1 1 0 1\n2 0 1 0\n", "line 1: '0 0 1 x' is not a list of agents"),
         (b"0,1\n,2\n", "line 2: ',2' is not a list of agents"),
         (b"0,1\n1,2\n#REF!,2\n", "line 3: '#REF!,2' is not a list of agents"),
         (b"graph [ node [ id 0 ]", "g is damaged or no GML: "),
-        (b">>graph6<<Cl\n", "has 4 agents, and the run 3; give as many"),
+        (b">>graph6<<Cl\n", "has 4 agents, but the run has 3. Use --agents=4"),
         (
             b"*Vertices 3\n1 Ann\n2 Bob\n3 Cy\n*Edges\n1 2\n2 3\n",
             "names agents Ann, Bob, Cy; number them",

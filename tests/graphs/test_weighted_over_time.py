@@ -59,7 +59,11 @@ def test_epidemic_learning_averages_what_was_received():
     [
         ("base-graph:0", {}, "0 neighbours a round are too few"),
         ("base-graph", {}, "needs k; write base-graph:K"),
-        ("base-graph:1", {"weights": "metropolis"}, "has weights of its own, .* or take lazy"),
+        (
+            "base-graph:1",
+            {"weights": "metropolis"},
+            "has weights of its own, .* or use --weights=lazy",
+        ),
         ("alternating:ring+base-graph:1", {}, "cannot be part of another"),
         ("epidemic:6", {}, "give 1 to 5"),
         ("od-equidyn:1.5", {}, "above 0 and at most 1"),

@@ -48,7 +48,7 @@ def test_masked_mean_is_over_what_is_there(mask, expected):
 def test_masked_mean_warns_of_more_than_one_value_a_sample():
     """With as many features as samples it goes along the wrong axis; over neighbours it may be meant."""
     values = jnp.asarray([[1.0, 2.0, 9.0], [3.0, 4.0, 9.0]])
-    with pytest.warns(UserWarning, match=r"one value a sample, and was given \(2, 3\)"):
+    with pytest.warns(UserWarning, match=r"one value per sample, but got shape \(2, 3\)"):
         assert losses.masked_mean(values, jnp.asarray([True, True, False])) == 5.0
 
 
@@ -124,8 +124,8 @@ def test_options_may_be_what_their_defaults_may_be(registries):
 @pytest.mark.parametrize(
     "wrong, says",
     [
-        ({"needs": "class_sums"}, "needs of feature loss own are a text"),
-        ({"apart": "class_sums"}, "apart of feature loss own are a text"),
+        ({"needs": "class_sums"}, "needs of feature loss own is the string"),
+        ({"apart": "class_sums"}, "apart of feature loss own is the string"),
         ({"needs": None}, "needs of feature loss own are None; write a tuple of names"),
         (
             {"needs": (losses.class_sums,)},
@@ -221,6 +221,6 @@ def test_a_memory_that_changes_its_form_is_refused(remembering):
     entry = losses.REGISTRY["remembering"]
     wrong = lambda *given: (entry.loss(*given)[0], jnp.zeros(7))
     losses.REGISTRY["remembering"] = dataclasses.replace(entry, loss=wrong)
-    said = r"feature loss remembering returns the memory float32\[7\]; .* float32\[6\]"
+    said = r"feature loss remembering returns the memory float32\[7\]\. .* float32\[6\]"
     with pytest.raises(ValueError, match=said):
         FewSteps(objective=remembering).step(0)

@@ -139,22 +139,22 @@ def test_the_network_composes_its_channel():
 @pytest.mark.parametrize(
     "graph, faults, why",
     [
-        ("ring", Faults(drop=0.1), "where messages are lost they know different things"),
-        ("ring", Faults(offline=0.1), "where messages are lost they know different things"),
-        ("ring", Faults(drop=0.1, straggle=0.1), "or the faults that lose messages"),
+        ("ring", Faults(drop=0.1), "dropped messages make the copies differ"),
+        ("ring", Faults(offline=0.1), "dropped messages make the copies differ"),
+        ("ring", Faults(drop=0.1, straggle=0.1), "or --drop and --offline"),
         ("random-matching", None, "on random-matching.* neighbours change"),
-        ("one-peer-exponential", Faults(straggle=0.1), "or take a graph that stays"),
+        ("one-peer-exponential", Faults(straggle=0.1), "or use a static graph"),
     ],
 )
 def test_compression_is_refused_where_receivers_know_different_things(graph, faults, why):
-    with pytest.raises(ValueError, match=f"what all neighbours know.* {why}") as error:
+    with pytest.raises(ValueError, match=f"the same copy of a model.* {why}") as error:
         Network(graphs.make(graph, 8), compressor=SIGN, faults=faults)
-    assert "\n" not in str(error.value) and "leave out compression" in str(error.value)
+    assert "\n" not in str(error.value) and "Remove --compression" in str(error.value)
 
 
 def test_a_start_of_copies_is_one_of_two_and_needs_compression():
     ring = graphs.make("ring", AGENTS)
-    with pytest.raises(ValueError, match="compression_start is zero, and nothing is compressed"):
+    with pytest.raises(ValueError, match="compression_start is zero, but nothing is compressed"):
         Network(ring, compression_start="zero")
     with pytest.raises(ValueError, match="compression_start is one; it must be model or zero"):
         Network(ring, compressor=SIGN, compression_start="one")

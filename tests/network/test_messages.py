@@ -129,7 +129,7 @@ def test_a_derived_message_is_mixed_as_it_is_known():
 def test_messages_of_two_channels_are_mixed_by_themselves():
     talk = second_round(compressor=SIGN)
     exact, compressed = talk.send("x", X, compress=False), talk.send("y", X)
-    with pytest.raises(ValueError, match="went through two channels; mix each by itself"):
+    with pytest.raises(ValueError, match=r"went through two channels. Mix each message separately"):
         talk.mix(exact.join(compressed))
     np.testing.assert_array_equal(talk.mix(compressed.join(compressed))[1], talk.mix(compressed))
 
@@ -138,13 +138,13 @@ def test_messages_of_two_channels_are_mixed_by_themselves():
 def test_several_gossip_steps_of_what_is_derived_are_refused(derive):
     talk = Network(RING, gossip_steps=3).round(0, Memory())
     message = talk.send("x", X)
-    with pytest.raises(ValueError, match=r"gossip_steps is 3, .* derived from a message.*mix the"):
+    with pytest.raises(ValueError, match=r"gossip_steps is 3, .* derived message.*Mix the"):
         talk.mix(derive(message))
     talk.mix(message)
 
 
 def test_a_name_that_the_channel_does_not_know_is_refused():
-    with pytest.raises(ValueError, match="'z' is sent, and in the step before 'x', 'y' were"):
+    with pytest.raises(ValueError, match="sends 'z', but the previous step sent 'x', 'y'"):
         second_round(compressor=SIGN).send("z", X)
     second_round().send("z", X)  # An exact channel has nothing to remember.
 

@@ -74,9 +74,9 @@ def test_two_messages_of_one_name_are_refused(again, compressor):
         talk = Network(RING, compressor=compressor).round(0)
         talk.send("x", values(AGENTS, 3))
         shape = (AGENTS, 3) if again == "send" else (AGENTS, 2, 3)
-        with pytest.raises(ValueError, match="'x' has been sent in this step already") as error:
+        with pytest.raises(ValueError, match="'x' has already been sent in this step") as error:
             getattr(talk, again)("x", values(*shape))
-        assert "\n" not in str(error.value) and "a name of its own" in str(error.value)
+        assert "\n" not in str(error.value) and "its own name" in str(error.value)
         talk.send("y", values(AGENTS, 3))
 
     jax.eval_shape(twice)

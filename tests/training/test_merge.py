@@ -243,7 +243,9 @@ def test_agents_train_from_one_model_afterwards():
 
 @pytest.mark.parametrize("settings", [{"compressor": SIGN}, {"faults": Faults(drop=0.1)}])
 def test_exact_averages_are_refused_with_what_is_not_exact(settings):
-    with pytest.raises(ValueError, match=r"merge_at averages exactly .*; leave it out, or"):
+    with pytest.raises(
+        ValueError, match=r"merge_at computes exact averages.* Remove --merge_at, or"
+    ):
         Network(RING, average_from=3, **settings)
 
 
@@ -259,4 +261,4 @@ def test_the_epoch_is_one_of_the_run(tmp_path, capsys):
     assert tiny_main.main([*flags, f"--workdir={run}", "--merge_at=2"]) == 0
     assert json.loads((run / "summary.json").read_text())["consensus_distance"] < 1e-6
     assert tiny_main.main([*flags, f"--workdir={run}2", "--merge_at=2", "--algorithm=ed"]) == 2
-    assert "made for a graph that does not change" in capsys.readouterr().err
+    assert "requires a static graph" in capsys.readouterr().err

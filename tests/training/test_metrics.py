@@ -107,7 +107,11 @@ def test_compare_writes_them(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ('"recall_of_0"', '"accuracy"', "metric 'accuracy' is always recorded; take another name"),
+        (
+            '"recall_of_0"',
+            '"accuracy"',
+            "metric 'accuracy' is always recorded. Choose another name",
+        ),
         ("logits, labels", "logits", "metric recall_of_0 is called with (logits, labels) and does"),
         (
             "labels == 0",

@@ -68,7 +68,7 @@ def test_weights_rise_linearly(steps, done, part):
             "weight of feature loss prototype is -1.0; it must be a number >= 0",
         ),
         ((("prototype", float("inf")),), "weight of feature loss prototype is inf"),
-        (PROTOTYPE * 2, "prototype is given twice; give it once"),
+        (PROTOTYPE * 2, "prototype is given twice. List it only once"),
         ((("model_variant", 1.0),), "model_variant has a setting of its own: lambda_m"),
         ((("data_variant", 0.0),), "data_variant has a setting of its own: lambda_d"),
     ],

@@ -73,7 +73,7 @@ def test_the_gossip_rate_grows_at_the_first_step_of_every_epoch_up_to_one():
 @pytest.mark.parametrize(
     "text, said",
     [
-        ("fast", "gossip_rate is fast; it must be in (0, 1], or ars:START:GROWTH, as"),
+        ("fast", "gossip_rate is fast; it must be in (0, 1], or ars:START:GROWTH, such as"),
         ("ars", "gossip_rate is ars; it must be"),
         ("ars:0.1", "gossip_rate is ars:0.1; it must be"),
         ("ars:0.1:x", "gossip_rate is ars:0.1:x; it must be"),

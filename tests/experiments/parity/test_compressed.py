@@ -66,7 +66,11 @@ def test_a_changed_recording_fails(name, change):
 @pytest.mark.parametrize(
     "name, change, reason",
     [
-        ("epfml-choco_choco_qsgd_a", {"method": "DCD-PSGD, unbiased QSGD"}, "compresses the steps"),
+        (
+            "epfml-choco_choco_qsgd_a",
+            {"method": "DCD-PSGD, unbiased QSGD"},
+            "compresses model updates",
+        ),
         ("epfml-choco_choco_qsgd_a", {"method": "ECD-PSGD, unbiased QSGD"}, "extrapolated"),
         (
             "epfml-choco_dl_choco_topk_a",
