@@ -69,7 +69,7 @@ def trainer_loop(run: ccl_jax.Run) -> Epoch:
 
 
 def library_loops(run: ccl_jax.Run) -> dict[str, Epoch]:
-    """A loop with `make_train_step`, and one with a step written from the pure functions."""
+    """Two loops with `make_train_step`, and one with a step written from the pure functions."""
     dataset: Any = run.dataset
     model: Any = run.model
     images, ring = dataset.train_images.astype(np.float32) / 127.5 - 1, run.network.topology
@@ -105,17 +105,21 @@ def library_loops(run: ccl_jax.Run) -> dict[str, Epoch]:
 
         return epoch
 
-    init, step = ccl_jax.make_train_step(
-        model.apply, ring, learning_rate=LEARNING_RATE, lambda_m=LAMBDA, lambda_d=LAMBDA
-    )
+    def built_loop(model: Any, params: PyTree) -> Epoch:
+        init, step = ccl_jax.make_train_step(
+            model, ring, learning_rate=LEARNING_RATE, lambda_m=LAMBDA, lambda_d=LAMBDA
+        )
+        return loop(step, init(params, images[:1]))
+
     custom_state = ccl_jax.replicate((params, optimizer.init(params)), AGENTS)
     return {
-        "make_train_step": loop(step, init(params, images[:1])),
+        "make_train_step with from_linen": built_loop(*ccl_jax.from_linen(model, params)[:2]),
+        "make_train_step with apply_fn": built_loop(model.apply, params),
         "pure functions": loop(custom_step, custom_state),
     }
 
 
-def main(steps: int = 10, rounds: int = 15) -> None:
+def main(steps: int = 5, rounds: int = 30) -> None:
     """Prints each loop's median times per step, and the medians of their ratios to the trainer's."""
     devices = jax.device_count()
     with tempfile.TemporaryDirectory() as workdir:
