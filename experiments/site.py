@@ -32,13 +32,23 @@ from absl import flags
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import certificates, hosts, parallel, watch
 from ccl_jax.models import pretrained
-from ccl_jax.runs import _site_images, _site_runs, preparation, sites, sweep, trainer
+from ccl_jax.runs import (
+    _resume,
+    _site_images,
+    _site_runs,
+    console,
+    preparation,
+    signals,
+    sites,
+    sweep,
+    trainer,
+)
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.training.divergence import Diverged
-from experiments import _site_flags, cli, commands
+from experiments import _saved_flags, _site_flags, cli, commands
 
 # Settings where no flag is given.
 USUAL = _site_runs.DEFAULTS
@@ -59,30 +69,45 @@ _CHOSEN = {"epochs", "batch_size", "eval_every"}
 def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
     values = commands.FlagValues().define_texts(
-        simulate="folder with a folder for each site: train all of them in this process",
-        certificates="folder with cert.pem, key.pem, ca.pem: only sites with such may join",
+        simulate="folder with one subfolder per site; trains all sites in this process",
+        certificates="folder with cert.pem, key.pem and ca.pem; sites then need a certificate to join",
         flagfile="read flags from this file",
     )
-    text = "allow a coordinator with a public address; what sites send is not encrypted"
+    text = "allow a coordinator with a public address, although traffic is not encrypted"
     flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
     _site_flags.define_settings(values, SETTINGS)
 
     def body() -> None:
         given = cli.given_settings(values, SETTINGS)
         config = dataclasses.replace(USUAL, **given)
-        if values.simulate is not None:
-            if config.coordinator or config.data_dir:
-                raise ValueError("--simulate reads all sites, without --coordinator and --data_dir")
-            _simulate(config.replace(data_dir=values.simulate), given.keys())
+        if values.simulate is not None and (config.coordinator or config.data_dir):
+            raise ValueError(
+                "--simulate cannot be combined with --coordinator or --data_dir. Remove them."
+            )
+        is_simulation = values.simulate is not None
+        if is_simulation:
+            given["data_dir"] = values.simulate
+        if config.resume and config.workdir:
+            saved, was_simulation = _saved_settings(Path(config.workdir))
+            given = saved | given
+            is_simulation |= was_simulation and config.coordinator is None
+        config = dataclasses.replace(USUAL, **given)
+        if is_simulation:
+            _simulate(config, given.keys())
             return
         if config.seeds > 1:
             raise ValueError(
                 "--seeds requires --simulate. At real sites, start one run per --seed."
             )
         if config.coordinator is None:
+            if config.resume:
+                raise ValueError(
+                    "--coordinator is required to resume a site. Pass it again, with --num_processes, "
+                    "--process_id and any --certificates; the other settings are saved."
+                )
             raise ValueError(
-                "no coordinator is given; give the address of process 0 as --coordinator=HOST:PORT to "
-                "all sites, or --simulate=DIR to train on one machine"
+                "--coordinator is required. Pass the address of process 0 as --coordinator=HOST:PORT "
+                "at every site, or pass --simulate=DIR to train on one machine."
             )
         if not values.unencrypted:
             check_private(config.coordinator)
@@ -90,6 +115,26 @@ def main(argv: Sequence[str] | None = None) -> int:
         join(config, free, values.certificates and certificates.read(Path(values.certificates)))
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
+    """Returns the settings with which to resume, as flags, and whether they are of a simulation.
+
+    The connection between real sites is not restored: the run does not record its certificates, and
+    must not continue without them.
+    """
+    if saved := _saved_flags.load(workdir):
+        return saved, True
+    directory = RunDirectory(workdir)
+    if not (workdir / "config.json").exists():
+        return {}, False
+    stored = _resume.stored_settings(workdir)
+    settings = {name: stored[name] for name in SETTINGS if name in stored and name != "agents"}
+    was_simulation = directory.settings().get("coordinator") is None
+    if agents := directory.own_agents():  # The stored setting counts the agents of all sites.
+        sites_here = len(directory.read_json("partition.json")["domains"]) if was_simulation else 1
+        settings["agents"] = len(agents) // sites_here
+    return settings, was_simulation
 
 
 def _with_defaults(config: Config, given: Collection[str]) -> Config:
@@ -115,11 +160,15 @@ def _simulate(config: Config, given: Collection[str]) -> None:
         _simulate_seed(config, given)
         return
     workdir = Path(config.workdir or preparation.new_workdir(config))
+    if not config.resume:
+        RunDirectory(workdir).check_free()
+    _saved_flags.save(workdir, {name: getattr(config, name) for name in given})
     summaries = []
-    for place, run in sweep.by_seed(config).items():
-        started = (workdir / place / "config.json").exists()
-        run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
-        summaries.append(_simulate_seed(run, given, suggest_commands=False))
+    with signals.resumable(console.resume_command(workdir)):
+        for place, run in sweep.by_seed(config).items():
+            started = (workdir / place / "config.json").exists()
+            run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
+            summaries.append(_simulate_seed(run, given, suggest_commands=False))
     hosts.tell(seeds_table([summaries]))
     hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
     hosts.tell(f"run directory: {workdir}")
@@ -149,23 +198,23 @@ def check_private(coordinator: str) -> None:
         return  # Who joins it says so.
     if public := [address for address in found if not is_private(address)]:
         raise ValueError(
-            f"coordinator {host} has the public address {public[0]}, and what sites send is not "
-            "encrypted; connect them by a private network (docs/sites.md shows how), or give "
-            "--unencrypted"
+            f"The coordinator {host} has the public address {public[0]}, but traffic between sites is "
+            "not encrypted. Connect the sites through a private network (see docs/sites.md), or pass "
+            "--unencrypted."
         )
 
 
 def join(config: Config, free: set[str], secured_by: certificates.Certificates | None) -> None:
     """Trains the agents of this site, with those of the others; else as `train`."""
     if config.data_dir is None:
-        raise ValueError("no images are given; give the folder of this site's as --data_dir")
+        raise ValueError("--data_dir is required. Pass the folder with this site's images.")
     coordinator = config.coordinator or ""
     host, address = coordinator.rpartition(":")[0], hosts.own_address(coordinator)
     local = (address or "").startswith("127.") and host not in ("localhost", "127.0.0.1")
     if config.process_id == 0 and local:
         raise ValueError(
-            f"{host} is {address} on this machine, which no other one reaches; give all sites its "
-            "address in their network as --coordinator"
+            f"{host} resolves to {address} on this machine, which other machines cannot reach. Pass "
+            "this machine's network address as --coordinator at every site."
         )
     hosts.join(
         config.coordinator,
@@ -230,7 +279,8 @@ def _train(
     assert isinstance(known, sites.Sites)
     if not run.config.quiet:
         hosts.note(sites.classes(known))
-    summary = trainer.execute(run)
+    with signals.resumable(console.resume_command(run.directory.path)):
+        summary = trainer.execute(run)
     hosts.tell(sites.results(summary, known))
     if suggest_commands:
         sweep.tell_next(run.config, run.directory)

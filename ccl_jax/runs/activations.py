@@ -20,12 +20,12 @@ import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
-from tqdm import tqdm
 
 from ccl_jax import models
 from ccl_jax.devices import environment, hosts
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.pretrained import Checkpoint
+from ccl_jax.runs import _progress
 from ccl_jax.runs.config import Config
 
 # The size limit of the cache in bytes. The least recently used files are deleted first.
@@ -158,13 +158,12 @@ def _pass(
     variables = jax.device_put(checkpoint.variables, whole)
     batch = len(devices) * (8 if devices[0].platform == "cpu" else 64)
     results = []
-    # None: only on a terminal.
-    with tqdm(total=len(images), unit="image", leave=False, disable=quiet or None) as bar:
+    with _progress.counting(len(images), "image", shown=not quiet) as advance:
         for start in range(0, len(images), batch):
             part = images[start : start + batch]
             padded = np.pad(part, [(0, batch - len(part)), (0, 0), (0, 0), (0, 0)])
             results.append(np.asarray(show(variables, jax.device_put(padded, spread)))[: len(part)])
-            bar.update(len(part))
+            advance(len(part))
     return np.concatenate(results).astype(np.float32, copy=False)
 
 

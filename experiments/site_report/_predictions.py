@@ -1,13 +1,12 @@
 """Trains every model of a report, stores it, and collects its predictions."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import jax
 import numpy as np
 from flax import traverse_util
-from tqdm import tqdm
 
 from experiments import commands
 from experiments.site_report._images import Images
@@ -49,10 +48,15 @@ class Predictor:
     """Trains the models of one seed. A model that is already in `folder` is loaded instead."""
 
     def __init__(
-        self, trainer: SubsetTrainer, images: Images, seed: int, folder: Path, progress: tqdm
+        self,
+        trainer: SubsetTrainer,
+        images: Images,
+        seed: int,
+        folder: Path,
+        advance: Callable[[int], None],
     ) -> None:
         self._trainer, self._images, self._seed = trainer, images, seed
-        self._folder, self._progress = folder, progress
+        self._folder, self._advance = folder, advance
 
     def save(self, name: str, variables: Variables) -> None:
         """Stores models as `folder/name.npz`, with keys such as params/head/kernel."""
@@ -93,5 +97,5 @@ class Predictor:
         else:
             variables = self._trainer.train(shards, self._seed)
             self.save(name, variables)
-        self._progress.update()
+        self._advance(1)
         return variables

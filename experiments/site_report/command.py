@@ -13,25 +13,26 @@ models. docs/site_report.md explains the results.
 import dataclasses
 import functools
 import shlex
+import signal
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import jax
 from absl import flags
-from tqdm import tqdm
 
 from ccl_jax import launcher, plots
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import _site_images, _site_runs, console, preparation, trainer
+from ccl_jax.runs import _progress, _site_images, _site_runs, console, preparation, signals, trainer
+from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.sites import Sites
-from experiments import _site_flags, cli, commands
+from experiments import _saved_flags, _site_flags, cli, commands
 from experiments.site_report import _csv, _figure, _predictions, _results, _text
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import Predictions, Predictor
@@ -90,6 +91,11 @@ def report(settings: dict[str, object], cross_validate: bool | None = None) -> N
       cross_validate: Whether to cross-validate; None decides as the flag's help describes.
     """
     config = _DEFAULTS.replace(**settings)
+    saved = _saved_flags.load(Path(config.workdir)) if config.resume and config.workdir else {}
+    saved_choice = saved.pop("cross_validate", None)
+    cross_validate = saved_choice if cross_validate is None else cross_validate
+    settings = saved | settings
+    config = _DEFAULTS.replace(**settings)
     if config.data_dir is None:
         raise ValueError(
             "--data_dir is required. Pass a folder with images in DIR/<site>/<class>/, or in "
@@ -101,11 +107,18 @@ def report(settings: dict[str, object], cross_validate: bool | None = None) -> N
     if not config.resume:
         workdir.check_free()
     seeds = range(config.seed, config.seed + config.seeds)
-    run, names = _prepare(config.replace(workdir=str(workdir.path / _TOGETHER), seeds=1), settings)
+    together = workdir.path / _TOGETHER
+    # A report may be interrupted before its first run has started.
+    resume = config.resume and (not saved or (together / "config.json").exists())
+    run, names = _prepare(config.replace(workdir=str(together), seeds=1, resume=resume), settings)
     images = _collect_images(run, names, cross_validate)
     _tell_inputs(run, images, workdir.path)
-    with jax.enable_x64(False):
-        predictions = _predict(run, images, seeds, settings.keys(), workdir.path)
+    _saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate})
+    with signals.resumable(console.resume_command(workdir.path)), jax.enable_x64(False):
+        try:
+            predictions = _predict(run, images, seeds, settings.keys(), workdir.path)
+        except KeyboardInterrupt:  # Every finished model is saved.
+            raise Stopped(signal.SIGINT) from None
     _write_report(run.config, images, predictions, seeds, workdir.path)
 
 
@@ -115,9 +128,8 @@ def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ..
     if _shows_progress(config):
         print(f"Reading the images in {config.data_dir}", file=sys.stderr)
     own = _site_images.read_folder(config)
-    return _site_runs.build(config, list(own.values()), list(own), "epochs" not in given), tuple(
-        own
-    )
+    run = _site_runs.build(config, list(own.values()), list(own), "epochs" not in given)
+    return run, tuple(own)
 
 
 def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | None) -> Images:
@@ -154,10 +166,10 @@ def _predict(
     if shown:
         print(f"Training {total} models", file=sys.stderr)
     by_seed = []
-    with tqdm(total=total, unit="model", leave=False, disable=None if shown else True) as progress:
+    with _progress.counting(total, "model", shown) as advance:
         for seed in seeds:
             predictor = Predictor(
-                subsets, images, seed, workdir / "models" / f"seed-{seed}", progress
+                subsets, images, seed, workdir / "models" / f"seed-{seed}", advance
             )
             if seed == seeds[0]:
                 predictor.save("together-fold-0", _train_deployable(run, subsets))

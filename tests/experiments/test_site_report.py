@@ -13,7 +13,7 @@ from PIL import Image
 from sklearn import metrics
 
 from ccl_jax.models import load_pretrained
-from ccl_jax.runs import _site_images, _site_runs, activations
+from ccl_jax.runs import _progress, _site_images, _site_runs, activations
 from ccl_jax.runs.loading import load_run
 from experiments import cli, predict, site, solar
 from experiments.site_report import _images, _results, _text, _training, command
@@ -129,7 +129,9 @@ def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
         assert figure.width / figure.height == pytest.approx(16 / 9, abs=0.01)
 
 
-def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys):
+def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys, monkeypatch):
+    # The report uses one device, and several devices round differently.
+    monkeypatch.setattr(site, "USUAL", site.USUAL.replace(devices=1))
     flags = [f"--simulate={root / 'data'}", f"--workdir={tmp_path}", "--nofigures"]
     assert site.main(["site", *flags, *common(root)]) == 0
     output = capsys.readouterr()
@@ -283,3 +285,20 @@ def test_other_settings_and_resuming(flags, root, tmp_path):
         report(root, root / "data", tmp_path, "--nofigures", "--resume", "--epochs=3", *flags) == 0
     )
     assert (tmp_path / "sites.csv").read_text() == table
+
+
+def test_an_interrupted_report_is_resumed_with_its_directory_alone(
+    root, tmp_path, monkeypatch, capsys
+):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(activations, "compute", interrupt)
+        flags = ("--nofigures", "--nocross_validate", "--epochs=1", "--seed=4")
+        assert report(root, root / "data", tmp_path, *flags) == 130
+    assert f"--workdir={tmp_path} --resume" in capsys.readouterr().err.splitlines()[-1]
+    monkeypatch.setattr(_progress, "_LINE_SECONDS", 0)
+    assert command.main(["report", f"--workdir={tmp_path}", "--resume"]) == 0
+    assert "\n8 of 8 models after " in capsys.readouterr().err
+    assert [folder.name for folder in (tmp_path / "models").iterdir()] == ["seed-4"]

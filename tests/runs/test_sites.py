@@ -136,9 +136,9 @@ IMAGES = ("train_images", "test_images")
 REFUSED = {
     "alone": (
         [],
-        "no coordinator is given; give the address of process 0 as --coordinator=HOST:PORT",
+        "--coordinator is required. Pass the address of process 0 as --coordinator=HOST:PORT",
     ),
-    "no images": (["--coordinator=127.0.0.1:1"], "give the folder of this site's as --data_dir"),
+    "no images": (["--coordinator=127.0.0.1:1"], "Pass the folder with this site's images"),
     "partition": (["--partition=iid"], "Unknown command line flag 'partition'"),
     "no sites": (["--simulate=."], ". has 0 folders; give one with a folder for each site"),
 }
@@ -150,6 +150,15 @@ def test_refused_in_one_line(flags, says, tmp_path, monkeypatch, capsys):
     assert site.main(["site", *flags]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("error: ") and says in line
+
+
+@pytest.mark.parametrize("seeds", [1, 2])
+def test_a_simulation_is_resumed_with_its_directory_alone(seeds, data, tmp_path):
+    flags = ("--epochs=1", "--agents=2", "--lr=0.02", f"--seeds={seeds}")
+    assert simulate(data, tmp_path, *flags) == 0
+    assert site.main(["site", f"--workdir={tmp_path}", "--resume", "--epochs=2"]) == 0
+    stored = [json.loads(file.read_text()) for file in tmp_path.rglob("summary.json")]
+    assert [(summary["agents"], summary["epochs"]) for summary in stored] == [(6, 2)] * seeds
 
 
 def test_private_networks_are_known_by_their_addresses():
