@@ -231,7 +231,9 @@ def _square(image: np.ndarray, facts: DatasetInfo) -> np.ndarray:
     Photographs, and images of other domains, are made smaller bilinearly in training.
     """
     by_area = Preprocessing.of(facts).interpolation == "box"
-    square = lambda image: np.asarray(images.square(Image.fromarray(image), facts.side, by_area))
+    square = lambda image: np.asarray(
+        images.square(Image.fromarray(image), facts.side, by_area, facts.round_crop_down)
+    )
     if image.dtype == np.uint8 and image.shape[2] == 3:
         return square(image)
     planes = np.moveaxis(image.astype(np.float32), -1, 0)

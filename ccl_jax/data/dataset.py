@@ -53,6 +53,7 @@ class Dataset:
       users: `[n]` the user of each training image, integers or strings; None if unknown.
       train_origins: Files and groups of the training images; None if they are not read from files.
       test_origins: The same for the test images.
+      round_crop_down: Whether image files were cropped with `round_down`; see `images.square`.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Dataset:
     users: np.ndarray | None = None
     train_origins: Origins | None = None
     test_origins: Origins | None = None
+    round_crop_down: bool = False
 
     def __post_init__(self) -> None:
         train, test = self.train_images, self.test_images
@@ -357,6 +359,7 @@ class DatasetInfo(NamedTuple):
     mean: tuple[float, ...]
     std: tuple[float, ...]
     scale: float
+    round_crop_down: bool = False
 
     @property
     def num_classes(self) -> int:
@@ -370,7 +373,10 @@ class DatasetInfo(NamedTuple):
         if isinstance(dataset, StreamedDataset):
             side = dataset.stored_side
         constants = (tuple(dataset.mean), tuple(dataset.std), dataset.scale)
-        return cls(dataset.name, tuple(dataset.class_names), dataset.image_shape, side, *constants)
+        info = cls(dataset.name, tuple(dataset.class_names), dataset.image_shape, side, *constants)
+        return info._replace(
+            round_crop_down=isinstance(dataset, Dataset) and dataset.round_crop_down
+        )
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> "DatasetInfo":

@@ -45,6 +45,7 @@ class Request:
     download: bool = False
     group_column: str | None = None
     site_column: str | None = None
+    round_crop_down: bool = False
 
 
 class TfdsName(NamedTuple):
@@ -142,6 +143,7 @@ def load(
     label_column: str | None = None,
     group_column: str | None = None,
     site_column: str | None = None,
+    round_crop_down: bool = False,
     verify_checksums: bool = False,
     download: bool = True,
     mirror: str | None = None,
@@ -162,6 +164,8 @@ def load(
         training and test images, or "none"; default: a column such as patient_id.
       site_column: The column of a label file that names sites, or "none"; default: a column such
         as site.
+      round_crop_down: Round the offset of the centre crop down, as transformers does, instead of half
+        to even. It applies to folders of images that are loaded into memory.
       verify_checksums: Compare the files with the published checksums.
       download: Whether published files that are missing are downloaded.
       mirror: The server to download from, in place of the published one; see `fetch.fetch`.
@@ -199,6 +203,7 @@ def load(
         download=allowed,
         group_column=group_column,
         site_column=site_column,
+        round_crop_down=round_crop_down,
     )
     found: Any = None
     try:
@@ -262,13 +267,19 @@ def size_note(dataset: Dataset | StreamedDataset) -> str | None:
     )
 
 
-def in_memory(store: ImageStore, side: int | None = None) -> tuple[np.ndarray, np.ndarray]:
+def in_memory(
+    store: ImageStore, side: int | None = None, round_down: bool = False
+) -> tuple[np.ndarray, np.ndarray]:
     """All images of a store, as `decode_all` has them, and their labels."""
-    return decode_all(store.read, store.name, len(store.labels), side), store.labels
+    return decode_all(store.read, store.name, len(store.labels), side, round_down), store.labels
 
 
 def decode_all(
-    read: Callable[[int], bytes], name: Callable[[int], str], number: int, side: int | None = None
+    read: Callable[[int], bytes],
+    name: Callable[[int], str],
+    number: int,
+    side: int | None = None,
+    round_down: bool = False,
 ) -> np.ndarray:
     """Decodes images by threads to `[n, H, W, 3]` uint8; without a side, all must have one size.
 
@@ -277,7 +288,7 @@ def decode_all(
 
     def decode(index: int) -> np.ndarray | Exception:
         try:
-            return images.decode(read(index), side)
+            return images.decode(read(index), side, round_down=round_down)
         except (OSError, ValueError) as error:
             return error
 

@@ -20,7 +20,9 @@ class UnreadableImage(ValueError):
     """The bytes are not an image, or a damaged one."""
 
 
-def decode(content: bytes, side: int | None = None, area: bool = False) -> np.ndarray:
+def decode(
+    content: bytes, side: int | None = None, area: bool = False, round_down: bool = False
+) -> np.ndarray:
     """Decodes an image to RGB as a viewer shows it, `[H, W, 3]` uint8, and with a side to a square.
 
     It is upright, as its EXIF says. Transparent pixels are white, or black if the image would be all
@@ -28,7 +30,8 @@ def decode(content: bytes, side: int | None = None, area: bool = False) -> np.nd
     first is taken.
 
     The square is torchvision's Resize(side) and CenterCrop(side): the shorter side is brought to
-    `side` (bilinear, antialiased, but for `area`), and of the longer the middle is kept.
+    `side` (bilinear, antialiased, but for `area`), and of the longer the middle is kept. See
+    `square` for `round_down`.
 
     Raises:
       UnreadableImage: It cannot be decoded.
@@ -48,7 +51,7 @@ def decode(content: bytes, side: int | None = None, area: bool = False) -> np.nd
         raise UnreadableImage(f"cannot be decoded ({error})") from error
     except Image.DecompressionBombError as error:
         raise UnreadableImage(f"is too large ({error})") from error
-    return np.asarray(image if side is None else square(image, side, area))
+    return np.asarray(image if side is None else square(image, side, area, round_down))
 
 
 DAMAGE = (OSError, SyntaxError, ValueError, EOFError, struct.error, OverflowError)
@@ -93,12 +96,17 @@ def _on(ground: str, image: Image.Image) -> Image.Image:
     return Image.alpha_composite(Image.new("RGBA", image.size, ground), image).convert("RGB")
 
 
-def square(image: Image.Image, side: int, area: bool = False) -> Image.Image:
+def square(
+    image: Image.Image, side: int, area: bool = False, round_down: bool = False
+) -> Image.Image:
     """Resizes the shorter side to `side` pixels and keeps the middle of the longer.
 
     With `area`, a pixel of a smaller result is the mean of the area that it covers, as images of a few
     pixels want it: one that had been enlarged comes back. Bilinear, a pixel takes half of its neighbours
     along, which is smooth in a photograph and blurs a digit of 8 x 8.
+
+    If an odd number of pixels is cropped, the offset is rounded half to even, as in torchvision and
+    timm. With `round_down` it is rounded down, as in transformers.
     """
     width, height = image.size
     if (width, height) == (side, side):
@@ -111,7 +119,8 @@ def square(image: Image.Image, side: int, area: bool = False) -> Image.Image:
     resized = (side, side * height // short) if width == short else (side * width // short, side)
     kind = Image.Resampling.BOX if area and short > side else Image.Resampling.BILINEAR
     image = image.resize(resized, kind)
-    left, top = round((resized[0] - side) / 2), round((resized[1] - side) / 2)
+    margins = [length - side for length in resized]
+    left, top = (margin // 2 if round_down else round(margin / 2) for margin in margins)
     return image.crop((left, top, left + side, top + side))
 
 

@@ -52,6 +52,11 @@ def read(name: str) -> Checkpoint:
     )
 
 
+def library(name: str) -> str:
+    """The library of a checkpoint, "transformers" or "timm". No weights are read."""
+    return _describe(locate(name)).library
+
+
 def pin(name: str) -> str:
     """The name of a checkpoint as an absolute folder or as OWNER/NAME@COMMIT; see `read`."""
     return str(locate(name))

@@ -20,7 +20,9 @@ class Preprocessing(NamedTuple):
       shorter_side: The image is resized, keeping its aspect ratio, until its shorter side has this many
         pixels. The longer side is rounded down.
       interpolation: Pillow's filter for shrinking an image, "bilinear" or "box". Enlarging is bilinear.
-      crop: Height and width of the centre crop. Offsets are rounded half to even, as in torchvision.
+      crop: Height and width of the centre crop.
+      crop_rounding: How its offset is rounded: "half to even", as in torchvision and timm, or "down",
+        as in transformers.
       channels: Number of channels of the cropped image: 3 for RGB, 1 for grey.
       grey_weights: Weights of red, green and blue if `channels` is 1.
       scale: The pixel value of white. Pixels are divided by it.
@@ -33,6 +35,7 @@ class Preprocessing(NamedTuple):
     shorter_side: int
     interpolation: str
     crop: tuple[int, int]
+    crop_rounding: str
     channels: int
     grey_weights: tuple[float, float, float]
     scale: float
@@ -50,6 +53,7 @@ class Preprocessing(NamedTuple):
             shorter_side=dataset.side,
             interpolation="bilinear" if from_files else "box",
             crop=(height, width),
+            crop_rounding="down" if dataset.round_crop_down else "half to even",
             channels=channels,
             grey_weights=_EQUAL if has_domains else _LUMA,
             scale=dataset.scale,
@@ -81,16 +85,16 @@ class Preprocessing(NamedTuple):
             'background = Image.new("RGBA", image.size, "white")',
             'image = Image.alpha_composite(background, image.convert("RGBA")).convert("RGB")',
         ]
+        to_integer = "int" if self.crop_rounding == "down" else "round"
         resize_and_crop = [
             f"width, height = ({side} * length // min(image.size) for length in image.size)",
             f"image = image.resize((width, height), {resample})",
-            f"left = round((width - {side}) / 2){_plus(round((side - width) / 2))}",
-            f"top = round((height - {side}) / 2){_plus(round((side - height) / 2))}",
+            f"left = {to_integer}((width - {side}) / 2){_plus(round((side - width) / 2))}",
+            f"top = {to_integer}((height - {side}) / 2){_plus(round((side - height) / 2))}",
             f"image = image.crop((left, top, left + {width}, top + {height}))",
         ]
-        if (
-            height != width
-        ):  # Images that have the shape of the training images are used as they are.
+        if height != width:
+            # Images that have the shape of the training images are used as they are.
             steps.append(f"if image.size != ({width}, {height}):")
             resize_and_crop = [f"    {step}" for step in resize_and_crop]
         steps += resize_and_crop

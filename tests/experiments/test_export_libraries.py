@@ -70,12 +70,13 @@ def read(photos, info):
     "info",
     [
         facts(),
+        facts()._replace(round_crop_down=True),
         facts(side=38),
         facts((28, 28, 1), 28, "mnist"),
         facts((28, 28, 1), 28, "mnist + usps"),
         facts((60, 80, 3), 80, "npz"),
     ],
-    ids=["folder", "margin", "grey", "domains", "not square"],
+    ids=["folder", "round down", "margin", "grey", "domains", "not square"],
 )
 def test_the_pillow_code_reads_images_as_predict_does(photos, info):
     scope = {}
@@ -116,7 +117,7 @@ RESNET18 = imagenet_resnet(18)(num_classes=0, norm="batch")
 # By library: the model, its channels, what is trained, and the dataset.
 CASES = {
     "transformers": [
-        (VIT, 3, "lora:2", facts()),
+        (VIT, 3, "lora:2", facts()._replace(round_crop_down=True)),
         (VIT, 1, "head", facts()),
         (VIT.clone(dinov2=True), 3, "last:1", facts(side=36)),
         (RESNET, 3, "all", facts()),
@@ -153,5 +154,7 @@ def test_the_library_predicts_the_same(library, photos, tmp_path, capsys):
             continue
         # Without prepare.py: ordinary images whose crop both libraries round as training does.
         kinds = ("grey", "rgb") if case[1] == 3 else ("grey",)
+        if case[3].round_crop_down:
+            kinds += ("margin-of-7",)
         plain = [Path(file).name.startswith(kinds) for file in job["files"]]
         np.testing.assert_allclose(np.array(theirs["library"])[plain], ours[plain], atol=1e-3)

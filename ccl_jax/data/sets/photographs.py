@@ -169,9 +169,9 @@ def _make(request: Request, train: ImageStore, test: ImageStore, names: Sequence
     """ImageNet and what is called -full is streamed, at 224x224 unless asked otherwise; others not."""
     constants = (IMAGENET_MEAN, IMAGENET_STD, 255.0, tuple(names))
     if request.name != "imagenet" and not request.name.endswith("-full"):
-        side = request.image_size or 32
-        arrays = (*in_memory(train, side), *in_memory(test, side))
-        return Dataset(request.name, *arrays, len(names), *constants)
+        side, round_down = request.image_size or 32, request.round_crop_down
+        arrays = (*in_memory(train, side, round_down), *in_memory(test, side, round_down))
+        return Dataset(request.name, *arrays, len(names), *constants, round_crop_down=round_down)
     side = request.image_size or 224
     # The custom for ImageNet: resize to 256 where the model sees 224.
     shape, stored = (side, side, 3), round(side * 256 / 224)
