@@ -13,6 +13,7 @@ from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, t
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
 from ccl_jax.data.sets import _annotations, reading
 from ccl_jax.data.sets._sites import Layout
+from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import formats
@@ -194,8 +195,9 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
         size = (size or pretrained.image_size(config.model)) if sized else None
     by_site = config.partition == "sites" and name.startswith("folder")
     columns = layout(config)
+    by_site_folders = by_site and not _has_site_column(place, columns)
     of_first: dict[str, Any] = {
-        "labels": config.labels or (reading.SITES if by_site and not config.site_column else None),
+        "labels": config.labels or (reading.SITES if by_site_folders else None),
         "label_column": config.label_column,
         "group_column": columns.group_column,
         "site_column": columns.site_column,
@@ -224,6 +226,16 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
     if config.domain and isinstance(dataset, StreamedDataset):
         raise ValueError(f"{_call(*source)} is streamed; domains must fit in memory.")
     return dataset
+
+
+def _has_site_column(place: str | None, columns: Layout) -> bool:
+    """Whether a label file in a folder of images names the site of each image."""
+    if columns.site_column is not None:
+        return columns.site_column != _annotations.NONE
+    if place is None or not Path(place).is_dir():
+        return False
+    tables = list(reading.read_tables(take_stock(Path(place)), columns.labels).values())
+    return _annotations.find_sites(tables, None, columns.label_column or "") is not None
 
 
 def layout(config: Config) -> Layout:

@@ -59,6 +59,16 @@ def test_a_run_from_before_groups_keeps_its_split(tmp_path):
     assert len(by_image.test_labels) == 12
 
 
+def test_the_partition_by_sites_uses_a_detected_column(tmp_path):
+    rows = [("ab"[k < 15], ("red", "blue")[k % 2]) for k in range(40)]
+    root = site_photos.listed(tmp_path, "hospital,label", rows)
+    data = run_data.load(Config(dataset="folder", data_dir=str(root), partition="sites", agents=2))
+    assert sorted([*set(data.dataset.users[own])] for own in data.partition.indices) == [
+        ["a"],
+        ["b"],
+    ]
+
+
 def test_an_empty_label_column_is_not_replaced_by_the_site(tmp_path):
     root = site_photos.listed(tmp_path, "site,label", [("ab"[k % 2], "") for k in range(20)])
     with pytest.raises(ValueError, match=r"the column label of labels\.csv is empty"):
