@@ -180,7 +180,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     values = trained.define(f"{trained.CONSENSUS} or a number")
     values.define_texts(
         images="image, folder of images, folder with one folder per class, .npz, or table",
-        output="CSV file to write; figures go beside it",
+        output="CSV file to write; figures are saved in the same folder",
         data_dir="dataset directory, if the data have moved",
     )
 

@@ -131,7 +131,7 @@ def make(
     if norm is not None:
         look_up("norm", norm, dict.fromkeys(NORMS))
     if num_classes < 1:
-        raise ValueError(f"num_classes is {num_classes}; give the number of classes, at least 1")
+        raise ValueError(f"num_classes is {num_classes}, but must be at least 1.")
     options: dict[str, Any] = {"num_classes": num_classes, "dtype": dtype}
     options |= {} if norm is None else {"norm": norm}
     is_nnx_class = _nnx.is_module_class(build)
@@ -200,7 +200,9 @@ def init(model: Model, key: jax.Array, image_shape: tuple[int, int, int]) -> tup
         ValueError: image_shape is not three positive sizes.
     """
     if len(image_shape) != 3 or min(image_shape) < 1:
-        raise ValueError(f"image_shape is {image_shape}; give (height, width, channels), each >= 1")
+        raise ValueError(
+            f"image_shape is {image_shape}. Pass (height, width, channels), each >= 1."
+        )
     if isinstance(model, FineTuned):
         return model.start, {}
     # Compiled, so that the forward pass, whose result nobody reads, is never run.
@@ -231,8 +233,8 @@ def shapes(model: Model, image_shape: tuple[int, int, int]) -> tuple[dict, dict]
         size = " x ".join(map(str, image_shape))
         fitting = ", ".join(itertools.islice(_fitting(image_shape), 3)) or "of your own"
         raise ValueError(
-            f"{_name(model)} cannot read images of {size} ({error}); take a model made for this "
-            f"size ({fitting}), or larger images"
+            f"{_name(model)} cannot read images of {size} ({error}). Use a model for this size "
+            f"({fitting}), or larger images."
         ) from error
 
 
@@ -349,8 +351,8 @@ def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, 
         return forward(variables, images)
     except errors.InvalidRngError as error:
         raise ValueError(
-            f"{_name(model)} draws random numbers, which is only for dropout in training: let "
-            "its call take train, and write nn.Dropout(rate, deterministic=not train)"
+            f"{_name(model)} draws random numbers outside of training. Add an argument `train` to "
+            "its __call__, and write nn.Dropout(rate, deterministic=not train)."
         ) from error
 
 

@@ -48,8 +48,8 @@ class ModelKind:
         """Builds the model."""
         if config.train != finetuning.ALL:
             raise ValueError(
-                f"train is {config.train}, and {config.model} is not pretrained; leave train out, or "
-                "take --model=hub:NAME"
+                f"--train={config.train} requires a pretrained model, but {config.model} is not "
+                "pretrained. Remove --train, or pass --model=hub:NAME."
             )
         dtype = jnp.dtype(config.dtype)
         return models.make(config.model, num_classes, norm=config.norm, dtype=dtype)

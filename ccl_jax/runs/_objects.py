@@ -86,7 +86,7 @@ def collect(
         objects["schedule"] = _as_schedule(schedule)
         if "schedule" not in placeholders(config):
             _check_unset(
-                config, "schedule", ("lr", "schedule", "warmup_epochs"), "Make it part of it"
+                config, "schedule", ("lr", "schedule", "warmup_epochs"), "Set it in the schedule"
             )
         config = config.replace(schedule=PLACEHOLDER)
     if topology is not None and "topology" not in names:
@@ -141,8 +141,8 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
         return config
     if config.algorithm not in (Config.algorithm, "optax"):
         raise ValueError(
-            f"algorithm={config.algorithm!r} has its own update rule, which an Optax optimizer would "
-            "replace. Pass only one of them."
+            f"algorithm={config.algorithm!r} has its own update rule, which an Optax optimizer "
+            "would replace. Remove either the algorithm or the optimizer."
         )
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
     _check_unset(config, "optimizer", ignored, "Set it in the optimizer")

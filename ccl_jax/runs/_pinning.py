@@ -78,7 +78,7 @@ def check_unchanged(directory: RunDirectory, identity: Mapping[str, str]) -> Non
         raise ValueError(
             f"{directory.path} was trained from {directory.settings()['model']}, whose {what} have "
             f'changed since ({_listed(changes)}). Restore the original files, or set "model" in '
-            f"{directory.path / 'config.json'} to a copy of them or to hub:OWNER/NAME@COMMIT, or "
+            f"{directory.path / 'config.json'} to a copy or to hub:OWNER/NAME@COMMIT, or "
             "retrain."
         )
 

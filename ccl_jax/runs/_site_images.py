@@ -60,7 +60,10 @@ def places(config: Config) -> list[Path]:
     what, kind = ("folder", Path.is_dir) if config.dataset == "folder" else ("file", Path.is_file)
     found = sorted(each for each in folder.glob("[!.]*") if kind(each))
     if len(found) < 2:
-        raise ValueError(f"{folder} has {len(found)} {what}s; give one with a {what} for each site")
+        raise ValueError(
+            f"{folder} contains {len(found)} {what}s, but a simulation needs at least two. Pass a "
+            f"folder with one {what} per site."
+        )
     return found
 
 

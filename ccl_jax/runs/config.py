@@ -90,26 +90,29 @@ class Config(
     quiet: bool = setting(False, "print only warnings, errors and the result")
     figures: bool = setting(True, "draw figures")
     method_name: str | None = setting(
-        None, "name of the method in tables and figures; default: that of --algorithm"
+        None, "name of the method in tables and figures; default: the value of --algorithm"
     )
     tensorboard: bool = setting(
-        False, "also write metrics for TensorBoard (pip install '.[tensorboard]')"
+        False, "also write metrics for TensorBoard (pip install tensorboardX)"
     )
     track: tuple[str, ...] = setting(
         (),
-        f"experiment tracker: {listed(trackers.REGISTRY)}; repeatable (pip install '.[wandb]')",
+        f"experiment tracker: {listed(trackers.REGISTRY)}; repeatable. Requires the tracker's "
+        "package, for example pip install wandb",
     )
     track_project: str | None = setting(
         None,
-        "project of --track, in MLflow the experiment; default: WANDB_PROJECT or "
-        "MLFLOW_EXPERIMENT_NAME, or ccl_jax",
+        "project name for --track (the experiment in MLflow); default: $WANDB_PROJECT, "
+        "$MLFLOW_EXPERIMENT_NAME or ccl_jax",
     )
-    track_group: str | None = setting(None, "group of the run in --track; default: the method")
+    track_group: str | None = setting(
+        None, "group of the run for --track; default: the name of the method"
+    )
     resume: bool = setting(
-        False, "resume the run in --workdir; one that has ended continues with more --epochs"
+        False, "resume the run in --workdir; a finished run continues if --epochs is larger"
     )
     checkpoint_every: int = setting(
-        0, "epochs between checkpoints; 0: none but the last", ranges.at_least(0)
+        0, "epochs between checkpoints; 0: only at the end", ranges.at_least(0)
     )
     checkpoint_minutes: float = setting(
         5.0, "minutes between checkpoints; 0: none", ranges.NOT_NEGATIVE
@@ -119,8 +122,8 @@ class Config(
     )
     on_divergence: str = setting(
         "stop",
-        "at values that are not finite: stop, skip (the step) or rollback (to the last checkpoint, with "
-        "a tenth of the learning rate, up to 3 times)",
+        "action on non-finite values: stop, skip (the step), or rollback (to the last "
+        "checkpoint, with a tenth of the learning rate, up to 3 times)",
         ranges.one_of(("stop", "skip", "rollback")),
     )
     baseline: bool = setting(
@@ -179,7 +182,8 @@ class Config(
         probability, delay = parse_pair("straggle", self.straggle)
         if not delay.is_integer():
             raise ValueError(
-                f"straggle is {self.straggle}; it must be PROBABILITY:ROUNDS with whole rounds"
+                f"straggle is {self.straggle}; it must be PROBABILITY:ROUNDS with an integer "
+                "number of rounds"
             )
         return Faults(
             drop=self.drop,
@@ -245,7 +249,7 @@ def _checked_init(self: Config, *values: Any, **given: Any) -> None:
     known = {field.name: field.metadata["help"] for field in dataclasses.fields(Config)}
     for name in given.keys() - known.keys():
         meant = nearest(name, known)
-        hint = f"did you mean {meant!r}?" if meant else "`--helpfull` of a command lists all"
+        hint = f"did you mean {meant!r}?" if meant else "`--helpfull` lists all settings"
         if name in ("data", "optimizer"):
             hint = f"pass it as ccl_jax.train(config, {name}=...)"
         raise TypeError(f"there is no setting {name!r}; {hint}")

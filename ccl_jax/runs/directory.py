@@ -51,7 +51,7 @@ class RunDirectory:
         return sorted(str(file.parent.relative_to(self.path)) for file in files)
 
     def settings(
-        self, remedy: str = "give the directory of a run, which it names at its end"
+        self, remedy: str = "pass the run directory that training printed"
     ) -> dict[str, Any]:
         """What config.json says: the settings, and `made_with`; a ValueError if there is no run."""
         try:
@@ -60,10 +60,10 @@ class RunDirectory:
             return settings
         except OSError:
             if below := self.below():
-                remedy = f"it holds the runs {', '.join(below)}; give the path of one"
+                remedy = f"it contains the runs {', '.join(below)}; pass the path of one run"
             problem = f"is not a run directory (no config.json): {remedy}"
         except ValueError as error:
-            problem = f"has a config.json that is damaged or of a later release: {error}"
+            problem = f"has a config.json that is damaged or from a later release: {error}"
         raise ValueError(f"{self.path} {problem}")
 
     @property
@@ -109,7 +109,7 @@ class RunDirectory:
             file = (self.path / ".lock").open("w")
         except OSError as error:
             raise ValueError(
-                f"{self.path} cannot be written to ({error.strerror}); choose another work directory"
+                f"{self.path} is not writable ({error.strerror}). Choose another --workdir."
             ) from error
         with file:
             try:
@@ -117,10 +117,12 @@ class RunDirectory:
             except OSError as error:
                 if error.errno in BUSY:
                     raise ValueError(
-                        f"another run is at work in {self.path}; wait for its end, or choose another one"
+                        f"Another run is using {self.path}. Wait until it finishes, or choose "
+                        "another --workdir."
                     ) from None
                 note(
-                    f"note: {self.path} cannot be locked ({error.strerror}); start no other run there"
+                    f"note: {self.path} cannot be locked ({error.strerror}). Do not start another "
+                    "run there."
                 )
             yield
 
@@ -129,18 +131,19 @@ class RunDirectory:
         # A comparison keeps its runs one level below.
         for config in (*self.path.glob("config.json"), *self.path.glob("*/config.json")):
             raise ValueError(
-                f"{self.path} already holds a run ({config} is there); choose another work "
-                "directory, or go on with that one by --resume (in Python resume=True)"
+                f"{self.path} already holds a run ({config} exists). Choose another --workdir, or "
+                "continue that run with --resume (in Python, resume=True)."
             )
         parent = next(p for p in (self.path, *self.path.absolute().parents) if p.exists())
         if not parent.is_dir() or not os.access(parent, os.W_OK):
-            raise ValueError(f"{parent} is not a writable directory; choose another work directory")
+            raise ValueError(f"{parent} is not a writable directory. Choose another --workdir.")
 
     def check_shared(self) -> None:
         """Raises ValueError where this process does not see the run that the first one made."""
         if not (self.path / "config.json").exists():
             raise ValueError(
-                f"process {jax.process_index()} does not see {self.path}; take one that all hosts share"
+                f"Process {jax.process_index()} does not see {self.path}. Pass a --workdir that "
+                "all hosts share."
             )
 
     def check_same(
@@ -151,7 +154,7 @@ class RunDirectory:
         Those that `may_differ` do not change the result; a run that is older than a setting had its
         default.
         """
-        before = plain(defaults) | self.settings("leave out --resume to start a run")
+        before = plain(defaults) | self.settings("remove --resume to start a new run")
         others = [
             f"{name} was {before.get(name)!r}, now {now!r}"
             for name, now in plain(config).items()
@@ -159,7 +162,8 @@ class RunDirectory:
         ]
         if others:
             raise ValueError(
-                f"{self.path} holds another run: {'; '.join(others)}; give the same, or another workdir"
+                f"{self.path} holds another run: {'; '.join(others)}. Pass the original settings, "
+                "or another --workdir."
             )
 
     def create(self, config: Mapping[str, Any]) -> None:
@@ -222,7 +226,7 @@ def _object(text: bytes) -> dict[str, Any]:
     """A JSON object; a ValueError, without the name of its file, where it is none."""
     value = json.loads(text)
     if not isinstance(value, dict):
-        raise ValueError(f"{value} is no JSON object")
+        raise ValueError(f"{value} is not a JSON object")
     return value
 
 

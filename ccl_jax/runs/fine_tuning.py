@@ -73,7 +73,10 @@ class Beside:
 def make_model(config: Config, num_classes: int) -> FineTuned:
     """The pretrained network of a run with a new classifier; the settings say what is trained of it."""
     if config.norm is not None:
-        raise ValueError(f"norm is {config.norm}; {config.model} has its own: leave norm out")
+        raise ValueError(
+            f"--norm={config.norm} cannot be used with the pretrained model {config.model}. Remove "
+            "--norm."
+        )
     if pretrained.source_of(config.model) != "hub":
         _load_once.cache_clear()  # There is no way to know whether a user's source has changed.
     found = _load(config, num_classes, finetuning.rank(config.train))

@@ -54,11 +54,15 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
 def _of_settings(config: Config) -> Iterator[str]:
     if config.data_dir is not None and datasets.look_up_source(config.dataset).packaged:
         yield (
-            f"with {config.dataset} data_dir is not read; --dataset=folder trains on your own images"
+            f"--data_dir is ignored for {config.dataset}. To train on your own images, pass "
+            "--dataset=folder."
         )
     idle = [f"--{name}" for name in ("drop_burst", "drop_one_way") if getattr(config, name)]
     if idle and not config.drop:
-        yield f"{' and '.join(idle)} without --drop: no message is lost; give --drop, as --drop=0.1"
+        yield (
+            f"Without --drop, no messages are lost, so {' and '.join(idle)} will have no effect. "
+            "Add, for example, --drop=0.1."
+        )
     if {"optimizer", "schedule"} & set(_objects.placeholders(config)):
         return  # The learning rate is not known.
     usual = finetuning.learning_rate(config.train)
@@ -70,8 +74,8 @@ def _of_settings(config: Config) -> Iterator[str]:
         yield f"lr is {config.lr:g}: at {10 * usual:g} or more, {risk}. Use --lr={usual:g}."
     if (shrunk := config.lr * (config.weight_decay or 0)) >= 1:
         yield (
-            f"weight_decay {config.weight_decay:g} times lr {config.lr:g} is {shrunk:.2g}, at which "
-            f"runs diverge; take a weight_decay far below {1 / config.lr:.2g}."
+            f"weight_decay {config.weight_decay:g} times lr {config.lr:g} is {shrunk:.2g}, which "
+            f"makes training diverge. Use a --weight_decay far below {1 / config.lr:.2g}."
         )
 
 
@@ -89,15 +93,16 @@ def _of_compression(config: Config) -> Iterator[str]:
     if rate:
         stable += f" and a gossip rate of at most {most:.2g} times the fraction"
     yield (
-        f"{config.algorithm} corrects the whole bias of gossip, and has been seen to diverge where "
-        f"top-k keeps too little; take {stable}, or led or beer."
+        f"{config.algorithm} corrects the full gossip bias, and has diverged with strong top-k "
+        f"compression. Use {stable}, or --algorithm=led or beer."
     )
 
 
 def _of_losses(config: Config) -> Iterator[str]:
     if config.train == finetuning.HEAD and (config.lambda_m or config.lambda_d):
         yield (
-            "with --train=head agents have the same features: CCL changes nothing; take --train=last:1."
+            "With --train=head, all agents have the same features, so CCL has no effect. Use "
+            "--train=last:1."
         )
     normless = config.norm == "none" or (config.norm is None and config.model == "lenet5")
     if not normless or config.distance != "mse":
@@ -105,15 +110,16 @@ def _of_losses(config: Config) -> Iterator[str]:
     if config.algorithm == "relaysgd" and config.model != "digits-cnn":
         if max(config.lambda_m, config.lambda_d) >= UNSTABLE_RELAYED_LAMBDA:
             yield (
-                f"{config.model} has no normalisation: with RelaySGD, CCL has been seen to diverge from "
-                f"lambda {UNSTABLE_RELAYED_LAMBDA:g} on; take another --algorithm, --norm or --distance."
+                f"{config.model} has no normalisation, and with RelaySGD, CCL has diverged at "
+                f"weights of {UNSTABLE_RELAYED_LAMBDA:g} or more. Use another --algorithm, --norm "
+                "or --distance."
             )
         return
     from_here = UNSTABLE_LAMBDA_M.get(config.model, min(UNSTABLE_LAMBDA_M.values()))
     if config.lambda_m >= from_here:
         yield (
-            f"{config.model} has no normalisation, and lambda_m is {config.lambda_m:g}: CCL has been "
-            f"seen to diverge from {from_here:g} on; take --norm=evonorm, or --distance=huber or cosine."
+            f"{config.model} has no normalisation, and lambda_m is {config.lambda_m:g}: CCL has "
+            f"diverged at {from_here:g} or more. Use --norm=evonorm, or --distance=huber or cosine."
         )
 
 
@@ -128,8 +134,9 @@ def _of_shares(config: Config, topology: Topology) -> Iterator[str]:
     shares = np.linalg.matrix_power(functools.reduce(np.matmul, topology.weights[::-1]), 2**20)[0]
     if (most := topology.agents * shares.max()) >= LARGE_SHARE:
         yield (
-            f"on {config.topology} with {config.weights} weights, one agent's data count {most:.1f} "
-            "times as much as the average; take --weights=metropolis, with which all count alike"
+            f"On {config.topology} with {config.weights} weights, one agent's data count "
+            f"{most:.1f} times as much as the average. Use --weights=metropolis to weight all "
+            "agents equally."
         )
 
 
@@ -143,8 +150,8 @@ def _of_momentum(config: Config, algorithm: Algorithm, topology: Topology) -> It
 
     if _drives_apart(algorithm, Network(topology, gossip_steps=config.gossip_steps)):
         yield (
-            f"on {config.topology}, {config.algorithm} drives agents apart at any learning rate; take "
-            f"{'' if config.weights == 'lazy' else '--weights=lazy or '}another method"
+            f"On {config.topology}, {config.algorithm} drives agents apart at any learning rate. "
+            f"Use {'' if config.weights == 'lazy' else '--weights=lazy or '}another algorithm."
         )
 
 

@@ -175,8 +175,9 @@ class LoadedRun:
         if images.ndim != 4 or images.shape[1:] not in shapes:
             wanted = " or ".join(f"[n, {h}, {w}, {c}]" for h, w, c in dict.fromkeys(shapes))
             raise ValueError(
-                f"images are {list(images.shape)}; {self._name} was trained on {wanted}: bring them "
-                "to that shape (`python -m experiments.predict --images=...` does it)"
+                f"The images have shape {list(images.shape)}, but {self._name} was trained on "
+                f"{wanted}. Resize them, or use `python -m experiments.predict --images=...`, "
+                "which does so."
             )
         return images
 
@@ -205,8 +206,8 @@ class LoadedRun:
             low, high = float(images.min()), float(images.max())
             if low < 0 or high > scale or 0 < high <= 1 < scale:
                 warnings.warn(
-                    f"pixels go from {low:g} to {high:g}, those of {self._name} from 0 to "
-                    f"{scale:g}: bring them there, or the answers mean little",
+                    f"The pixels range from {low:g} to {high:g}, but {self._name} expects 0 to "
+                    f"{scale:g}. Rescale them, or the predictions will be unreliable.",
                     stacklevel=2,
                 )
         return jax.nn.softmax(logits)

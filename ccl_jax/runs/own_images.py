@@ -59,5 +59,5 @@ def fit(config: Config, free: Collection[str]) -> tuple[Config, Dataset | Stream
     chosen = {name: value for name, value in chosen.items() if name in free}
     if chosen:
         flags = " ".join(f"--{name}={value}" for name, value in chosen.items())
-        hosts.note(f"chosen for {len(dataset.train_labels)} training images: {flags}")
+        hosts.note(f"Settings chosen for {len(dataset.train_labels)} training images: {flags}")
     return config.replace(**chosen), dataset

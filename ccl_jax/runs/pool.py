@@ -74,7 +74,10 @@ def check_workers(workers: int) -> None:
     # On a TPU's host JAX chooses "tpu,cpu" as it is imported, unless told otherwise.
     platforms = os.environ.get("JAX_PLATFORMS") or jax.config.values["jax_platforms"] or ""
     if workers > 1 and platforms.startswith("tpu"):
-        raise ValueError(f"workers is {workers}, and a TPU belongs to one process; leave it out")
+        raise ValueError(
+            f"--workers={workers} is not possible on a TPU, which only one process can use. Remove "
+            "--workers."
+        )
 
 
 def _elsewhere(
@@ -107,7 +110,10 @@ def _elsewhere(
                 if number := stop():
                     raise Stopped(number)
                 if not processes:
-                    raise OSError("all workers were stopped by a signal; the same command goes on")
+                    raise OSError(
+                        "All workers were stopped by a signal. Run the same command again to "
+                        "continue."
+                    )
                 answered: list[Any] = wait([*processes], timeout=0.5)
                 for ours in answered:
                     try:

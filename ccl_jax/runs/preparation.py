@@ -150,7 +150,8 @@ def _build(
         config = _arrays.as_in_memory(config)
     if config.seeds > 1:
         raise ValueError(
-            f"seeds is {config.seeds}, and this makes one run; take ccl_jax.train_seeds for several"
+            f"seeds is {config.seeds}, but this function trains one run. Use ccl_jax.train_seeds "
+            "for several."
         )
     environment.check_jax()
     environment.keep_programs(config.compile_cache)
@@ -273,8 +274,8 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
     more = more_epochs(directory, config)
     if more and config.final_merge:
         raise ValueError(
-            f"{directory.path} has {more} epochs and then merges its models (final_merge), after "
-            f"which it cannot go on to {config.epochs}; leave out --epochs, or start another run"
+            f"{directory.path} merges its models after {more} epochs (--final_merge), so it cannot "
+            f"be extended to {config.epochs}. Remove --epochs, or start a new run."
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
     if _is_on_arrays(config, directory):

@@ -69,7 +69,7 @@ _INSTRUCTION_SETS = {
 
 # What a run cannot go on without.
 _FIXED = {
-    "split": "split (labels, or who holds which image)",
+    "split": "split (labels or partition)",
     "graph": "graph (or other weights)",
 }
 
@@ -211,8 +211,8 @@ def check_unchanged(
     changed = [_FIXED[name] for name in _FIXED if then.get(name, now.get(name)) != now.get(name)]
     if changed:
         raise ValueError(
-            f"{path} was started with another {' and another '.join(changed)}: files that it read have "
-            "changed since; bring back those of then, or start another run"
+            f"{path} was started with another {' and another '.join(changed)}, so its input files "
+            "have changed. Restore the original files, or start a new run."
         )
     if different := differences(before, made_with() | checksums):
         hosts.note(f"warning: changed since {path} was started: {', '.join(different)}")

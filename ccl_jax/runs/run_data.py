@@ -87,7 +87,7 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     clean = dataset.train_labels
     missing = np.setdiff1d(clean, clean[np.concatenate(held.indices)])
     if lost := _named(dataset, np.isin(range(dataset.num_classes), missing)):
-        notes += [f"no agent holds an image of {lost}: take more agents or a less uneven split."]
+        notes += [f"No agent holds an image of {lost}. Use more agents or a more even partition."]
     if any(rates):
         noisy = heterogeneity.label_noise(clean, held, rates, dataset.num_classes, config.seed)
         dataset = dataset.with_labels(noisy)
@@ -220,11 +220,15 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
         if not by_site or config.labels:
             raise
         raise ValueError(
-            f"{place}: has no folder for each site with folders of classes in it: bring images into "
-            f"{place}/<site>/<class>/, or divide them otherwise, as by --partition=iid."
+            f"--partition=sites found no sites in {place}. Arrange the images as "
+            f"{place}/<site>/<class>/, add a site column to the label file, or use another "
+            "partition such as --partition=iid."
         ) from error
     if config.domain and isinstance(dataset, StreamedDataset):
-        raise ValueError(f"{_call(*source)} is streamed; domains must fit in memory.")
+        raise ValueError(
+            f"{_call(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
+            "not streamed, such as folder."
+        )
     return dataset
 
 
@@ -260,7 +264,7 @@ def _notes(name: str, dataset: AnyDataset) -> list[str]:
     counts = np.bincount(dataset.train_labels, minlength=dataset.num_classes)
     if empty := _named(dataset, counts == 0):
         notes += [
-            f"{name}: there is no training image of {empty}; --renumber_labels leaves out classes "
+            f"{name}: there is no training image of {empty}. --renumber_labels removes classes "
             "that have no test image either."
         ]
     return notes
@@ -281,7 +285,9 @@ def choose_batch_size(asked: int, held: partition.Partition) -> tuple[int, list[
         if steps >= _FEW_STEPS or smaller >= size:
             return size, []
     if not asked:
-        return smaller, [f"batch_size is {smaller}, as agents have as few as {fewest} samples."]
+        return smaller, [
+            f"batch_size is {smaller}, because the smallest agent has only {fewest} samples."
+        ]
     return size, [
         f"an epoch has only {steps} step{'s' * (steps > 1)} with batch_size {size}; {smaller} gives "
         f"{feeds.steps_per_epoch(held, smaller)}."

@@ -121,8 +121,8 @@ def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
         own = list(_site_images.read_several(config).values())
     if other := sorted({name for each in own for name in each.class_names} - {*class_names}):
         raise ValueError(
-            f"{config.data_dir} has the class {other[0]!r}, which the run does not know; give the data "
-            "that it was trained on as --data_dir"
+            f"{config.data_dir} has the class {other[0]!r}, which the run does not know. Pass its "
+            "training data as --data_dir."
         )
     return _join(own, class_names)
 
@@ -167,8 +167,8 @@ def make_plan(sites: Sites) -> Plan | None:
         if size * sum(map(len, among)) == sum(numbers):
             return Plan(sum(numbers) // size, among=[device for own in among for device in own])
     raise ValueError(
-        f"sites have {numbers} agents on {list(map(len, devices))} devices, so that devices cannot have "
-        "equally many; give all sites the same --agents"
+        f"The sites have {numbers} agents on {list(map(len, devices))} devices, which cannot be "
+        "divided evenly. Pass the same --agents at every site."
     )
 
 
@@ -335,16 +335,17 @@ def exchanged(run: Run) -> str:
 
 def _describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
-    seen = ", ".join(["losses", "numbers of right answers", *metrics.REGISTRY])
+    seen = ", ".join(["losses", "counts of correct predictions", *metrics.REGISTRY])
     said = (
-        f"each step sends every neighbour: {', '.join(sizes) or 'nothing'}; all sites get {seen}, and "
-        "for evaluations the mean of all models"
+        f"In each step, every neighbour receives: {', '.join(sizes) or 'nothing'}. All sites "
+        f"receive {seen}, and the mean of all models for evaluation."
     )
     if config.class_weights == BALANCED:
-        said += "; they got the numbers of images by class for the class weights"
+        said += " They received the number of images per class, for the class weights."
     if start_bytes:
         said += (
-            "; they got sums of features and numbers of images by class for the first classifier"
+            " They received sums of features and the number of images per class, to initialize "
+            "the classifier."
         )
     return said
 

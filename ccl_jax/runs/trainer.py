@@ -144,7 +144,7 @@ def train(
         raise
     if config.workdir is None and not config.quiet:
         path = str(run.directory.path)
-        hosts.note(f"the run is in {path}: ccl_jax.load_run({path!r}) has its models")
+        hosts.note(f"The run is saved in {path}. Load its models with ccl_jax.load_run({path!r}).")
     return result
 
 
@@ -223,8 +223,9 @@ def go_on(run: Run) -> dict[str, Any] | None:
     if more := more_epochs(run.directory, run.config):
         epochs = run.config.epochs
         hosts.note(
-            f"{run.directory.path} goes on from {more} to {epochs} epochs, from here on at the learning "
-            f"rates of a run of {epochs}; where they rise again, so does the loss for some epochs"
+            f"Extending {run.directory.path} from {more} to {epochs} epochs, with the learning "
+            f"rates of a run of {epochs} epochs. If the learning rate increases, the loss will "
+            "rise for a few epochs."
         )
         run.directory.write_json("config.json", run.directory.settings() | {"epochs": epochs})
     return None
@@ -238,14 +239,14 @@ def read_result(config: Config) -> dict[str, Any] | None:
         summary = RunDirectory(config.workdir).summary()
     except ValueError as error:
         raise ValueError(
-            f"{config.workdir}/summary.json is damaged: {error}; remove it, and a run that goes on "
-            "makes it again"
+            f"{config.workdir}/summary.json is damaged: {error}. Delete it and resume the run to "
+            "write it again."
         ) from None
     ended = summary is not None and summary["epochs"] == config.epochs
     # A site may have been lost after others had written theirs, and a file may be seen late.
     if not all(hosts.exchange(ended)):
         return None
-    hosts.note(f"{config.workdir} has ended already; this is its result")
+    hosts.note(f"{config.workdir} has already finished; this is its result.")
     return summary
 
 
@@ -259,8 +260,8 @@ def writing_to(path: Path) -> Iterator[None]:
         if error.errno is None or error.filename is not None or isinstance(error, BrokenPipeError):
             raise
         raise OSError(
-            f"{path} could not be written to ({error.strerror}); make room there, and the same command "
-            "with --resume goes on from the last checkpoint"
+            f"{path} could not be written to ({error.strerror}). Free some space, then add "
+            "--resume to continue from the last checkpoint."
         ) from error
 
 
@@ -350,8 +351,8 @@ def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], in
                 # It diverged from this checkpoint with less learning rate, too: take the one before.
                 saved.drop(steps.pop())
             hosts.note(
-                f"{error}; going back to the last checkpoint (of steps {steps}) or the start, with "
-                f"{10**rollbacks} times less learning rate"
+                f"{error}; rolling back to the last checkpoint (saved steps: {steps}) or the "
+                f"start, with the learning rate divided by {10**rollbacks}"
             )
 
 
@@ -366,9 +367,11 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
         progress = Progress(bytes_sent=(sent,) * run.config.agents)
     if saved.steps():
         state, progress = saved.restore(state)
-        hosts.note(f"{run.directory.path} goes on after step {progress.step}")
+        hosts.note(f"Resuming {run.directory.path} after step {progress.step}.")
     elif run.config.resume:
-        hosts.note(f"{run.directory.path} has no checkpoint yet; it starts from the beginning")
+        hosts.note(
+            f"{run.directory.path} has no checkpoint yet, so training starts from the beginning."
+        )
     # A shared file system may show a new checkpoint to some of the processes later than to others.
     hosts.agree({"the step of the newest checkpoint": progress.step})
     return state, progress

@@ -176,7 +176,7 @@ def test_other_sizes_and_colours_are_changed_and_said(trained, tmp_path, capsys)
     out, err = capsys.readouterr()
     assert "note: 1 of 2 images were resized to 8 x 8 pixels" in err
     assert "note: 1 of 2 images were made grey" in err
-    assert f"{folder}: not used: 1 files that Pillow does not read, as notes.heic" in err
+    assert f"{folder}: skipped files in an unsupported format: notes.heic" in err
     found = list(csv.DictReader(out.splitlines()))
     mixed = np.round(0.299 * colour[..., 0] + 0.587 * colour[..., 1]) * (16 / 255)
     wanted = np.asarray(loaded.predict(mixed[None, ..., None].astype(np.float32)))[0]
@@ -385,7 +385,7 @@ def test_a_test_set_of_other_classes_is_refused(tmp_path, capsys):
     assert "has the classes cat, cow, the run was trained on class 0, class 1; give" in line
     shutil.move(tmp_path / "data", tmp_path / "moved")
     assert run(tmp_path / "run") == 2
-    assert "data_dir does not exist" in capsys.readouterr().err
+    assert "does not exist. Check --data_dir" in capsys.readouterr().err
     assert run(tmp_path / "run", f"--data_dir={tmp_path}/moved") == 2
     assert "has the classes cat, cow" in capsys.readouterr().err
 
@@ -405,7 +405,7 @@ def saved(tmp_path_factory):
         (["--agent=all"], "give consensus or 0 to 1"),
         (["--checkpoint=31"], "checkpoint '31' is not in"),
         (["--images={0}/nowhere"], "nowhere: does not exist"),
-        (["--images={0}/empty"], "has no images that Pillow reads"),
+        (["--images={0}/empty"], "contains no images in a format that Pillow can read"),
         (["--images={0}/text.txt"], "is not a folder of images, an image or a .npz; save a photo of"),
         (["--images={0}/broken"], "cannot be decoded"),
         (["--images={0}/names.npz"], "has the classes cat, the run was trained on class 0"),
@@ -414,10 +414,10 @@ def saved(tmp_path_factory):
         (["--images={0}/labels.npz"], "has the classes 3, the run was trained on class 0"),
         (["--images={0}/channels.npz"], "images have 2 channels, those of the run 1"),
         (["--images={0}/bright.npz"], "has pixels from 0 to 256; those of the run go from 0 to 255"),
-        (["--images={0}/nan.npz"], "has no pixels, or some that are not numbers"),
-        (["--images={0}/none.npz"], "it has only pictures"),
-        (["--images={0}/count.npz"], "has 2 images and 3 labels"),
-        (["--images={0}/text.npz"], "cannot be used (it is not an archive of arrays)"),
+        (["--images={0}/nan.npz"], "is empty or contains NaN or infinite values"),
+        (["--images={0}/none.npz"], "its arrays are: pictures"),
+        (["--images={0}/count.npz"], "has 2 images but 3 labels"),
+        (["--images={0}/text.npz"], "cannot be loaded (it is not an .npz archive)"),
         (["--output="], "output is ''; it must be the name of a file"),
         (["--output={0}/empty"], "output is '{0}/empty'; it must be the name of a file"),
         (["--output={0}/text.txt/x.csv"], "{0}/text.txt cannot be written to"),

@@ -76,7 +76,7 @@ def test_a_call_says_where_its_run_is_and_how_it_goes_on(tmp_path, monkeypatch, 
     config = tiny_main.DEFAULTS.replace(algorithm="dsgd", epochs=2, devices=1, figures=False)
     assert ccl_jax.train(config)["steps"] == 30
     (first,) = map(str, Path("runs").iterdir())
-    line = f"the run is in {first}: ccl_jax.load_run({first!r}) has its models\n"
+    line = f"The run is saved in {first}. Load its models with ccl_jax.load_run({first!r}).\n"
     assert capsys.readouterr().err == line
     with pytest.raises(Stopped) as stopped:
         ccl_jax.train(config.replace(track=("stops",)))
@@ -87,4 +87,4 @@ def test_a_call_says_where_its_run_is_and_how_it_goes_on(tmp_path, monkeypatch, 
     )
     # Who has chosen it knows.
     ccl_jax.train(config.replace(workdir=first, resume=True))
-    assert "the run is in" not in capsys.readouterr().err
+    assert "The run is saved in" not in capsys.readouterr().err

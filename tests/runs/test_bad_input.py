@@ -125,12 +125,12 @@ REFUSED = [
     (
         ["--algorithm=dsgt", "--local_steps=2", "--feature_loss=moon:1"],
         "dsgt takes its gradient before mixing",
-        "leave the loss out",
+        "Remove the loss",
     ),
     (
         ["--algorithm=isolated", "--norm=batch", "--gossip_batch_stats"],
         "isolated does not gossip",
-        "leave it out",
+        "Remove --gossip_batch_stats",
     ),
     (["--sam_rho=-0.1"], "sam_rho is -0.1", ">= 0"),
     (["--sam_rho=nan"], "sam_rho is nan", ">= 0"),
@@ -146,7 +146,7 @@ REFUSED = [
     (["--gossip_rate=fast"], "gossip_rate is fast", "ars:START:GROWTH"),
     (["--gossip_rate=ars:0.1"], "gossip_rate is ars:0.1", "ars:START:GROWTH"),
     (["--gossip_rate=ars:2:1.01"], "the start of ars is 2.0", "(0, 1]"),
-    (["--compression_start=zero"], "compression_start is zero", "name a compression"),
+    (["--compression_start=zero"], "compression_start is zero", "set --compression"),
     (["--compression=int8", "--compression_start=x"], "compression_start is x", "model or zero"),
     (["--clip_norm=0"], "clip_norm is 0.0", "> 0"),
     (["--seed=-1"], "seed is -1", "2**32"),
@@ -163,7 +163,7 @@ REFUSED = [
     (["--batch_size=180"], "batch_size 180", "at most 179"),
     (["--batch_size=100000"], "batch_size 100000", "at most 179"),
     (["--partition=classes", "--classes_per_agent=11"], "11", "10"),
-    (["--model=lenet5"], "images of 8 x 8 x 1", "take a model made for this size (digits-cnn, "),
+    (["--model=lenet5"], "images of 8 x 8 x 1", "Use a model for this size (digits-cnn, "),
     # Files.
     (["--flagfile=nowhere.flags"], "nowhere.flags", ""),
     (["--flagfile=~/nowhere.flags"], "/nowhere.flags", ""),
@@ -211,7 +211,7 @@ def test_a_work_directory_with_another_run_is_refused_and_left_alone(here, capsy
         for flags in ([], ["--algorithm=dsgd"]):
             line = complaint(capsys, digits, f"--workdir={workdir}", *flags)
             assert f"{workdir} already holds a run" in line
-            assert "another work directory" in line
+            assert "another --workdir" in line
     assert [path for path in here.rglob("*") if path.is_file()] == [run_directory / "config.json"]
 
 
@@ -254,7 +254,7 @@ def test_a_work_directory_that_cannot_be_is_refused(here, capsys):
         assert f"{file} is not a writable directory" in line
         line = complaint(capsys, digits, f"--workdir={file}/below", *flags)
         assert str(file) in line
-        assert "choose another work directory" in line
+        assert "Choose another --workdir" in line
     assert file.read_text() == "mine"
     assert list(here.iterdir()) == [file]
 

@@ -32,15 +32,15 @@ def begun(tmp_path_factory):
 
 
 OTHERS = {
-    "labels": ({"labels": np.roll(LABELS, 1)}, "another split (labels, or who holds which image)"),
-    "holders": ({"users": np.roll(USERS, 1)}, "another split (labels, or who holds which image)"),
+    "labels": ({"labels": np.roll(LABELS, 1)}, "another split (labels or partition)"),
+    "holders": ({"users": np.roll(USERS, 1)}, "another split (labels or partition)"),
     "more images": (
         {
             "images": np.concatenate([IMAGES, IMAGES]),
             "labels": np.tile(LABELS, 2),
             "users": np.tile(USERS, 2),
         },
-        "another split (labels, or who holds which image)",
+        "another split (labels or partition)",
     ),
     "graph": ({"graph": "0 1\n1 2\n2 3\n"}, "another graph (or other weights)"),
 }
@@ -53,7 +53,7 @@ def test_others_are_refused_and_nothing_is_written(case, begun, capsys):
     others, says = OTHERS[case]
     assert resume(**others) == 2
     line = capsys.readouterr().err.splitlines()[-1]
-    assert line.startswith(f"error: {run} was started with {says}: files that it read have changed")
+    assert line.startswith(f"error: {run} was started with {says}, so its input files have changed")
     assert before == {file: file.read_bytes() for file in run.rglob("*") if file.is_file()}
 
 
@@ -74,4 +74,4 @@ def test_other_images_are_told_of_and_the_same_are_not(begun, capsys, monkeypatc
     error = capsys.readouterr().err
     assert f"was started: images {started['images']} -> " in error
     assert resume() == 0  # It has ended: what it was made of does not matter.
-    assert "has ended already" in capsys.readouterr().err
+    assert "has already finished" in capsys.readouterr().err

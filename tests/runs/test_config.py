@@ -22,12 +22,15 @@ from ccl_jax.runs.config import Config
         ({"lr": None}, "lr is None; it must be a number"),
         ({"lr": True}, "lr is True; it must be a number"),
         ({"resume": 1}, "resume is 1; it must be True or False"),
-        ({"topology": 3}, "topology is 3; it must be a text"),
+        ({"topology": 3}, "topology is 3; it must be a string"),
         ({"momentum": "0.9"}, "momentum is '0.9'; it must be a number or None"),
         ({"gossip_rate": (1,)}, r"gossip_rate is \(1,\); it must be in \(0, 1\], or ars:"),
         ({"eval_every": 0.5}, "eval_every is 0.5; it must be auto or a whole number, at least 1"),
-        ({"hparam": "ema_factor=0.1"}, "hparam is 'ema_factor=0.1'; it must be texts"),
-        ({"hparam": (0.1,)}, r"hparam is \(0.1,\); it must be texts"),
+        (
+            {"hparam": "ema_factor=0.1"},
+            "hparam is 'ema_factor=0.1'; it must be a sequence of strings",
+        ),
+        ({"hparam": (0.1,)}, r"hparam is \(0.1,\); it must be a sequence of strings"),
     ],
 )
 def test_a_value_of_another_type(given, allowed):
@@ -41,7 +44,7 @@ def test_a_value_of_another_type(given, allowed):
         ("algoritm", "did you mean 'algorithm'?"),
         ("agent", "did you mean 'agents'?"),
         ("learning_rate", "did you mean 'lr'?"),
-        ("zzz", "`--helpfull` of a command lists all"),
+        ("zzz", "`--helpfull` lists all settings"),
     ],
 )
 def test_a_setting_that_there_is_not(wrong, hint):

@@ -47,7 +47,7 @@ def test_a_folder_of_domains(domains, tmp_path, capsys):
     assert split["domain_by_agent"] == [0, 1, 0, 1]
     # Of ten photos a class a fifth is held out.
     assert split["samples_by_agent"] == [8, 8, 8, 8] and split["classes"] == ["ant", "bee"]
-    classes = "2 classes from the names of folders (ant 10, bee 10)."
+    classes = "2 classes from the folder names (ant 10, bee 10)."
     assert capsys.readouterr().err == (
         f"note: {domains}/photo: 16 training and 4 test images, 20% of each class, the same in every "
         f"run; {classes}\nnote: {domains}/sketch: 16 training and 4 test images; {classes}\n"
@@ -65,7 +65,7 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
     )
     found = run_data.load(config)
     note, *_ = found.notes
-    assert note.startswith(f"{domains}/photo: 16 training and 4 test images, 20% of each class")
+    assert note.startswith(f"{domains}/photo: 16 training and 4 test images (20% of each class")
     shades = [set(found.dataset.train_images[own].ravel()) for own in found.partition.indices]
     assert shades == [{100}, {255}, {100}, {255}, {100}]
     assert len(found.dataset.test_labels) == 2 * 2 + 2 * 2
@@ -78,16 +78,22 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
     assert more.report["domain_by_agent"] == [0, 1, 2, 0, 1]
     assert more.report["domains"][0] == f"folder:{own}"
     for wrong, message in (
-        ({"domain": (f"folder-full:{domains}/photo",)}, "folder-full:.* is streamed; domains must"),
+        (
+            {"domain": (f"folder-full:{domains}/photo",)},
+            "folder-full:.* is streamed, but domains must",
+        ),
         (
             {"dataset": "folder-full", "data_dir": str(domains / "photo")},
-            "is streamed; domains must",
+            "is streamed, but domains must",
         ),
         ({"agents": 1}, "2 domains need at least 2 agents"),
         # One domain twice would count twice.
         ({"data_dir": f"{domains}/photo/../sketch"}, "domain: folder:.*sketch is given 2 times"),
         ({"domain": (f"folder:{domains}", f"folder:{domains}/photo")}, "photo is given 2 times"),
-        ({"domain": (), "data_dir": str(domains)}, "--partition=sites has agents that hold one"),
+        (
+            {"domain": (), "data_dir": str(domains)},
+            "To assign one site to each agent, pass --partition=sites",
+        ),
     ):
         with pytest.raises(ValueError, match=message):
             run_data.load(config.replace(**wrong))
@@ -168,8 +174,8 @@ def test_labels_that_leave_classes_out(tmp_path):
     found = run_data.load(alone)
     assert found.dataset.num_classes == 6
     assert found.notes == (
-        f"npz:{tmp_path}/set.npz: there is no training image of 1 of 6 classes (0); --renumber_labels "
-        "leaves out classes that have no test image either.",
+        f"npz:{tmp_path}/set.npz: there is no training image of 1 of 6 classes (0). --renumber_labels "
+        "removes classes that have no test image either.",
     )
     renumbered = run_data.load(alone.replace(renumber_labels=True))
     assert renumbered.dataset.num_classes == 5 and renumbered.notes == ()
@@ -178,7 +184,7 @@ def test_labels_that_leave_classes_out(tmp_path):
         renumbered.dataset.train_images[:, 0, 0, 0], 20 * (renumbered.dataset.train_labels + 1)
     )
     # The folder has the classes 1 to 5, which only then are those of the .npz.
-    with pytest.raises(ValueError, match="only one has 0"):
+    with pytest.raises(ValueError, match="not shared: 0"):
         run_data.load(config)
     assert run_data.load(config.replace(renumber_labels=True)).dataset.num_classes == 5
 
@@ -188,7 +194,7 @@ def test_classes_that_no_agent_holds_are_named(tmp_path):
     found = run_data.load(config.replace(agents=1, classes_per_agent=2))
     (lost,) = {0, 1, 2} - set(found.dataset.train_labels[found.partition.indices[0]])
     assert found.notes == (
-        f"no agent holds an image of 1 of 3 classes ({lost}): take more agents or a less uneven split.",
+        f"No agent holds an image of 1 of 3 classes ({lost}). Use more agents or a more even partition.",
     )
     assert run_data.load(config.replace(agents=2, classes_per_agent=2)).notes == ()
 

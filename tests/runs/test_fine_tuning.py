@@ -145,10 +145,10 @@ def test_a_run_is_not_loaded_with_other_weights_than_it_has_fine_tuned(config, t
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"train": "lora"}, r"train is lora; it must be head, last:N \(blocks\), lora:RANK,"),
-        ({"train": "last:3"}, "train is last:3; the network has 2 blocks"),
-        ({"norm": "evonorm"}, "has its own: leave norm out"),
-        ({"model": "lenet5", "train": "head"}, "lenet5 is not pretrained; leave train out"),
+        ({"train": "lora"}, r"--train=lora is invalid. Use head, last:N \(blocks\), lora:RANK,"),
+        ({"train": "last:3"}, "--train=last:3 selects more than the 2 blocks"),
+        ({"norm": "evonorm"}, "cannot be used with the pretrained model"),
+        ({"model": "lenet5", "train": "head"}, "lenet5 is not pretrained. Remove --train"),
     ],
 )
 def test_what_cannot_be_trained_is_refused(config, changed, message):

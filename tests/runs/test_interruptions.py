@@ -101,7 +101,7 @@ def test_kill_9_and_resume_again_and_again(launch, whole, tmp_path):
         run.wait_for_step(step)
         run.send(signal.SIGKILL)
         run.finish(-signal.SIGKILL)
-    assert "goes on after step" in launch(workdir, "--resume").finish(0)
+    assert "Resuming " in launch(workdir, "--resume").finish(0)
     check_equal(workdir, whole)
 
 
@@ -111,7 +111,7 @@ def test_sigterm_saves_and_a_second_run_is_refused_meanwhile(launch, whole, tmp_
     first = launch(workdir)
     first.wait_for_step(3)
     first.send(signal.SIGSTOP)  # alive, and in no hurry
-    assert "another run is at work" in launch(workdir, "--resume").finish(2)
+    assert "Another run is using" in launch(workdir, "--resume").finish(2)
     first.send(signal.SIGTERM)
     first.send(signal.SIGCONT)
     assert "Interrupted by SIGTERM after step" in first.finish(143)
@@ -139,7 +139,7 @@ def test_ctrl_c_saves_and_of_two_that_start_together_one_runs(launch, whole, tmp
     while not (refused := [run for run in both if not run.alive()]):
         time.sleep(0.02)
     (refused,) = refused
-    assert re.search("another run is at work|already holds a run", refused.finish(2))
+    assert re.search("Another run is using|already holds a run", refused.finish(2))
     both.remove(refused)
     (run,) = both
     run.wait_for_step(1)
@@ -171,8 +171,8 @@ def test_a_rollback_recovers(launch, tmp_path):
     flags += ["--on_divergence=rollback", "--checkpoint_every=1", "--checkpoint_minutes=0"]
     said = launch(tmp_path / "run", *flags).finish(0)
     assert said.count("no longer finite") == 1
-    assert "going back to the last checkpoint (of steps [15, 30])" in said
-    assert "goes on after step 30" in said
+    assert "rolling back to the last checkpoint (saved steps: [15, 30])" in said
+    assert "after step 30." in said
     rows = RunDirectory(tmp_path / "run").read_metrics()
     assert [row["step"] for row in rows] == list(range(15, 91, 15))
     assert [row.get("rollbacks") for row in rows] == [None, None, 1, 1, 1, 1]
@@ -213,7 +213,7 @@ def test_a_comparison_goes_on_between_and_within_its_runs(tmp_path, monkeypatch,
     assert "after step 7;" in capsys.readouterr().err
     assert not (tmp_path / "run" / "dsgdm-n").exists()
     assert compare("run", "--resume") == 0
-    assert "ccl has ended already" in capsys.readouterr().err
+    assert "ccl has already finished" in capsys.readouterr().err
     for name in ("dsgdm-n", "qg-dsgdm-n", "ccl"):
         check_equal(tmp_path / "run" / name, tmp_path / "whole" / name)
     summaries = [

@@ -45,7 +45,7 @@ def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
 )
 def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, said):
     notes = known_problems.of(Config(**{"model": "digits-cnn"} | chosen))
-    assert len(notes) == said and all("or led or beer" in note for note in notes)
+    assert len(notes) == said and all("or --algorithm=led or beer" in note for note in notes)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_ccl_with_relayed_models_is_said_to_be_unstable(chosen, said):
     relayed = {"model": "lenet5", "algorithm": "relaysgd", "topology": "chain"}
     notes = known_problems.of(Config(**relayed | chosen))
     assert len(notes) == said
-    assert all("with RelaySGD" in note and "from lambda 0.01 on" in note for note in notes)
+    assert all("with RelaySGD" in note and "at weights of 0.01 or more" in note for note in notes)
 
 
 @pytest.mark.parametrize(("weight_decay", "said"), [(19.0, True), (9.0, False), (None, False)])
@@ -73,7 +73,7 @@ def test_a_weight_decay_that_overshoots_is_said(weight_decay, said):
 
 def test_a_folder_beside_a_dataset_without_files_is_said():
     (note,) = known_problems.of(Config(data_dir="photos"))
-    assert "data_dir is not read; --dataset=folder trains on your own images" in note
+    assert "is ignored for digits. To train on your own images, pass --dataset=folder" in note
     assert known_problems.of(Config(dataset="folder", data_dir="photos")) == []
 
 
@@ -111,7 +111,7 @@ def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16} | chosen)
     algorithm = algorithms.make(config.algorithm, **config.hyperparameters())
     notes = known_problems.of_graph(config, algorithm, make_topology(config))
-    assert len(notes) == said and all("take --weights=lazy or another method" in n for n in notes)
+    assert len(notes) == said and all("Use --weights=lazy or another algorithm" in n for n in notes)
 
 
 @pytest.mark.parametrize(

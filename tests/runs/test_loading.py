@@ -126,7 +126,7 @@ def test_larger_images_are_seen_in_their_middle(tmp_path):
 
 def test_pixels_of_another_range_are_warned_of(saved):
     run, pixels = ccl_jax.load_run(saved), images(5, 8, 8, 1).astype(np.float32)
-    said = lambda low, high: f"go from {low} to {high:g}, those of .* from 0 to 255"
+    said = lambda low, high: f"range from {low} to {high:g}, but .* expects 0 to 255"
     for wrong in (pixels / 255, pixels * 2, pixels - 1):
         low, high = wrong.min(), wrong.max()
         with pytest.warns(UserWarning, match=said(f"{low:g}", high)):
@@ -154,7 +154,7 @@ def test_any_checkpoint_can_be_chosen(saved):
     }
     assert not np.array_equal(kernels[10], kernels[20])
     for which in ("first", 11, "-10", ""):
-        with pytest.raises(ValueError, match=r"not in .*give last, best or a step: .* 10, 20, 30"):
+        with pytest.raises(ValueError, match=r"not in .*pass last, best or a step: .* 10, 20, 30"):
             ccl_jax.load_run(saved, which)
 
 
@@ -195,19 +195,18 @@ def test_an_agent_that_is_not_there(saved, agent):
     [(8, 8, 1), (2, 8, 8), (2, 7, 8, 1), (2, 8, 8, 3), (2, 8, 9, 1), (2, 28, 28, 1)],
 )
 def test_images_of_another_shape(saved, shape):
-    with pytest.raises(
-        ValueError, match=r"was trained on \[n, 8, 8, 1\]: bring them to that shape"
-    ):
+    with pytest.raises(ValueError, match=r"was trained on \[n, 8, 8, 1\]\. Resize them"):
         ccl_jax.load_run(saved).predict(np.zeros(shape, np.uint8))
 
 
 def test_what_is_no_run_says_so(tmp_path, saved):
     with pytest.raises(
-        ValueError, match=r"is not a run directory \(no config.json\): give the directory of a run"
+        ValueError, match=r"is not a run directory \(no config.json\): pass the run directory"
     ):
         ccl_jax.load_run(tmp_path)
     with pytest.raises(
-        ValueError, match=r"is not a run directory .*: it holds the runs run; give the path of one"
+        ValueError,
+        match=r"is not a run directory .*: it contains the runs run; pass the path of one",
     ):
         ccl_jax.load_run(saved.parent)
     saved_run.save(tmp_path / "bare", CONFIG, saved_run.facts(), steps=())
@@ -220,7 +219,7 @@ def test_a_damaged_checkpoint_is_passed_over_but_for_one_that_was_asked_for(tmp_
     (tmp_path / "checkpoints" / "20" / "progress.json").write_text("{}")
     assert ccl_jax.load_run(tmp_path).step == 10
     assert "20 is damaged (progress.json has changed" in capsys.readouterr().err
-    with pytest.raises(ValueError, match=r"20 is damaged .*; take another: .* steps 10, 20"):
+    with pytest.raises(ValueError, match=r"20 is damaged .*; choose another: .* steps are 10, 20"):
         ccl_jax.load_run(tmp_path, 20)
 
 
@@ -253,7 +252,7 @@ def test_a_model_of_another_shape(tmp_path):
             "config.json cannot be used: agents is '3'; it must be a whole",
         ),
         ("config", {"lr": [0.1]}, "config.json cannot be used: lr is .*; it must be a number"),
-        ("config", {"feature_loss": 3}, "feature_loss is 3; it must be texts"),
+        ("config", {"feature_loss": 3}, "feature_loss is 3; it must be a sequence of strings"),
         ("dataset", {"class_names": 3}, "dataset.json is damaged"),
         ("dataset", {"image_shape": "8x8"}, "dataset.json is damaged"),
         ("dataset", {"std": [None]}, "dataset.json is damaged"),

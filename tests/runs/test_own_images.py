@@ -60,7 +60,7 @@ def test_given_settings_win(images):
 def test_classes_of_very_different_sizes_are_dealt_out_too(images):
     uneven = images(np.repeat(np.arange(4), [300, 5, 3, 2])).replace(agents=8)
     assert settings(uneven)["partition"] == "dirichlet-clean"
-    with pytest.raises(ValueError, match="take a larger alpha or the split 'dirichlet-clean'"):
+    with pytest.raises(ValueError, match="Use a larger alpha or the partition 'dirichlet-clean'"):
         settings(uneven, own_images.CHOSEN - {"partition"})
 
 
@@ -72,4 +72,4 @@ def test_a_run_stores_what_was_chosen_and_goes_on_with_it(images, tmp_path, caps
     stored = json.loads((tmp_path / "run/config.json").read_text())
     assert (stored["lr"], stored["batch_size"]) == (0.05, 2)
     assert tiny_main.main([*flags, "--resume", "--epochs=8"]) == 0
-    assert "goes on from 6 to 8 epochs" in capsys.readouterr().err
+    assert "from 6 to 8 epochs" in capsys.readouterr().err

@@ -109,7 +109,7 @@ def test_workers_share_gpus_or_their_memory(seen, workers, given, shares, monkey
 @pytest.mark.parametrize("platforms", ["tpu", "tpu,cpu"])
 def test_several_workers_on_a_tpu_are_refused(platforms, monkeypatch):
     monkeypatch.setenv("JAX_PLATFORMS", platforms)
-    with pytest.raises(ValueError, match="workers is 2, and a TPU belongs to one process; leave"):
+    with pytest.raises(ValueError, match="--workers=2 is not possible on a TPU, .* Remove"):
         next(pool.run_all([1, 2], abs, 2))
 
 
@@ -135,7 +135,7 @@ def stop_while_compiling(run):
 
 @pytest.mark.parametrize("stopped", [stop_itself, stop_while_compiling])
 def test_workers_that_were_stopped_alone_end_all(stopped):
-    with pytest.raises(OSError, match="all workers were stopped by a signal"):
+    with pytest.raises(OSError, match="All workers were stopped by a signal"):
         list(pool.run_all([1, 2], stopped, 2))
 
 
@@ -153,7 +153,7 @@ def test_a_signal_waits_until_a_worker_can_act_on_it(tmp_path, monkeypatch):
         (tmp_path / f"seen-{os.getpid()}").write_text(str(waits))
 
     monkeypatch.setattr(gpus, "restrict_to", early)
-    with pytest.raises(OSError, match="all workers were stopped by a signal"):
+    with pytest.raises(OSError, match="All workers were stopped by a signal"):
         list(pool.run_all([1, 2], abs, 2))
     assert [path.read_text() for path in tmp_path.glob("seen-*")] == ["True", "True"]
     assert not signal.pthread_sigmask(signal.SIG_BLOCK, [])

@@ -73,5 +73,5 @@ def test_what_needs_float64_is_refused_on_a_tpu(monkeypatch, tmp_path, capsys):
     argv = ["tiny_main", "--algorithm=cga", f"--workdir={tmp_path / 'run'}"]
     assert tiny_main.main(argv) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("error: cga needs float64, which a TPU does not have")
+    assert line.startswith("error: cga needs float64, which TPUs do not support")
     assert not (tmp_path / "run").exists()

@@ -141,8 +141,8 @@ def test_a_run_that_has_ended_goes_on_with_more_epochs(tmp_path, capsys):
     capsys.readouterr()
     assert run(tmp_path / "short", *same, "--epochs=5", "--resume") == 0
     err = capsys.readouterr().err
-    assert f"{tmp_path}/short goes on from 3 to 5 epochs, from here on at the learning" in err
-    assert "where they rise again, so does the loss" in err
+    assert f"Extending {tmp_path}/short from 3 to 5 epochs, with the learning" in err
+    assert "If the learning rate increases, the loss will rise" in err
     short, long = (RunDirectory(tmp_path / name) for name in ("short", "long"))
     rows = [small_run.without_seconds(each.read_metrics()) for each in (short, long)]
     # Measured at the end of a run, which epoch 3 was once.
@@ -155,7 +155,7 @@ def test_a_run_that_has_ended_goes_on_with_more_epochs(tmp_path, capsys):
     assert all((arrays[0][name] == x).all() for name, x in arrays[1].items())
     # It has ended with these; there is no way back; and all else is as it was.
     assert run(tmp_path / "short", *same, "--epochs=5", "--resume") == 0
-    assert "has ended already; this is its result" in capsys.readouterr().err
+    assert "has already finished; this is its result" in capsys.readouterr().err
     assert run(tmp_path / "short", *same, "--epochs=3", "--resume") == 2
     assert "epochs was 5, now 3" in capsys.readouterr().err
     assert run(tmp_path / "short", *same, "--epochs=7", "--lr=0.3", "--resume") == 2

@@ -70,8 +70,8 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
     assert split["samples_by_agent"] == [40, 40] and split["classes"][0] == "airplane"
     # A small archive in the true format trains, and is not mistaken for the published one.
     assert capsys.readouterr().err == (
-        "note: cifar10: found 80 training and 20 test images, the published set has 50,000 training "
-        "and 10,000 test images: this is a part of it, or not whole.\n"
+        "note: cifar10: found 80 training and 20 test images, but the published dataset has 50,000 training "
+        "and 10,000 test images. This copy is a subset, incomplete or another version.\n"
         "note: an epoch has only 2 steps with batch_size 20; 8 gives 5.\n"
     )
 
@@ -103,7 +103,7 @@ def test_cifar10_from_tfds(tmp_path, capsys):
         file.extractall(tmp_path)
     flags = ("--agents=2", "--batch_size=20", "--model=lenet5", "--partition=iid", "--lr=0.01")
     assert run(cifar10, tmp_path / "run", *flags, f"--data_dir={tmp_path}") == 0
-    note = "found 40 training and 10 test images, the published set has 50,000"
+    note = "found 40 training and 10 test images, but the published dataset has 50,000"
     assert capsys.readouterr().err.count(note) == 1
     assert read(tmp_path / "run" / "summary.json")["steps"] == 1
 
@@ -165,7 +165,7 @@ def test_the_limit_of_unreadable_images_holds_where_a_run_goes_on(interrupted, c
     bad[1].write_bytes(b"")
     assert again("--max_unreadable=1", "--resume") == 2
     error = capsys.readouterr().err
-    assert "bee/3.jpg: " in error and "number 2 that cannot be read, max_unreadable is 1" in error
+    assert "bee/3.jpg: " in error and "number 2, but max_unreadable is 1" in error
 
 
 @pytest.mark.slow
@@ -252,7 +252,7 @@ def test_a_batch_size_of_0_fits_the_data():
     assert (usual.batch_size, usual.notes) == (32, ())
     few = run_data.load(Config(dataset="digits", partition="iid", batch_size=0, agents=100))
     assert few.batch_size == 2
-    assert few.notes == ("batch_size is 2, as agents have as few as 14 samples.",)
+    assert few.notes == ("batch_size is 2, because the smallest agent has only 14 samples.",)
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,10 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
     own = ("--dataset=npz", f"--data_dir={tmp_path}/own.npz", split, "--nofigures", "--devices=1")
     argv = ["x", "--algorithm=dsgd", *own, f"--workdir={tmp_path}/run"]
     assert tiny_main.main([*argv, "--epochs=1"]) == 0
-    assert "note: batch_size is 4, as agents have as few as 20 samples." in capsys.readouterr().err
+    assert (
+        "note: batch_size is 4, because the smallest agent has only 20 samples."
+        in capsys.readouterr().err
+    )
     assert read(tmp_path / "run" / "summary.json")["steps"] == 5
     assert tiny_main.main([*argv, "--epochs=2", "--resume"]) == 0
     assert read(tmp_path / "run" / "config.json")["batch_size"] == 4
@@ -277,12 +280,12 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
     ("flags", "message"),
     [
         (("--feature_shift=twist:1",), "unknown feature_shift 'twist'"),
-        (("--label_noise=2",), "label_noise is '2'"),
+        (("--label_noise=2",), "--label_noise has the invalid value '2'"),
         (("--quantity_alpha=0",), "quantity_alpha is 0.0; it must be a number > 0"),
         (("--dtype=float16",), "dtype is float16; it must be float32 or bfloat16"),
-        (("--verify_checksums",), "digits: verify_checksums is for"),
-        (("--image_size=8",), "digits: image_size is for"),
-        (("--domain=fmnist:/nowhere",), "/nowhere: data_dir does not exist"),
+        (("--verify_checksums",), "--verify_checksums does not apply to the dataset digits"),
+        (("--image_size=8",), "--image_size does not apply to the dataset digits"),
+        (("--domain=fmnist:/nowhere",), "/nowhere does not exist"),
         (("--domain=digits",), "domain: digits is given 2 times; give it once"),
         (
             ("--feature_shift=blur:1", "--feature_shift=blur:1.0"),
@@ -294,7 +297,7 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
             "ema_factor is given twice",
         ),
         (("--batch_size=500",), "larger than the shard of agent"),
-        (("--dataset=cifar10",), "no data_dir is given"),
+        (("--dataset=cifar10",), "--data_dir is not set"),
     ],
 )
 def test_wrong_data_flags(flags, message, tmp_path, capsys):
@@ -307,11 +310,11 @@ def test_wrong_data_flags(flags, message, tmp_path, capsys):
 def test_prepare_without_tensorflow_and_with_wrong_flags(monkeypatch, capsys, tmp_path):
     monkeypatch.setitem(__import__("sys").modules, "tensorflow", None)
     assert prepare.main(["prepare", "--dataset=cifar10", f"--data_dir={tmp_path}"]) == 2
-    assert 'pip install "ccl_jax[tfds]"' in capsys.readouterr().err
+    assert "pip install tensorflow" in capsys.readouterr().err
     assert prepare.main(["prepare", "--dataset=cifra10", f"--data_dir={tmp_path}"]) == 2
     assert "did you mean 'cifar10'" in capsys.readouterr().err
     assert prepare.main(["prepare"]) == 2
-    assert "give --dataset=NAME and --data_dir=DIR" in capsys.readouterr().err
+    assert "--dataset=NAME and --data_dir=DIR are required" in capsys.readouterr().err
     assert prepare.main(["prepare", "--help"]) == 0
     assert "cifar100" in capsys.readouterr().out
 
@@ -321,5 +324,5 @@ def test_images_that_are_not_in_folders_of_sites(tmp_path):
         (tmp_path / name).mkdir()
         Image.new("L", (8, 8)).save(tmp_path / name / "0.png")
     config = Config(dataset="folder", data_dir=str(tmp_path), partition="sites")
-    with pytest.raises(ValueError, match="has no folder for each site with folders of classes"):
+    with pytest.raises(ValueError, match="--partition=sites found no sites in"):
         run_data.first_set(config)

@@ -104,7 +104,7 @@ def test_seeds_that_have_ended_are_left_and_others_go_on_or_start(tmp_path, caps
     capsys.readouterr()
     assert run(tmp_path / "run", "--seeds=3", "--resume", "--devices=1") == 0
     out, err = capsys.readouterr()
-    assert "seed-2 has ended already" in err and "seed-3 goes on after step 24" in err
+    assert "seed-2 has already finished" in err and "seed-3 after step 24" in err
     assert rows_of(tmp_path / "run" / "seed-2") == before
     assert out.count("CCL + qg-dsgdm-n, seed") == 3
 
@@ -223,7 +223,7 @@ def test_notes_on_the_data_are_printed_once(tmp_path, capsys):
 def test_all_runs_are_checked_before_the_first_one_trains(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     good = tiny_main.DEFAULTS.replace(dataset="digits")
-    with pytest.raises(ValueError, match="d2: the method needs"):
+    with pytest.raises(ValueError, match="d2: the algorithm needs"):
         sweep.train_all(good, {"good": good, "bad": good.replace(algorithm="d2", topology="star")})
     with pytest.raises(ValueError, match="nowhere"):
         sweep.train_all(own := good.replace(dataset="folder", data_dir="nowhere"), {"a": own})
@@ -255,7 +255,7 @@ def test_nothing_to_go_on_with_is_refused(tmp_path, capsys):
     assert "already holds a run" in capsys.readouterr().err
     # Nor is one sent to and fro between --resume and none.
     for place, flags, said in (
-        ("run", (), "it holds the runs seed-2, seed-3; give the path of one"),
+        ("run", (), "it contains the runs seed-2, seed-3; pass the path of one"),
         ("run", ("--seeds=2", "--seed=7"), "it holds the runs seed-2, seed-3; give the flags with"),
         ("run/seed-2", ("--seeds=2",), "it is a single run; give the flags"),
     ):

@@ -140,7 +140,7 @@ REFUSED = {
     ),
     "no images": (["--coordinator=127.0.0.1:1"], "Pass the folder with this site's images"),
     "partition": (["--partition=iid"], "Unknown command line flag 'partition'"),
-    "no sites": (["--simulate=."], ". has 0 folders; give one with a folder for each site"),
+    "no sites": (["--simulate=."], ". contains 0 folders, but a simulation needs at least two"),
 }
 
 
@@ -186,5 +186,7 @@ def test_a_site_that_is_killed_is_named_by_the_others(lost, data, tmp_path, pyte
     for k in {0, 1, 2} - {lost}:
         assert processes[k].returncode == 1
         (line,) = [line for line in ends[k][1].splitlines() if line.startswith("error")]
-        assert re.match(rf"error: site {lost} \(127.0.0.1\) (has ended|is gone), and no site", line)
+        assert re.match(
+            rf"error: site {lost} \(127.0.0.1\) has disconnected, and training requires all", line
+        )
         assert "stack trace" not in ends[k][1] and "Traceback" not in ends[k][1]

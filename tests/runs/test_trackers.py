@@ -240,7 +240,7 @@ def test_a_package_that_is_too_old_is_one_line(server, tmp_path, monkeypatch, ca
     monkeypatch.setattr(importlib.metadata, "version", lambda name: "0.22.3")
     assert run(tmp_path / "run", "--track=wandb") == 2
     assert capsys.readouterr().err == (
-        "error: --track=wandb needs wandb>=0.27, and there is 0.22.3: pip install 'wandb>=0.27'\n"
+        "error: --track=wandb needs wandb>=0.27 (installed: 0.22.3). Run pip install 'wandb>=0.27'.\n"
     )
     assert not (tmp_path / "run").exists()
 
@@ -249,7 +249,7 @@ def test_a_missing_package_and_a_wrong_name_are_one_line(tmp_path, monkeypatch, 
     monkeypatch.setitem(sys.modules, "mlflow", None)
     assert run(tmp_path / "run", "--track=mlflow") == 2
     assert capsys.readouterr().err == (
-        "error: --track=mlflow needs mlflow>=2, and there is none: pip install 'mlflow>=2'\n"
+        "error: --track=mlflow needs mlflow>=2 (installed: none). Run pip install 'mlflow>=2'.\n"
     )
     assert run(tmp_path / "run", "--track=wandbb") == 2
     assert capsys.readouterr().err.startswith("error: unknown tracker 'wandbb'")

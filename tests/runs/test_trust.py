@@ -128,12 +128,12 @@ def resume(workdir: Path, capsys, *more: str) -> tuple[int, str]:
 def test_resuming_what_cannot_be_resumed_says_why(finished, tmp_path, capsys):
     _, run, _ = finished
     code, said = resume(run.directory.path, capsys)
-    assert code == 0 and "has ended already" in said
+    assert code == 0 and "has already finished" in said
     code, said = resume(run.directory.path, capsys, "--lr=0.2", "--seed=3", "--keep=7")
     assert code == 2 and "lr was 0.1, now 0.2" in said and "seed was 0, now 3" in said
     assert "keep" not in said
     code, said = resume(tmp_path, capsys)
-    assert code == 2 and "leave out --resume to start a run" in said
+    assert code == 2 and "remove --resume to start a new run" in said
     (tmp_path / "config.json").write_text("[1, 2")
     code, said = resume(tmp_path, capsys)
     assert code == 2 and "damaged" in said
@@ -163,13 +163,13 @@ def test_resuming_on_other_devices_agrees_to_rounding(tmp_path):
 
 def test_a_directory_in_use_is_refused(tmp_path, capsys):
     run = directory.RunDirectory(tmp_path / "run")
-    with run.lock(), pytest.raises(ValueError, match="another run is at work"):  # noqa: SIM117
+    with run.lock(), pytest.raises(ValueError, match="Another run is using"):  # noqa: SIM117
         with directory.RunDirectory(tmp_path / "run").lock():
             pass
     with run.lock():
         pass
     (tmp_path / "file").write_text("")
-    with pytest.raises(ValueError, match="cannot be written"):  # noqa: SIM117
+    with pytest.raises(ValueError, match="is not writable"):  # noqa: SIM117
         with directory.RunDirectory(tmp_path / "file" / "run").lock():
             pass
 
@@ -185,7 +185,7 @@ def test_a_file_system_without_locks_is_no_busy_directory(answer, tmp_path, monk
     (line,) = capsys.readouterr().err.splitlines()
     assert "run cannot be locked" in line and os.strerror(answer) in line
     answer = errno.EACCES  # What NFS answers where another process holds the lock.
-    with pytest.raises(ValueError, match="another run is at work"):  # noqa: SIM117
+    with pytest.raises(ValueError, match="Another run is using"):  # noqa: SIM117
         with directory.RunDirectory(tmp_path / "run").lock():
             pass
 
@@ -265,7 +265,7 @@ def test_rollback_goes_on_with_a_lower_rate_and_gives_up_in_the_end(tmp_path, ca
     with pytest.raises(loop.Diverged, match="agent"):
         trainer.execute(run)
     said = capsys.readouterr().err
-    assert said.count("times less learning rate") == 3
+    assert said.count("with the learning rate divided by") == 3
     last = run.directory.read_metrics()[-1]
     assert last["lr"] == pytest.approx(1e33) and last["rollbacks"] == 3 and last["diverged"]
 

@@ -117,7 +117,7 @@ def check_installed(names: Iterable[str]) -> None:
         if not there or parts(version) < parts(needed):
             wanted = f"{package}>={needed}" if needed else package
             raise ValueError(
-                f"--track={name} needs {wanted}, and there is {version}: pip install '{wanted}'"
+                f"--track={name} needs {wanted} (installed: {version}). Run pip install '{wanted}'."
             )
 
 

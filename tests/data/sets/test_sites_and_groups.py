@@ -62,7 +62,9 @@ def test_a_run_from_before_groups_keeps_its_split(tmp_path):
 def test_the_partition_by_sites_uses_a_detected_column(tmp_path):
     rows = [("ab"[k < 15], ("red", "blue")[k % 2]) for k in range(40)]
     root = site_photos.listed(tmp_path, "hospital,label", rows)
-    data = run_data.load(Config(dataset="folder", data_dir=str(root), partition="sites", agents=2))
+    data = run_data.load(
+        Config(dataset="folder", data_dir=str(root), partition="sites", agents=2, batch_size=2)
+    )
     assert sorted([*set(data.dataset.users[own])] for own in data.partition.indices) == [
         ["a"],
         ["b"],
