@@ -15,6 +15,7 @@ from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
 from ccl_jax.runs import run_data
+from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs.config import OWN, Config
 
 
@@ -79,7 +80,8 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
     if size is None and pretrained.source_of(config.model):
         size = pretrained.image_size(config.model)
     datasets.check_image_size(size)
-    dataset = photographs.decode_folder(datasets.Request("folder", place, size), found)
+    request = datasets.Request("folder", place, size, round_crop_down=rounds_crop_down(config))
+    dataset = photographs.decode_folder(request, found)
     assert isinstance(dataset, Dataset)
     return _for_training(config, dataset)
 

@@ -17,6 +17,7 @@ from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import formats
+from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs.config import IN_MEMORY, Config
 from ccl_jax.runs.directory import RunDirectory
@@ -211,6 +212,7 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
             name,
             place,
             image_size=size,
+            round_crop_down=rounds_crop_down(config),
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,
