@@ -452,7 +452,7 @@ def test_what_is_no_run(tmp_path, capsys):
     assert predict.main(["predict", "runs/x"]) == 2
     assert "'runs/x' is not a flag; did you mean --run=runs/x?" in capsys.readouterr().err
     assert run(tmp_path, "b.png") == 2
-    assert "'b.png' is not a flag; flags are --name=value" in capsys.readouterr().err
+    assert "'b.png' is not a flag; write flags as --name=value" in capsys.readouterr().err
     assert run(tmp_path) == 2
     assert "is not a run directory (no config.json)" in capsys.readouterr().err
     saved_run.save(tmp_path, CONFIG, saved_run.facts(), steps=())

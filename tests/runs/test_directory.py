@@ -69,9 +69,9 @@ def test_a_run_goes_on_with_its_own_settings_and_those_it_did_not_know_of(tmp_pa
     run.create({"lr": 0.1, "pair": (1, 2), "path": "a"})
     now = {"lr": 0.1, "pair": (1, 2), "path": "b", "new": 3}
     run.check_same(now, ["path"], {"lr": 9.0, "new": 3})
-    with pytest.raises(ValueError, match="new was 0, now 3. Pass the original"):
+    with pytest.raises(ValueError, match=r"new was 0, now 3\. Pass the original"):
         run.check_same(now, ["path"], {"lr": 9.0, "new": 0})
-    with pytest.raises(ValueError, match=r"lr was 0\.1, now 0\.2; path was 'a', now 'b'; give"):
+    with pytest.raises(ValueError, match=r"lr was 0\.1, now 0\.2; path was 'a', now 'b'\. Pass"):
         run.check_same(now | {"lr": 0.2}, (), {"lr": 0.2, "new": 3})
 
 

@@ -25,7 +25,7 @@ from ccl_jax.runs.preparation import make_topology
 def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
     notes = known_problems.of(Config(**chosen))
     assert len(notes) == said
-    assert all("lambda_m is" in note and "take --norm=evonorm" in note for note in notes)
+    assert all("lambda_m is" in note and "Use --norm=evonorm" in note for note in notes)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,9 @@ def test_a_folder_beside_a_dataset_without_files_is_said():
 )
 def test_settings_of_failing_links_without_failures_are_said(chosen, said):
     notes = known_problems.of(Config(**chosen))
-    assert [note.partition(" without --drop:")[0] for note in notes] == said
+    assert [
+        note.partition(" so ")[2].partition(" will have no effect")[0] for note in notes
+    ] == said
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,9 @@ def test_few_images_get_many_epochs_and_many_images_few(images, capsys):
     usual = {"model": "resnet8", "norm": None, "lr": 0.05, "partition": "dirichlet"}
     assert settings(images(np.arange(40) % 4)) == usual | {"epochs": 80}
     said = capsys.readouterr().err
-    assert said == ("chosen for 40 training images: --model=resnet8 --lr=0.05 --epochs=80\n")
+    assert said == (
+        "Settings chosen for 40 training images: --model=resnet8 --lr=0.05 --epochs=80\n"
+    )
     assert settings(images(np.arange(8000) % 4)) == usual | {"epochs": 10}
     # Smaller images need less.
     small = {"model": "digits-cnn", "epochs": 80}

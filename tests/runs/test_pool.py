@@ -109,7 +109,7 @@ def test_workers_share_gpus_or_their_memory(seen, workers, given, shares, monkey
 @pytest.mark.parametrize("platforms", ["tpu", "tpu,cpu"])
 def test_several_workers_on_a_tpu_are_refused(platforms, monkeypatch):
     monkeypatch.setenv("JAX_PLATFORMS", platforms)
-    with pytest.raises(ValueError, match="--workers=2 is not possible on a TPU, .* Remove"):
+    with pytest.raises(ValueError, match=r"--workers=2 is not possible on a TPU, .* Remove"):
         next(pool.run_all([1, 2], abs, 2))
 
 

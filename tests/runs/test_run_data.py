@@ -70,8 +70,8 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
     assert split["samples_by_agent"] == [40, 40] and split["classes"][0] == "airplane"
     # A small archive in the true format trains, and is not mistaken for the published one.
     assert capsys.readouterr().err == (
-        "note: cifar10: found 80 training and 20 test images, but the published dataset has 50,000 training "
-        "and 10,000 test images. This copy is a subset, incomplete or another version.\n"
+        "note: cifar10: found 80 training and 20 test images, but the published dataset has "
+        "50,000 training and 10,000 test images. This copy is a subset, incomplete or another version.\n"
         "note: an epoch has only 2 steps with batch_size 20; 8 gives 5.\n"
     )
 

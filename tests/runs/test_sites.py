@@ -110,8 +110,8 @@ def test_a_site_that_would_train_something_else_is_named(config):
     with pytest.raises(ValueError) as raised:
         sites.agree(config, [own[0], wide, own[2]], ["site 0", "site 1", "site 2"])
     assert str(raised.value) == (
-        "image size is '8 x 5 with 1 channels' at site 1 and '8 x 8 with 1 channels' elsewhere; start "
-        "all with the same settings, files and versions"
+        "image size is '8 x 5 with 1 channels' at site 1 and '8 x 8 with 1 channels' elsewhere. Start "
+        "all processes with the same settings, files and versions."
     )
     shouting = dataclasses.replace(own[2], class_names=("digit 0", "DIGIT 3"))
     with pytest.raises(ValueError, match="'digit 3' at site 1 and 'DIGIT 3' at site 2"):
