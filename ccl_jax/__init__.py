@@ -52,7 +52,17 @@ from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
 from ccl_jax.graphs import Topology
 from ccl_jax.network import Faults
-from ccl_jax.runs import Config, LoadedRun, Run, execute, load_run, prepare, train, train_seeds
+from ccl_jax.runs import (
+    Config,
+    LoadedRun,
+    Run,
+    TrainResult,
+    execute,
+    load_run,
+    prepare,
+    train,
+    train_seeds,
+)
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
@@ -67,6 +77,7 @@ __all__ = [
     "Run",
     "StepMetrics",
     "Topology",
+    "TrainResult",
     "TrainState",
     "algorithms",
     "batches",

@@ -39,7 +39,7 @@ autodoc_inherit_docstrings = False
 napoleon_use_ivar = True
 
 # Pages that are not listed here follow in alphabetical order.
-FIRST_PAGES = ("library", "api", "method", "running", "data")
+FIRST_PAGES = ("library", "trainer", "api", "method", "running", "data")
 API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
 LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+)\)")
 

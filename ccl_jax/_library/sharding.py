@@ -59,7 +59,15 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
                 f"devices that divides {agents}."
             )
         plan = parallel.Plan(count, spmd)
-        return plan, jax.jit(plan.wrap(step))
+        wrapped_step = plan.wrap(step)
+
+        def step_in_place(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
+            # pmap has a mesh of its own, for whose arrays the next step would be compiled again.
+            state, metrics = wrapped_step(state, batch)
+            shardings = jax.tree.map(lambda x: x.sharding, plan.expected(state))
+            return jax.lax.with_sharding_constraint(state, shardings), metrics
+
+        return plan, jax.jit(step_in_place if spmd == "pmap" and count > 1 else wrapped_step)
 
     def sharded_step(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
         plan, compiled_step = compile_for(_count_agents(state, batch))

@@ -82,7 +82,7 @@ class TrainingSettings:
         None,
         "epoch from which agents take global averages (all-reduce) instead of gossip",
     )
-    lr: float = of_training(0.1, "peak learning rate", ranges.POSITIVE)
+    lr: float = of_training(0.1, "learning rate; with a schedule, its peak", ranges.POSITIVE)
     schedule: str = of_training(
         "step",
         f"learning-rate schedule: {listed(schedules.SCHEDULES)}; step divides by 10 at 50% and 75%",

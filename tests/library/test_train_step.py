@@ -89,7 +89,7 @@ def test_one_agent_with_an_optax_optimizer_is_plain_optax():
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_registered_algorithm_can_be_scanned(name):
-    graph = nx.star_graph(3) if algorithms.get(name).graph in ("tree", "star") else RING
+    graph = nx.star_graph(3) if name in ("relaysgd", "fedavg") else graphs.make("full", 4)
     init, step = ccl_jax.make_train_step(apply_fn, graph, name, learning_rate=0.01, **CCL)
     steps = jax.tree.map(lambda x: np.stack([x] * 10), BATCH)
     _, metrics = jax.jit(lambda p: jax.lax.scan(step, init(p, EXAMPLE), steps))(PARAMS)
