@@ -163,7 +163,7 @@ def test_a_run_merges_says_so_and_does_not_go_on(tmp_path, capsys):
     resumed = [*flags, f"--workdir={tmp_path / 'merged'}", "--resume"]
     assert tiny_main.main(resumed) == 0
     assert tiny_main.main([*resumed, "--epochs=4"]) == 2
-    assert "has 2 epochs and then merges its models" in capsys.readouterr().err
+    assert "merges its models after 2 epochs" in capsys.readouterr().err
 
 
 # From an epoch on.

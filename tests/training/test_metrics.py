@@ -112,7 +112,11 @@ def test_compare_writes_them(tmp_path, monkeypatch):
             '"accuracy"',
             "metric 'accuracy' is always recorded. Choose another name",
         ),
-        ("logits, labels", "logits", "metric recall_of_0 is called with (logits, labels) and does"),
+        (
+            "logits, labels",
+            "logits",
+            "metric recall_of_0 must accept the arguments (logits, labels), but",
+        ),
         (
             "labels == 0",
             "label == 0",
