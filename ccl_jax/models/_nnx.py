@@ -124,11 +124,15 @@ def _copy(state: PyTree) -> PyTree:
 
 def _filled(like: PyTree, values: PyTree) -> PyTree:
     """An NNX state with the leaves of a nested dictionary that has the same keys."""
-    return jax.tree.unflatten(jax.tree.structure(like), jax.tree.leaves(values))
+    from flax import nnx
+
+    # Exported files store list indices as strings, which sort differently.
+    leaves = jax.tree.leaves(nnx.restore_int_paths(values))
+    return jax.tree.unflatten(jax.tree.structure(like), leaves)
 
 
 def _new_keys(like: PyTree, key: jax.Array) -> PyTree:
     """A new key for every random stream of a module."""
     shapes = [leaf.shape for leaf in jax.tree.leaves(like)]
     keys = [jax.random.split(jax.random.fold_in(key, k), shape) for k, shape in enumerate(shapes)]
-    return _filled(like, keys)
+    return jax.tree.unflatten(jax.tree.structure(like), keys)

@@ -137,6 +137,7 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
             f"optimizer is a {type(optimizer).__name__}. Pass an Optax optimizer such as "
             "optax.adam(1e-3), or name an algorithm with Config(algorithm=...)."
         )
+    _check_needs_only_gradients(optimizer)
     if "optimizer" in placeholders(config):
         return config
     if config.algorithm not in (Config.algorithm, "optax"):
@@ -147,6 +148,20 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
     _check_unset(config, "optimizer", ignored, "Set it in the optimizer")
     return config.replace(algorithm="optax", hparam=_OPTIMIZER_HPARAM, lr=1.0, schedule="constant")
+
+
+def _check_needs_only_gradients(optimizer: optax.GradientTransformation) -> None:
+    """Raises ValueError for an optimizer that needs the loss, as line searches do."""
+    params = {"kernel": jax.ShapeDtypeStruct((2, 2), jnp.float32)}
+    try:
+        with jax.numpy_dtype_promotion("standard"):
+            jax.eval_shape(lambda x: optimizer.update(x, optimizer.init(x), x), params)
+    except Exception as error:  # An optimizer with masks may fail on these made-up parameters.
+        if isinstance(error, TypeError) and "required keyword-only argument" in str(error):
+            raise ValueError(
+                f"The optimizer needs more than gradients ({error}). Use a first-order optimizer, "
+                "such as optax.adam."
+            ) from error
 
 
 def _as_schedule(schedule: Any) -> optax.Schedule:

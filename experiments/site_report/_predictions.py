@@ -62,7 +62,9 @@ class Predictor:
         """Stores models as `folder/name.npz`, with keys such as params/head/kernel."""
         self._folder.mkdir(parents=True, exist_ok=True)
         with commands.whole(self._folder / f"{name}.npz") as file:
-            np.savez(file, **traverse_util.flatten_dict(variables, sep="/"))
+            # The paths of an NNX model contain list indices.
+            arrays = traverse_util.flatten_dict(variables)
+            np.savez(file, **{"/".join(map(str, path)): arrays[path] for path in arrays})
 
     def run(self) -> Predictions:
         """Returns the predictions for all test images."""

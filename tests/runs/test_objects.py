@@ -16,7 +16,7 @@ from flax import nnx
 import ccl_jax
 from ccl_jax import Config, models
 from ccl_jax.data import datasets
-from ccl_jax.runs import _arrays
+from ccl_jax.runs import _arrays, _objects
 from experiments import predict
 
 CONFIG = Config(agents=2, partition="iid", epochs=2, devices=1, quiet=True, figures=False)
@@ -144,6 +144,21 @@ def test_a_registered_nnx_class_is_initialized_from_the_key():
     assert one["kernel"].shape == (6, 3) and not np.array_equal(one["kernel"], other["kernel"])
 
 
+def test_an_nnx_model_reads_exported_variables_whose_list_indices_are_strings():
+    class Deep(nnx.Module):
+        def __init__(self, rngs):
+            self.layers = nnx.Sequential(*(nnx.Linear(4, 4, rngs=rngs) for _ in range(11)))
+
+        def __call__(self, x):
+            return x, self.layers(x)
+
+    module = Deep(nnx.Rngs(0))
+    model = _objects.as_model(module)
+    layers = model.init(jax.random.key(0), VECTORS)["params"]["layers"]["layers"]
+    exported = {"params": {"layers": {"layers": {str(k): layers[k] for k in layers}}}}
+    np.testing.assert_array_equal(model.apply(exported, VECTORS)[1], module(VECTORS)[1])
+
+
 def test_a_prepared_run_names_only_the_dataset_that_it_was_given():
     config = CONFIG.replace(model="linen-net")
     assert (
@@ -163,6 +178,7 @@ def test_a_prepared_run_names_only_the_dataset_that_it_was_given():
         ({}, {"data": (VECTORS, LABELS), "model": LinenNet(5)}, "returns 5 logits"),
         ({}, {"model": LinenNet}, "the class LinenNet"),
         ({}, {"optimizer": optax.adam}, "Pass an Optax optimizer"),
+        ({}, {"optimizer": optax.lbfgs()}, "needs more than gradients"),
         ({"lr": 0.3}, {"optimizer": optax.sgd(0.1)}, "lr=0.3 has no effect"),
         ({"algorithm": "dsgd"}, {"optimizer": optax.sgd(0.1)}, "its own update rule"),
         ({}, {"topology": nx.cycle_graph(5)}, "the graph has 5 nodes"),
