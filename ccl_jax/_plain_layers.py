@@ -33,9 +33,18 @@ def plain_layers(enabled: bool = True) -> Iterator[None]:
     Args:
         enabled: False selects the optimized layers, even if `CCL_PLAIN_LAYERS=1`.
 
+    Yields:
+        Nothing; use the function as a context manager.
+
     Example:
-        >>> with models.plain_layers():
-        ...     _, hessian_times_vector = jax.jvp(jax.grad(loss), (params,), (vector,))
+        >>> model, images = ccl_jax.models.make("digits-cnn", num_classes=10), jnp.ones((1, 8, 8, 1))
+        >>> variables = jax.jit(model.init)(jax.random.key(0), images)
+        >>> def logits_of(images):
+        ...     return model.apply(variables, images)[1]
+        >>> with ccl_jax.models.plain_layers():
+        ...     jacobian = jax.jit(jax.jacfwd(logits_of))(images)
+        >>> jacobian.shape
+        (1, 10, 1, 8, 8, 1)
     """
     with _override(bool(enabled)):
         yield

@@ -36,24 +36,36 @@ class Origins(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Dataset:
-    """A labelled image set, which checks itself. Normalised pixels are (pixel / scale - mean) / std.
+    """A labelled image dataset in memory. Models see the pixels as `(pixel / scale - mean) / std`.
 
     Attributes:
-      name: What to call it in results.
+      name: The name shown in results.
       train_images: `[n, H, W, C]` uint8.
-      train_labels: `[n]` integers, 0 to num_classes - 1; stored as int32.
+      train_labels: `[n]` integers from 0 to `num_classes - 1`, stored as int32.
       test_images: `[m, H, W, C]` uint8.
-      test_labels: `[m]` integers; stored as int32.
-      num_classes: Number of classes.
-      mean: Mean of each channel, in units of pixel / scale.
-      std: Standard deviation of each channel, in the same units, above 0.
-      scale: Pixel value that counts as 1.
-      class_names: What each class shows.
-      notes: What a user should know of its files, one line each.
-      users: `[n]` the user of each training image, integers or strings; None if unknown.
-      train_origins: Files and groups of the training images; None if they are not read from files.
+      test_labels: `[m]` integers, stored as int32.
+      num_classes: The number of classes.
+      mean: The mean of each channel, in units of `pixel / scale`.
+      std: The standard deviation of each channel, in the same units; greater than 0.
+      scale: The pixel value that is mapped to 1.
+      class_names: The name of each class.
+      notes: One-line remarks about the files, which are shown to the user.
+      users: `[n]` integers or strings, the user of each training image; None if unknown.
+      train_origins: The files and groups of the training images; None if they are not from files.
       test_origins: The same for the test images.
-      round_crop_down: Whether image files were cropped with `round_down`; see `images.square`.
+      round_crop_down: Whether the offset of the centre crop was rounded down when the files were read.
+
+    Raises:
+      ValueError: If the shapes, types or labels are inconsistent.
+
+    Example:
+      >>> images, labels = np.zeros((4, 8, 8, 3), np.uint8), np.array([0, 1, 0, 1])
+      >>> dataset = ccl_jax.data.datasets.Dataset(
+      ...     "mine", images, labels, images, labels, num_classes=2,
+      ...     mean=(0.5,) * 3, std=(0.25,) * 3, scale=255.0, class_names=("cat", "dog"),
+      ... )
+      >>> dataset.image_shape
+      (8, 8, 3)
     """
 
     name: str

@@ -98,10 +98,33 @@ SYSTEM_DIR = pathlib.Path("/usr/share/datasets")
 
 
 def register(name: str, **known: Any) -> Callable[..., Any]:
-    """Decorator that enters a function `load(request) -> Dataset` into the registry.
+    """Registers a dataset under a name, for `datasets.load`, `Config` and the commands.
 
-    `known` are fields of `Source`, as `sized=True`. What a set does not have, `load` refuses. With a
-    `download` the function must raise `FilesMissing` where the files are to be downloaded.
+    The decorated function maps a request to a `Dataset`. `request.data_dir` is the path from
+    `--data_dir`, or None.
+
+    Args:
+      name: The name of the dataset.
+      **known: Fields of `Source` that describe the dataset. With `sized=True`, it accepts
+        `request.image_size`. With `download`, the function must raise `FilesMissing` if the files
+        need to be downloaded.
+
+    Returns:
+      A decorator that returns the function unchanged.
+
+    Raises:
+      ValueError: If another module has registered the name, or the function has another signature.
+
+    Example:
+      >>> @ccl_jax.data.datasets.register("negative-digits")
+      ... def negative_digits(request):
+      ...     digits = ccl_jax.data.datasets.load("digits")
+      ...     return ccl_jax.data.datasets.Dataset(
+      ...         request.name, 16 - digits.train_images, digits.train_labels, 16 - digits.test_images,
+      ...         digits.test_labels, 10, (0.7,), digits.std, digits.scale, digits.class_names,
+      ...     )
+      >>> ccl_jax.data.datasets.load("negative-digits").image_shape
+      (8, 8, 1)
     """
 
     def enter(load: Callable[[Request], Dataset | StreamedDataset]) -> Callable[..., Any]:
@@ -149,27 +172,38 @@ def load(
     mirror: str | None = None,
     progress: bool = True,
 ) -> Dataset | StreamedDataset:
-    """Loads a dataset by name.
+    """Loads an image dataset by name.
 
     Args:
-      name: A key of `REGISTRY`, or "hub:OWNER/NAME".
-      data_dir: Where its files lie, or are downloaded to. With None, the places where they usually lie
-        are searched, and files are downloaded into the user's cache.
-      image_size: Height and width in pixels of the images of a set of image files; None for the
-        custom one. Other sets have a size of their own.
-      labels: Of a user's own images, where their labels stand: a label file, "folders", or what each
-        level of folders is, as "site/class"; default: it is found.
-      label_column: The column of a label file that has them; default: it is found.
-      group_column: The column of a label file whose groups stay on one side of the split into
-        training and test images, or "none"; default: a column such as patient_id.
-      site_column: The column of a label file that names sites, or "none"; default: a column such
-        as site.
-      round_crop_down: Round the offset of the centre crop down, as transformers does, instead of half
-        to even. It applies to folders of images that are loaded into memory.
-      verify_checksums: Compare the files with the published checksums.
-      download: Whether published files that are missing are downloaded.
-      mirror: The server to download from, in place of the published one; see `fetch.fetch`.
-      progress: Show on stderr what is downloaded.
+      name: A built-in or registered name, such as "digits", "cifar10" or "folder", or "hub:OWNER/NAME".
+      data_dir: The directory that holds the files, or to which they are downloaded. By default the
+        usual locations are searched, and downloads go to the user's cache.
+      image_size: The height and width in pixels to which image files are resized; None for the
+        dataset's default. Datasets that are stored as arrays have a fixed size.
+      labels: The source of the labels of your own images: a label file, "folders", or a pattern of
+        folder levels such as "site/class". By default it is detected.
+      label_column: The column of a label file that holds the labels. By default it is detected.
+      group_column: The column of a label file whose groups are not divided between the training and
+        test sets, or "none". The default is a column such as patient_id.
+      site_column: The column of a label file that names the sites, or "none". The default is a column
+        such as site.
+      round_crop_down: Whether to round the offset of the centre crop down, as transformers does,
+        instead of half to even. It applies to image folders that are loaded into memory.
+      verify_checksums: Whether to compare the files with the published checksums.
+      download: Whether to download missing files of a published dataset.
+      mirror: The address of a server to download from, instead of the published one.
+      progress: Whether to show the progress of downloads on stderr.
+
+    Returns:
+      A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
+
+    Raises:
+      ValueError: If the name is unknown, or the files are missing or cannot be read.
+
+    Example:
+      >>> digits = ccl_jax.data.datasets.load("digits")
+      >>> digits.train_images.shape, digits.test_labels.shape, digits.num_classes
+      ((1437, 8, 8, 1), (360,), 10)
     """
     source, kind = look_up_source(name), name.partition(":")[0]
     checked = [key for key, other in REGISTRY.items() if other.checksums]

@@ -113,19 +113,29 @@ def register(name: str) -> Callable[..., Any]:
 def make(
     name: str, num_classes: int, *, norm: str | None = None, dtype: jnp.dtype = jnp.float32
 ) -> nn.Module:
-    """Makes a model by name.
+    """Builds a built-in or registered model.
 
     Args:
-        name: one of MODELS.
-        num_classes: number of logits, at least 1.
-        norm: one of NORMS; None for the model's published one ("none" for lenet5, else "evonorm").
-        dtype: compute type, e.g. bfloat16; parameters, features and logits are float32.
+        name: "digits-cnn", "lenet5", "mobilenetv2", "resnet8", "resnet20", "resnet18", "resnet34",
+            "resnet50", "vgg11", or the name of a registered model.
+        num_classes: The number of logits, at least 1.
+        norm: The normalization, one of `models.NORMS`. None selects the published one: "none" for
+            LeNet-5, otherwise "evonorm".
+        dtype: The compute type, such as bfloat16. Parameters, features and logits are float32.
 
     Returns:
-        A flax module: images [batch, H, W, C] -> (features [batch, F], logits [batch, classes]).
+        A module that maps images `[batch, H, W, C]` to `(features [batch, F], logits [batch, classes])`.
 
     Raises:
-        ValueError: unknown name or norm, num_classes < 1, or the model has no such field.
+        ValueError: If the name or the normalization is unknown, `num_classes` is below 1, or the model
+            lacks one of these fields.
+
+    Example:
+        >>> model, images = ccl_jax.models.make("lenet5", num_classes=10), jnp.zeros((2, 28, 28, 1))
+        >>> variables = jax.jit(model.init)(jax.random.key(0), images)
+        >>> features, logits = jax.jit(model.apply)(variables, images)
+        >>> features.shape, logits.shape
+        ((2, 84), (2, 10))
     """
     build = look_up_own("model", name, MODELS)
     if norm is not None:

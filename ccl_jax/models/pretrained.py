@@ -24,18 +24,23 @@ from ccl_jax.names import check_free
 
 
 class Checkpoint(NamedTuple):
-    """A pretrained network.
+    """A pretrained model with its weights and its preprocessing.
 
     Attributes:
-        module: normalised images [batch, H, W, C] -> (features [batch, F], logits [batch, classes]). It
-            has fields `num_classes` and `dtype`, and its last layer is called `head`.
-        variables: `{"params": ...}`, perhaps with `"batch_stats"`.
-        image_size: height and width of the images in pixels.
-        mean: of each channel, red, green and blue or grey, in units in which white is 1.
-        std: the same.
-        class_names: names of the classifier's classes; () if they are not known.
-        checksum: SHA-256 of the weights; "" has `load` compute it.
-        library: "transformers" or "timm", in whose form they are saved.
+        module: A Linen module that maps normalized images `[batch, H, W, C]` to `(features, logits)`.
+            It has the fields `num_classes` and `dtype`, and its last layer is called `head`.
+        variables: `{"params": ...}`, and `"batch_stats"` if the module has them.
+        image_size: The height and width of the images, in pixels.
+        mean: The mean of each channel (red, green and blue, or grey), for pixels from 0 to 1.
+        std: The standard deviation of each channel.
+        class_names: The names of the classifier's classes, or () if they are unknown.
+        checksum: The SHA-256 of the weights. If it is empty, it is computed when the model is loaded.
+        library: "transformers" or "timm", the format in which the model is exported.
+
+    Example:
+        >>> module = ccl_jax.models.make("digits-cnn", num_classes=10)
+        >>> variables = jax.jit(module.init)(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))
+        >>> checkpoint = ccl_jax.models.pretrained.Checkpoint(module, variables, 8, (0.5,), (0.5,))
     """
 
     module: nn.Module
@@ -49,7 +54,7 @@ class Checkpoint(NamedTuple):
 
     @property
     def pixels(self) -> Pixels:
-        """What it expects of images."""
+        """The image size and the normalization that the model expects."""
         return Pixels(self.image_size, self.mean, self.std)
 
 
@@ -63,14 +68,27 @@ REGISTRY: dict[str, tuple[Source, Callable[[str], int]]] = {}
 def register(
     name: str, *, image_size: Callable[[str], int] | None = None
 ) -> Callable[[Source], Source]:
-    """Decorator that enters a `Source` into the registry, for `--model=NAME:...`.
+    """Registers a source of pretrained models, for `--model=SOURCE:NAME` and `load_pretrained`.
+
+    The decorated function maps NAME to a `Checkpoint`.
 
     Args:
-        name: its name.
-        image_size: gives the image size of a network where that is quicker than to read it.
+        name: The name of the source.
+        image_size: A function that maps NAME to the image size, if that is faster than loading.
+
+    Returns:
+        A decorator that returns the function unchanged.
 
     Raises:
-        ValueError: another module has a source of that name, or the function takes other arguments.
+        ValueError: If another module has registered the name, or the function has another signature.
+
+    Example:
+        >>> @ccl_jax.models.pretrained.register("seed")
+        ... def from_seed(name):
+        ...     module = ccl_jax.models.make("digits-cnn", num_classes=10)
+        ...     variables = jax.jit(module.init)(jax.random.key(int(name)), jnp.zeros((1, 8, 8, 1)))
+        ...     return ccl_jax.models.pretrained.Checkpoint(module, variables, 8, (0.5,), (0.5,))
+        >>> module, variables = ccl_jax.models.load_pretrained("seed:7")
     """
 
     def enter(read: Source) -> Source:
@@ -173,11 +191,34 @@ def image_size(name: str) -> int:
 
 
 def load_pretrained(name: str, image_size: int | None = None) -> tuple[nn.Module, dict[str, Any]]:
-    """A pretrained network as a Flax module and its variables; arguments as in `load`.
+    """Loads a pretrained model as a Flax Linen module and its variables.
+
+    Args:
+        name: A model on the Hugging Face Hub, such as "facebook/dinov2-small"; a directory with such a
+            model; or "SOURCE:NAME" for a registered source.
+        image_size: The height and width of the images, in pixels. The default is the checkpoint's. A
+            vision transformer's position embeddings are interpolated to it.
+
+    Returns:
+        `(module, variables)`. `module.apply(variables, images)` maps normalized images
+        `[batch, size, size, channels]` to `(features, logits)`. If the checkpoint has no classifier,
+        the logits are `[batch, 0]`.
+
+    Raises:
+        ValueError: If the checkpoint is unavailable, damaged or of an unsupported architecture.
 
     Example:
-        >>> module, variables = load_pretrained("facebook/dinov2-small", image_size=98)
-        >>> features, _ = module.apply(variables, images)  # [batch, 98, 98, 3], normalised
+        This example uses a registered source, so that it needs no download.
+
+        >>> @ccl_jax.models.pretrained.register("seed")
+        ... def from_seed(name):
+        ...     module = ccl_jax.models.make("digits-cnn", num_classes=10)
+        ...     variables = jax.jit(module.init)(jax.random.key(int(name)), jnp.zeros((1, 8, 8, 1)))
+        ...     return ccl_jax.models.pretrained.Checkpoint(module, variables, 8, (0.5,), (0.5,))
+        >>> module, variables = ccl_jax.models.load_pretrained("seed:7")
+        >>> features, _ = jax.jit(module.apply)(variables, jnp.zeros((2, 8, 8, 1)))
+        >>> features.shape
+        (2, 64)
     """
     network = load(name, image_size)
     return network.module, dict(network.variables)

@@ -45,16 +45,26 @@ class Tracked(NamedTuple):
 
 
 class Tracker:
-    """A run in a tracker; a subclass has the methods that it needs. Their errors are warnings.
+    """The base class of experiment trackers.
+
+    A subclass overrides the methods that it needs. An exception in one of them becomes a warning, and
+    training continues without the tracker.
 
     Args:
-      run: The run.
-      known: What the attribute was when the tracker last had this run; empty if it is new there.
+      run: The run, with the attributes `directory`, `settings`, `name` and `group`.
+      known: The value of the attribute `known` before the run was interrupted; empty for a new run.
 
     Attributes:
-      known: What finds the run again where it is resumed: its id under the tracker's name, and further
-        names that begin with it and "_"; empty if that needs nothing.
-      last: Step of the last row that the tracker has. A resumed run repeats some, which are left out.
+      known: The identifiers needed to resume the run in the tracking service. The keys are the
+        tracker's name, or start with that name and an underscore.
+      last: The step of the last row that the service has. A resumed run skips rows up to this step.
+
+    Example:
+      >>> class Printer(ccl_jax.runs.trackers.Tracker):
+      ...     def log(self, row):
+      ...         print("epoch", row["epoch"])
+      >>> Printer(run=None, known={}).log({"epoch": 1})
+      epoch 1
     """
 
     known: dict[str, str]
@@ -80,12 +90,25 @@ T = TypeVar("T", bound=type[Tracker])
 
 
 def register(name: str, *, package: str = "", version: str = "") -> Callable[[T], T]:
-    """Decorator that enters a subclass of `Tracker` into the registry, for `--track=NAME`.
+    """Registers a subclass of `Tracker` under a name, for `--track=NAME` and `Config(track=...)`.
 
     Args:
-      name: Its name.
-      package: What it imports and has to be installed; "" for nothing.
-      version: The first one with all that it uses; "" for any.
+      name: The name of the tracker.
+      package: The package that it requires, if any.
+      version: The oldest supported version of that package; "" for any version.
+
+    Returns:
+      A decorator that returns the class unchanged.
+
+    Raises:
+      ValueError: If the class is not a `Tracker`, or another module has registered the name.
+
+    Example:
+      >>> @ccl_jax.runs.trackers.register("printer")
+      ... class Printer(ccl_jax.runs.trackers.Tracker):
+      ...     def log(self, row):
+      ...         print("epoch", row["epoch"])
+      >>> config = ccl_jax.Config(track=("printer",))
     """
 
     def enter(tracker: T) -> T:
