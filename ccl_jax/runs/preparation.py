@@ -40,24 +40,29 @@ _MANY_AGENTS = 1000
 
 @dataclasses.dataclass(frozen=True)
 class Run:
-    """A Config with everything built and checked, ready to train. Nothing is written yet.
+    """A run whose parts are built and checked, as returned by `prepare`. No file is written yet.
 
     Attributes:
       config: The settings.
-      directory: Where its files go.
-      data: Its dataset, and who holds what of it.
-      plan: Where the agents are.
-      network: How they talk.
-      algorithm: The method.
-      model: The network that each agent trains.
-      objective: What it minimises.
-      schedule: Learning rate by step.
-      augmentation: Of one agent's training images.
-      steps: Those of all epochs.
-      class_counts: `[agents, classes]` training samples.
-      checksums: Of what it trains on, `data`, and of the user's own files and cells, `own_code` and
-        `own_cells`. `pretrained` is the `ModelKind.identity` of a pretrained model.
+      directory: The run directory.
+      data: The dataset and its partition among the agents.
+      plan: The placement of the agents on devices.
+      network: The `Network`.
+      algorithm: The `Algorithm`.
+      model: The model that each agent trains.
+      objective: The loss that each agent minimizes.
+      schedule: The learning rate as a function of the step.
+      augmentation: The augmentation of one agent's training images.
+      steps: The total number of steps over all epochs.
+      class_counts: `[agents, classes]`, the numbers of training samples.
+      checksums: The checksums of the data (`data`) and of the user's files and notebook cells
+        (`own_code`, `own_cells`). `pretrained` is the `ModelKind.identity` of a pretrained model.
       shared_seen: The value of `seen`, if it was computed for another run; see `with_seen`.
+
+    Example:
+      >>> run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", agents=4, epochs=1))
+      >>> run.class_counts.shape, run.network.topology.name
+      ((4, 10), 'ring')
     """
 
     config: Config
@@ -120,18 +125,26 @@ def build(
     plan: parallel.Plan | None = None,
     data: run_data.Data | None = None,
 ) -> Run:
-    """Builds and checks all parts of a run, and writes nothing.
+    """Builds and checks all parts of a run, without training it or creating its directory.
 
-    Of several processes it may fail in one alone; `prepare` does so in all.
+    With several processes, an error in `prepare` is raised in all of them.
 
     Args:
       config: The settings.
-      dataset: The dataset, if it is loaded already.
-      plan: Where the agents are, if that is not for the settings to say.
-      data: The dataset and who holds what of it, if that is not for the settings to say.
+      dataset: The dataset, if it is already loaded.
+      plan: The placement of the agents on devices. By default it follows the settings.
+      data: The dataset together with its partition. By default both follow the settings.
+
+    Returns:
+      The `Run`, which `execute` trains.
 
     Raises:
-      ValueError: Something in the settings, the data or the work directory does not fit.
+      ValueError: If the settings, the data or the run directory cannot be used.
+
+    Example:
+      >>> config = ccl_jax.Config(dataset="digits", agents=4, batch_size=32, epochs=2)
+      >>> ccl_jax.prepare(config).steps
+      24
     """
     return _build(config, dataset, plan, data, Objects(), save=True)
 

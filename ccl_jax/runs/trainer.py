@@ -149,15 +149,26 @@ def train(
 
 
 def execute(run: Run) -> dict[str, Any]:
-    """Trains, writes the run directory and returns the summary.
+    """Trains a prepared run and writes its run directory.
 
-    With `resume` in its config, the run that is there goes on; one that has ended is left alone.
+    If its config has `resume=True`, an interrupted run continues and a finished run is not changed.
+
+    Args:
+      run: The result of `prepare`.
+
+    Returns:
+      The summary, a dictionary with entries such as "consensus_accuracy" and "steps".
 
     Raises:
-      Diverged: A loss is not finite; all metrics so far are on disk.
-      checkpoints.Stopped: A signal came; the run is saved and can be resumed.
-      OSError: A file could not be written.
-      ValueError: The work directory cannot be used, or another run is using it.
+      Diverged: If the loss is not finite. All metrics so far are saved.
+      Stopped: If a signal interrupts the run, which is saved and can be resumed.
+      OSError: If a file cannot be written.
+      ValueError: If the run directory cannot be used, or another run is using it.
+
+    Example:
+      >>> config = ccl_jax.Config(dataset="digits", agents=4, epochs=1, quiet=True, figures=False)
+      >>> ccl_jax.execute(ccl_jax.prepare(config.replace(workdir="runs/example")))["steps"]
+      12
     """
     return dict(_execute(run))  # Lists of runs would otherwise keep all their models in memory.
 
