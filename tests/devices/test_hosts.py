@@ -193,7 +193,7 @@ def test_a_signal_to_one_stops_both_at_the_same_step_and_both_go_on(pair):
     for text in errors:
         # Step 10 was under way, and what they agree on is known a step later.
         assert "Interrupted by SIGTERM after step 11" in text
-    assert "goes on after step 11" in errors[0]
+    assert "after step 11." in errors[0]
 
 
 @pytest.mark.slow

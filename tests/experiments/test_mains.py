@@ -101,7 +101,7 @@ def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
     "flags, message",
     [
         (("--image_size=64",), "image_size is for"),
-        (("--verify_checksums",), "verify_checksums is for cifar10"),
+        (("--verify_checksums",), ", only to cifar10"),
         (
             ("--lambda_m=0",),
             "the weights of all feature losses are 0",
@@ -122,7 +122,7 @@ def test_a_comparison_says_how_to_go_on(tmp_path, capsys):
     flags = (*QUICK, "--epochs=2", "--batch_size=256", "--nofigures", "--resume")
     assert run(digits, *flags, f"--workdir={tmp_path / 'c'}") == 0
     out, err = capsys.readouterr()
-    assert err.count("goes on from 1 to 2 epochs") == 3
+    assert err.count("from 1 to 2 epochs, with") == 3
     _, predict, export, compare, _ = out.splitlines()[-5:]
     means = {k: v["local_accuracy_mean"] for k, v in read(tmp_path / "c/comparison.json").items()}
     best = max(means, key=means.get).removesuffix(" + qg-dsgdm-n").lower()
@@ -310,8 +310,8 @@ def test_fmnist_trains_from_the_original_files(fashion, tmp_path, capsys):
     out, err = capsys.readouterr()
     assert (code, err) == (
         0,
-        "note: fmnist: found 400 training and 60 test images, the published set has 60,000 training "
-        "and 10,000 test images: this is a part of it, or not whole.\n",
+        "note: fmnist: found 400 training and 60 test images, but the published dataset has 60,000 training "
+        "and 10,000 test images. This copy is a subset, incomplete or another version.\n",
     )
     assert f"run directory: {workdir}" in out
     summary = read(workdir / "summary.json")

@@ -76,9 +76,11 @@ def test_one_feature_loss_in_detail(capsys):
     text = capsys.readouterr().out
     lines = dict(line.strip().split(": ", 1) for line in text.splitlines() if ": " in line)
     assert lines["citation"].endswith("arXiv:2103.16257")
-    assert lines["receives"].strip().startswith("neighbours' models on my data; ")
+    assert lines["receives"].strip().startswith("the neighbours' features on the local batch; ")
     assert (
-        lines["receives, local steps"].strip().startswith("my model as it was last mixed, on my ")
+        lines["receives, local steps"]
+        .strip()
+        .startswith("features of the local model after the last")
     )
     assert lines["forward passes"].strip() == "d + 1"
     assert (lines["stores"].strip(), lines["stores, local steps"].strip()) == ("nothing", "2 P")

@@ -78,18 +78,18 @@ def run(tmp_path, capsys, registries):
         (
             "base.communicate",
             "lambda g, p, s, t, lr: ({**p, 'a': lr}, s)",
-            "returns the params with float32[] at ['a'], where nothing was",
+            "returns the params with a new leaf float32[] at ['a']. Its structure",
         ),
         (
             "lambda p, s, t: (p, s, None)",
             "base.update",
-            "communicate of own-m is called with (params, state, talk, lr) and does not fit: too many",
+            "communicate of own-m must accept the arguments (params, state, talk, lr), but its signature does not match: too many",
         ),
         ("base.communicate", "3", "update of own-m is 3; it must be a function"),
         (
             "lambda p, s, t, lr: (p, s, p)",
             "base.update",
-            "communicate of the method returns dict as models; it must be what talk.send",
+            "communicate of the method returns dict as models. It must return the message from talk.send",
         ),
         (
             "lambda p, s, t, lr: (t.send('params', p), s, None)",
@@ -129,12 +129,21 @@ def test_a_method(communicate, update, said, run):
 @pytest.mark.parametrize(
     ("init", "said"),
     [
-        ("lambda params: 0", "init of own-m is called with (params, talk) and does not fit"),
-        ("lambda params, talk: {'a': 'text'}", "returns state['a'] as str; it must be of numbers"),
-        ("lambda params, talk: jax.random.key(0)", "returns state as key<fry>[]; it must be of n"),
+        (
+            "lambda params: 0",
+            "init of own-m must accept the arguments (params, talk), but its signature does not match",
+        ),
+        (
+            "lambda params, talk: {'a': 'text'}",
+            "returns state['a'] as str. State leaves must be numeric",
+        ),
+        (
+            "lambda params, talk: jax.random.key(0)",
+            "returns state as key<fry>[]. State leaves must be n",
+        ),
         (
             "lambda params, talk: jnp.zeros(7)",
-            "as float32[7]; it must be of numbers, one alone or [",
+            "as float32[7]. State leaves must be numeric scalars or arrays of shape [",
         ),
     ],
 )
@@ -152,7 +161,7 @@ def test_a_hyper_parameter_without_a_default(run):
 def test_what_builds_a_method(run):
     text = METHOD.replace("return algorithms.Algorithm(base.init, COMMUNICATE, UPDATE)", "return 3")
     line, code = run(text, "--algorithm=own-m")
-    assert "what builds own-m returns int; it must return an Algorithm" in line and code == 2
+    assert "The builder of own-m returns int. It must return an Algorithm" in line and code == 2
 
 
 @pytest.mark.sweep
@@ -174,12 +183,16 @@ def test_what_builds_a_method(run):
         (
             "needs='class_sums',",
             "0.0",
-            "needs of feature loss own-l are a text, 'class_sums'; write (",
+            "needs of feature loss own-l is the string 'class_sums'; write (",
         ),
         ("", "heard['class_sums']", "mine.py, line 7, in own: KeyError: 'class_sums'"),
         ("memory=lambda own: 'a',", "0.0, 0", "memory of feature loss own-l begins with str"),
         ("memory=lambda own: 0.0,", "0.0, own", "returns the memory.features float32["),
-        ("memory=lambda: 0.0,", "0.0, 0.0", "memory of feature loss own-l is called with (own)"),
+        (
+            "memory=lambda: 0.0,",
+            "0.0, 0.0",
+            "memory of feature loss own-l must accept the arguments (own)",
+        ),
     ],
 )
 def test_a_loss(needs, value, said, run):
@@ -192,7 +205,10 @@ def test_a_loss(needs, value, said, run):
 def test_what_a_loss_is_given(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "0.0").replace(", distance)", ")")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
-    assert "own-l is called with (own, received, distance) and does not fit: too many" in line
+    assert (
+        "own-l must accept the arguments (own, received, distance), but its signature does not match: too many"
+        in line
+    )
     assert code == 2
     line, code = run(text.replace("heard)", "heard, distance, heat)"), "--algorithm=dsgd")
     assert "heat of feature loss own-l has no default; write heat=VALUE" in line and code == 2
@@ -231,10 +247,13 @@ def test_a_file_that_has_changed_is_said_where_a_run_goes_on(run, tmp_path, caps
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        ("np.ones((2, 2))", "what builds topology own-g returns float64[2, 2]; it must return a"),
+        (
+            "np.ones((2, 2))",
+            "The builder of topology own-g returns float64[2, 2]; it must return a",
+        ),
         (
             "nx.cycle_graph(agents)",
-            "what builds topology own-g returns Graph; it must return a matrix",
+            "The builder of topology own-g returns Graph; it must return a matrix",
         ),
         (
             "0.5 * nx.to_numpy_array(nx.cycle_graph(agents))",
@@ -242,9 +261,9 @@ def test_a_file_that_has_changed_is_said_where_a_run_goes_on(run, tmp_path, caps
         ),
         (
             "np.full((agents, agents), np.nan)",
-            "what builds topology own-g returns nan; it must return",
+            "The builder of topology own-g returns nan; it must return",
         ),
-        ("[[1], [2, 3]]", "what builds topology own-g returns list; it must return a matrix"),
+        ("[[1], [2, 3]]", "The builder of topology own-g returns list; it must return a matrix"),
         ("nx.random_regular_graph(3, 5)", "mine.py, line 6, in own: NetworkXError: "),
     ],
 )
@@ -269,7 +288,9 @@ from ccl_jax.graphs import GRAPHS, Graph, make
 GRAPHS["own-g"] = Graph("own-g", "x", lambda: None)
 """
     line, code = run(text, "--algorithm=dsgd", "--topology=own-g")
-    assert "what builds topology own-g takes nothing; it must take the number of agents" in line
+    assert (
+        "The builder of topology own-g has no arguments; it must take the number of agents" in line
+    )
     assert code == 2
 
 
@@ -361,7 +382,7 @@ def test_an_edge_to_oneself_does_not_count(monkeypatch):
         ("raise KeyError", "mine.py, line 1: KeyError"),
         ("import nothing_of_this_name", "mine.py, line 1: ModuleNotFoundError: No module named"),
         ("\n\nint('twelve')", "mine.py, line 3: invalid literal for int()"),
-        ("raise SystemExit(0)", "mine.py ends the program; an extension registers what it has"),
+        ("raise SystemExit(0)", "mine.py exits when it is imported. Move its script code"),
     ],
 )
 def test_a_file(text, said, run):

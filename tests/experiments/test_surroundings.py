@@ -88,6 +88,6 @@ def test_a_disk_that_fills_up_while_metrics_are_written(tmp_path, capsys):
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert (code, capsys.readouterr().err) == (
         1,
-        f"error: {tmp_path} could not be written to (File too large); make room there, and the same "
-        "command with --resume goes on from the last checkpoint\n",
+        f"error: {tmp_path} could not be written to (File too large). Free some space, then add "
+        "--resume to continue from the last checkpoint.\n",
     )

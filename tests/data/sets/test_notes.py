@@ -109,7 +109,7 @@ def test_few_shades_of_sixteen_bits_are_noted(tmp_path):
     (note,) = datasets.load("folder", tmp_path, image_size=8).notes[1:2]
     assert note == (
         f"{tmp_path}: 4 of 4 images have more than 8 bits a pixel and are rounded to 8, with 65535 (of "
-        "floats 1) as white; the brightest pixel is 16 of 255, so that few shades are left."
+        "floats 1) as white; the brightest pixel is 16 of 255, so few intensity levels remain."
     )
 
 

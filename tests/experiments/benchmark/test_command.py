@@ -213,7 +213,7 @@ def test_ratios_are_taken_round_by_round():
     [
         ("--model=lenet6", "did you mean 'lenet5'"),
         ("--agents=0", "agents is 0; it must be at least 1"),
-        ("--devices=9", "9 devices were asked for"),
+        ("--devices=9", "9 devices were requested"),
         ("--devices=2", "3 agents cannot be divided evenly"),
         ("--dtype=float16", "float16"),
         ("--topology=rign", "ring"),

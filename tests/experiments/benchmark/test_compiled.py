@@ -152,7 +152,7 @@ def test_a_method_that_is_not_for_tpus_is_refused():
     class Chips(Plan):
         platform = "tpu"
 
-    with pytest.raises(ValueError, match="cga needs float64, which a TPU does not have"):
+    with pytest.raises(ValueError, match="cga needs float64, which TPUs do not support"):
         prepared("--algorithm=cga", plan=Chips(1))
 
 

@@ -187,6 +187,6 @@ def test_killing_processes_at_any_time_changes_no_record(write, tmp_path, reques
         what_was_computed(tmp_path / name / "mine-digits/runs.jsonl") for name in ("one", "many")
     )
     assert len(one) >= 8 and many == one
-    resumed = (tmp_path / "many" / "log").read_text().count("goes on after step")
+    resumed = (tmp_path / "many" / "log").read_text().count("Resuming ")
     print(f"{resumed} runs went on from a checkpoint after {kills} kills")
     assert resumed > 0 or kills < 20

@@ -333,7 +333,7 @@ def test_goes_on_after_an_interruption(whole, write, tmp_path, capsys, monkeypat
     error = capsys.readouterr().err
     assert "0 of 1 runs are in" in error and "Run the same command to continue." in error
     assert command.main(argv) == 0
-    assert "goes on after step" in capsys.readouterr().err
+    assert "Resuming " in capsys.readouterr().err
     (resumed,) = records.read(tmp_path / "results/mine-digits/runs.jsonl")
     straight = records.read(whole[1] / "mine-digits/runs.jsonl")[0]
     assert resumed["id"] == straight["id"] and resumed["rows"] == straight["rows"]

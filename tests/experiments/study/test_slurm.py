@@ -191,4 +191,4 @@ def test_so_does_a_comparison_of_several_seeds(tmp_path, monkeypatch, capsys):
     assert "data partition" not in capsys.readouterr().out  # That figure was not wanted.
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert tiny_main.main(argv) == 0
-    assert capsys.readouterr().err.count("has ended already") == 6
+    assert capsys.readouterr().err.count("has already finished") == 6
