@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax.extend import core
 
 from ccl_jax import lowering, models
-from ccl_jax.models.convolution import as_defined
+from ccl_jax.kernels.convolution import as_defined
 from ccl_jax.models.finetuning import FineTuned
 
 

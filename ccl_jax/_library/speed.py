@@ -6,7 +6,7 @@ from typing import Any
 import jax
 
 from ccl_jax import lowering
-from ccl_jax.models.replacement import with_own_convolutions
+from ccl_jax.kernels import with_own_convolutions
 
 
 def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:

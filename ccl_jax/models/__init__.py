@@ -25,6 +25,7 @@ from flax import linen as nn
 
 from ccl_jax import _plain_layers, trees
 from ccl_jax._plain_layers import plain_layers
+from ccl_jax.kernels import with_own_convolutions
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
 from ccl_jax.models import _nnx, hub
 from ccl_jax.models.convert import from_torch, to_torch
@@ -33,7 +34,6 @@ from ccl_jax.models.lenet import LeNet5
 from ccl_jax.models.mobilenet import MobileNetV2
 from ccl_jax.models.norm import NORMS
 from ccl_jax.models.pretrained import load_pretrained
-from ccl_jax.models.replacement import with_own_convolutions
 from ccl_jax.models.resnet import cifar_resnet, imagenet_resnet
 from ccl_jax.models.small_cnn import SmallCNN
 from ccl_jax.models.vgg import VGG11

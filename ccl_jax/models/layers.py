@@ -15,7 +15,7 @@ import numpy as np
 from flax import linen as nn
 
 from ccl_jax import _plain_layers, lowering
-from ccl_jax.models.convolution import convolve
+from ccl_jax.kernels import convolve
 
 uniform_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform", dtype=jnp.float32)
 he_normal_fan_out = nn.initializers.variance_scaling(2.0, "fan_out", "normal", dtype=jnp.float32)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from ccl_jax import lowering as lowerings
-from ccl_jax.models import convolution, cpu_convolution
+from ccl_jax.kernels import convolution, cpu_convolution
 
 AGENTS, NEIGHBOURS = 3, 2
 

@@ -6,8 +6,8 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from ccl_jax.models._rewriting import rewrite
-from ccl_jax.models.convolution import convolve
+from ccl_jax.kernels._rewriting import rewrite
+from ccl_jax.kernels.convolution import convolve
 
 # [batch, H, W, C] and [height, width, C, features], as JAX numbers them.
 _DIMENSIONS = jax.lax.ConvDimensionNumbers((0, 3, 1, 2), (3, 2, 0, 1), (0, 3, 1, 2))

@@ -9,7 +9,7 @@ at what JAX makes of derivatives, it is 2 to 70 times slower, most of all inside
 *   in the gradient by the kernel channels take the place of images, for a few images at a time; it is
     matrix products, too, if there are strides and many channels,
 *   a 1 x 1 kernel has one place, so all three are one matrix product,
-*   3 x 3 kernels of 16 channels or more take fewer products (`ccl_jax.models.winograd`),
+*   3 x 3 kernels of 16 channels or more take fewer products (`ccl_jax.kernels.winograd`),
 *   a depthwise convolution is a sum of products of shifted images.
 """
 
@@ -21,7 +21,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.models import winograd
+from ccl_jax.kernels import winograd
 
 DIMENSIONS = ("NHWC", "HWIO", "NHWC")
 

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ccl_jax.models import convolution, winograd
+from ccl_jax.kernels import convolution, winograd
 
 SAME, VALID = ((1, 1), (1, 1)), ((0, 0), (0, 0))
 

@@ -5,14 +5,14 @@ convolution, at which XLA is slow. So the convolution here has a batching rule o
 its two derivatives. What it does is chosen by `ccl_jax.lowering`:
 
 *   A single agent is not batched: it gets a convolution of its own, on CPUs that of
-    `ccl_jax.models.cpu_convolution`.
+    `ccl_jax.kernels.cpu_convolution`.
 *   Images that are batched and kernels that are not are more images. Those are the cross-features: one
     model, the images of several neighbours.
 *   On CPUs agents come one after another.
 *   On TPUs agents with few channels lie side by side in the channels, with a block-diagonal kernel.
 *   On GPUs it stays what JAX makes of it, but for kernel gradients (`_batched_kernel_gradient`).
 
-Models of users that call JAX's convolution get this one on CPUs (`ccl_jax.models.replacement`), and
+Models of users that call JAX's convolution get this one on CPUs (`ccl_jax.kernels.replacement`), and
 JAX's own batching elsewhere. `ccl_jax.models.plain_layers` turns all of this off.
 """
 
@@ -24,8 +24,8 @@ from collections.abc import Callable, Iterator, Sequence
 import jax
 
 from ccl_jax import _plain_layers, lowering
-from ccl_jax.models import cpu_convolution
-from ccl_jax.models.cpu_convolution import Window, plain
+from ccl_jax.kernels import cpu_convolution
+from ccl_jax.kernels.cpu_convolution import Window, plain
 
 Op = Callable[[jax.Array, jax.Array], jax.Array]
 
