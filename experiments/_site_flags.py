@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from absl import flags
 
-from ccl_jax.runs import _site_runs
+from ccl_jax.sites import _site_runs
 from experiments import cli
 
 # The help of the settings that `_site_runs` chooses.

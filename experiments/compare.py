@@ -26,9 +26,9 @@ from typing import Any, NamedTuple
 
 from absl import flags
 
-from ccl_jax import plots
+from ccl_jax import plots, sites
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import _resume, curves, sites, summary
+from ccl_jax.runs import _resume, curves, summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column

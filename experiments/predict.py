@@ -20,9 +20,9 @@ import jax
 import numpy as np
 from sklearn.metrics import confusion_matrix
 
-from ccl_jax import plots
+from ccl_jax import plots, sites
 from ccl_jax.models import finetuning
-from ccl_jax.runs import _arrays, run_data, sites
+from ccl_jax.runs import _arrays, run_data
 from ccl_jax.runs._intervals import accuracy_interval
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun

@@ -29,24 +29,16 @@ from typing import Any
 import jax
 from absl import flags
 
+from ccl_jax import sites
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import certificates, hosts, parallel, watch
 from ccl_jax.models import pretrained
-from ccl_jax.runs import (
-    _resume,
-    _site_images,
-    _site_runs,
-    console,
-    preparation,
-    signals,
-    sites,
-    sweep,
-    trainer,
-)
+from ccl_jax.runs import _resume, console, preparation, signals, sweep, trainer
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.summary import seeds_table
+from ccl_jax.sites import _site_images, _site_runs
 from ccl_jax.training.divergence import Diverged
 from experiments import _saved_flags, _site_flags, cli, commands
 

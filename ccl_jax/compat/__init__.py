@@ -104,6 +104,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     ),
     "ccl_jax.runs.seeds": ("ccl_jax.runs.sweep", "ccl_jax.runs.trainer"),
     "ccl_jax.runs.settings": ("ccl_jax.settings",),
+    "ccl_jax.runs.sites": ("ccl_jax.sites",),
     "ccl_jax.runs.tensorboard": ("ccl_jax.compat.functions",),
     "ccl_jax.runs.terminal": ("ccl_jax.runs.console",),
     "ccl_jax.schedules": ("ccl_jax.training.schedules",),

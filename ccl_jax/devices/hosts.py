@@ -4,7 +4,7 @@ Every process runs the same program on its own part of the agents (`ccl_jax.devi
 have to agree on, such as when to stop, they tell each other here. With one process all of it is free.
 
 The first process writes files, and the others read them: the run directory must be one that all see.
-Where each process is a site with data of its own (`ccl_jax.runs.sites`), each writes its own.
+Where each process is a site with data of its own (`ccl_jax.sites`), each writes its own.
 """
 
 import contextlib

@@ -8,8 +8,7 @@ import numpy as np
 
 from ccl_jax.data import _splits
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.runs import _site_images
-from ccl_jax.runs.sites import Sites
+from ccl_jax.sites import Sites, _site_images
 
 FOLDS = 5
 NEVER_TESTED = -1

@@ -12,13 +12,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms
+from ccl_jax import algorithms, sites
 from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
-from ccl_jax.runs import _site_runs, preparation, run_data, sites, trainer
+from ccl_jax.runs import preparation, run_data, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
+from ccl_jax.sites import _site_runs
 from ccl_jax.training import TrainState, evaluation
 from ccl_jax.training.divergence import Diverged
 from experiments.site_report._images import Images

@@ -25,13 +25,13 @@ from ccl_jax import launcher, plots
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import _progress, _site_images, _site_runs, console, preparation, signals, trainer
+from ccl_jax.runs import _progress, console, preparation, signals, trainer
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
-from ccl_jax.runs.sites import Sites
+from ccl_jax.sites import Sites, _site_images, _site_runs
 from experiments import _saved_flags, _site_flags, cli, commands
 from experiments.site_report import _csv, _figure, _predictions, _results, _text
 from experiments.site_report._images import Images

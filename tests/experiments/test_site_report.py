@@ -13,8 +13,9 @@ from PIL import Image
 from sklearn import metrics
 
 from ccl_jax.models import load_pretrained
-from ccl_jax.runs import _progress, _site_images, _site_runs, activations
+from ccl_jax.runs import _progress, activations
 from ccl_jax.runs.loading import load_run
+from ccl_jax.sites import _site_images, _site_runs
 from experiments import cli, predict, site, solar
 from experiments.site_report import _images, _results, _text, _training, command
 from tests.support import digits_of_sites, site_photos

@@ -5,8 +5,8 @@ import json
 import numpy as np
 from PIL import Image
 
+from ccl_jax import sites
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.runs import sites
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.run_data import first_set
 from experiments import shown

@@ -8,8 +8,9 @@ import pytest
 from ccl_jax.data import _splits, datasets
 from ccl_jax.data.dataset import hold_out
 from ccl_jax.data.sets._sites import Layout, find_sites
-from ccl_jax.runs import _site_classes, run_data
+from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
+from ccl_jax.sites import _site_classes
 from tests.support import site_photos
 
 PATIENTS = [(f"P{k // 5}", ("red", "blue")[k // 5 % 2]) for k in range(60)]

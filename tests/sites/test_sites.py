@@ -9,8 +9,9 @@ import time
 import numpy as np
 import pytest
 
+from ccl_jax import sites
 from ccl_jax.devices import hosts
-from ccl_jax.runs import run_data, sites
+from ccl_jax.runs import run_data
 from experiments import site
 from tests.devices.test_hosts import free_port, start
 from tests.support import digits_of_sites

@@ -26,12 +26,13 @@ from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
-from ccl_jax.runs import _site_classes, _site_images, provenance, run_data
+from ccl_jax.runs import provenance, run_data
 from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import text_table
+from ccl_jax.sites import _site_classes, _site_images
 from ccl_jax.training import evaluation, metrics
 from ccl_jax.version import __version__
 

@@ -7,13 +7,13 @@ on the same split.
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from ccl_jax import algorithms
+from ccl_jax import algorithms, sites
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import own_images, preparation, sites
+from ccl_jax.runs import own_images, preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.settings import AUTO
