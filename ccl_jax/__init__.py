@@ -28,6 +28,7 @@ from ccl_jax import (
     compat,
     data,
     devices,
+    fine_tuning,  # noqa: F401 (registers itself with the trainer)
     graphs,
     launcher,
     losses,

@@ -31,10 +31,10 @@ import safetensors.numpy
 from flax import traverse_util
 
 import ccl_jax
+from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub, to_torch
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.names import look_up
-from ccl_jax.runs import fine_tuning
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import plain
@@ -190,7 +190,7 @@ def _write_pretrained(path: Path, arrays: Arrays, run: LoadedRun) -> None:
 
 
 def _library(run: LoadedRun) -> str:
-    return fine_tuning.library(run.config, run.dataset.num_classes)
+    return backbones.library(run.config, run.dataset.num_classes)
 
 
 def _write_onnx(path: Path, arrays: Arrays, run: LoadedRun) -> None:

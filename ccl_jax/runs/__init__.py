@@ -1,6 +1,5 @@
 """Runs: from settings to a trained model and the directory that tells of it."""
 
-from ccl_jax.runs import _fine_tuning_kind  # noqa: F401 (registers itself)
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.loading import LoadedRun, load_run

@@ -35,7 +35,8 @@ from typing import Any
 import jax
 
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.runs import fine_tuning, formats, preparation, run_data, trainer
+from ccl_jax.fine_tuning import backbones
+from ccl_jax.runs import formats, preparation, run_data, trainer
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.training.loop import Diverged
@@ -103,7 +104,7 @@ def of(directory: RunDirectory, config: Config) -> Record:
     cost = wall_clock.cost(
         config.replace(batch_size=directory.settings()["batch_size"]),
         dataset.num_classes,
-        *fine_tuning.computed(config, dataset),
+        *backbones.computed(config, dataset),
     )
     split = directory.read_json("partition.json")
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}

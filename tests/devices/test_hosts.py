@@ -22,9 +22,9 @@ import pytest
 from ccl_jax import algorithms
 from ccl_jax.data import dataset, feeds, partition
 from ccl_jax.devices import hosts, parallel
+from ccl_jax.fine_tuning.backbones import Activations
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.fine_tuning import Activations
 from tests.devices.test_parallel import SUITABLE
 from tests.support import digits_of_sites, tiny_main
 

@@ -12,8 +12,9 @@ import pytest
 from PIL import Image
 from sklearn import metrics
 
+from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
-from ccl_jax.runs import _progress, activations
+from ccl_jax.runs import _progress
 from ccl_jax.runs.loading import load_run
 from ccl_jax.sites import _site_images, _site_runs
 from experiments import cli, predict, site, solar

@@ -14,10 +14,10 @@ from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
+from ccl_jax.fine_tuning import activations
 from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
-from ccl_jax.runs import activations
 from ccl_jax.runs._model_kinds import Seen
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.run_data import Data

@@ -7,8 +7,8 @@ import pytest
 from flax import linen as nn
 
 from ccl_jax import Config
+from ccl_jax.fine_tuning import activations
 from ccl_jax.models.pretrained import Checkpoint
-from ccl_jax.runs import activations
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (6, 2, 2, 3), np.uint8)
 

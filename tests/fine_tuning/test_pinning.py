@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 import ccl_jax
+from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import _checkpoint_files, hub, pretrained
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs import fine_tuning, preparation, provenance
+from ccl_jax.runs import preparation, provenance
 from tests.models.test_checkpoint_forms import update
 from tests.support import saved_run
 from tests.support.tiny import drawn
@@ -96,9 +97,9 @@ def test_the_hub_is_asked_once_and_weights_are_read_once(upload, monkeypatch):
         return download(repository, file, revision=revision, local_files_only=True)
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", recorded)
-    fine_tuning._load_once.cache_clear()
+    backbones._load_once.cache_clear()
     for _ in range(3):
-        fine_tuning.make_model(CONFIG.replace(model="hub:owner/model"), 10)
+        backbones.make_model(CONFIG.replace(model="hub:owner/model"), 10)
     assert requests.count(("config.json", None, False)) == 1
     assert [file for file, *_ in requests].count("model.safetensors") == 1
 
@@ -163,7 +164,7 @@ def test_an_earlier_run_keeps_the_normalisation_that_it_was_trained_with(tmp_pat
 
 
 def first_token(model):
-    fine_tuned = fine_tuning.make_model(CONFIG.replace(model=model), 10)
+    fine_tuned = backbones.make_model(CONFIG.replace(model=model), 10)
     return fine_tuned.frozen["params"]["embed"]["cls_token"]
 
 

@@ -5,9 +5,10 @@ from typing import Any
 
 from ccl_jax.data.augment import Augmentation
 from ccl_jax.data.feeds import Feed
+from ccl_jax.fine_tuning import _pinning, backbones
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.models.finetuning import Model
-from ccl_jax.runs import _model_kinds, _pinning, fine_tuning
+from ccl_jax.runs import _model_kinds
 from ccl_jax.runs._model_kinds import ModelKind, Seen
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -26,16 +27,16 @@ class FineTuning(ModelKind):
         return _pinning.pin(config)
 
     def make(self, config: Config, num_classes: int) -> Model:
-        return fine_tuning.make_model(config, num_classes)
+        return backbones.make_model(config, num_classes)
 
     def adapt_data(self, model: Model, data: Data) -> Data:
-        return fine_tuning.keep_pixels(model, data)
+        return backbones.keep_pixels(model, data)
 
     def checksum(self, config: Config, num_classes: int) -> str | None:
-        return fine_tuning.checksum(config, num_classes)
+        return backbones.checksum(config, num_classes)
 
     def identity(self, config: Config, num_classes: int) -> dict[str, str]:
-        return fine_tuning.identity(config, num_classes)
+        return backbones.identity(config, num_classes)
 
     def is_compared_by_content(self, config: Config, directory: RunDirectory) -> bool:
         return _pinning.is_compared_by_content(config, directory)
@@ -55,21 +56,21 @@ class FineTuning(ModelKind):
         _pinning.check_unchanged(directory, identity)
 
     def see(self, config: Config, model: Model, data: Data) -> Seen:
-        return fine_tuning.see(config, model, data)
+        return backbones.see(config, model, data)
 
     def initial_params(self, config: Config, seen: Seen, data: Data) -> PyTree | None:
-        return fine_tuning.start(config, seen, data)
+        return backbones.start(config, seen, data)
 
     def start_bytes(self, config: Config, seen: Seen, data: Data) -> int:
-        return fine_tuning.start_bytes(config, seen.model, data)
+        return backbones.start_bytes(config, seen.model, data)
 
     def augmentation(self, seen: Seen, of_images: Augmentation) -> Augmentation:
-        if isinstance(seen.dataset, fine_tuning.Activations):
+        if isinstance(seen.dataset, backbones.Activations):
             return seen.dataset.augment
         return of_images
 
     def wrap_feed(self, feed: Feed, seen: Seen) -> Feed:
-        return fine_tuning.Beside(feed, seen.model.frozen)
+        return backbones.Beside(feed, seen.model.frozen)
 
     def step_arguments(self, constants: PyTree) -> tuple[PyTree, ...]:
         return constants[-1:]

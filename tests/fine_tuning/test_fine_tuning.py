@@ -14,10 +14,10 @@ from PIL import Image
 import ccl_jax
 from ccl_jax import Config
 from ccl_jax.data import datasets
+from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs import fine_tuning
 from ccl_jax.runs.preparation import check_settings, prepare
 from ccl_jax.runs.trainer import notes
 from experiments import cli, solar
@@ -101,7 +101,7 @@ def test_training_is_the_same_on_images_and_on_what_frozen_layers_make_of_them(
         return [json.loads(row)["cross_entropy"] for row in rows]
 
     kept = curve("kept")
-    monkeypatch.setattr(fine_tuning, "MOST_BYTES", 0)
+    monkeypatch.setattr(backbones, "MOST_BYTES", 0)
     np.testing.assert_allclose(kept, curve("images"), rtol=1e-4)
 
 

@@ -1,7 +1,7 @@
 """Ties a run to one pretrained checkpoint: records it, finds it again and detects changes.
 
 A run stores `model` as `hub:/ABSOLUTE/FOLDER` or `hub:OWNER/NAME@COMMIT`, and the checkpoint's
-`fine_tuning.identity` as `made_with.pretrained`. Runs of earlier releases have the name as it was typed
+`backbones.identity` as `made_with.pretrained`. Runs of earlier releases have the name as it was typed
 and only a checksum of the weights.
 """
 
@@ -9,8 +9,8 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
 
+from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import finetuning, hub
-from ccl_jax.runs import fine_tuning
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 
@@ -53,7 +53,7 @@ def pin_for_resume(config: Config, directory: RunDirectory) -> Config:
     if config.model in (directory.settings()["model"], repository):
         return pin(config.replace(model=recorded))
     config = pin(config)
-    if config.model != recorded and (changes := _changes(directory, fine_tuning.identity(config))):
+    if config.model != recorded and (changes := _changes(directory, backbones.identity(config))):
         raise ValueError(
             f"{directory.path} was started with --model={recorded}, and {config.model} is another "
             f"checkpoint ({_listed(changes)}). Pass the original model, or another --workdir."

@@ -1,0 +1,8 @@
+"""Fine-tuning of pretrained models in a run.
+
+The trainer does not import this package. Importing it registers a `ModelKind`, which the trainer uses
+for every model name with a source, such as "hub:NAME". The architectures and the readers of their
+checkpoints are in `ccl_jax.models`.
+"""
+
+from ccl_jax.fine_tuning import _kind  # noqa: F401 (registers itself)
