@@ -65,7 +65,8 @@ def convolve(
     Returns:
         [batch, H', W', features].
     """
-    window = Window(tuple(strides), tuple(tuple(side) for side in padding), groups)
+    (top, bottom), (left, right) = padding
+    window = Window((strides[0], strides[1]), ((top, bottom), (left, right)), groups)
     if _plain_layers.is_enabled():
         return plain(window, images, kernel)
     platform = None if _AS_DEFINED.get() else lowering.platform()
@@ -85,9 +86,9 @@ def _with_derivatives(
 
     JAX remembers what it has traced of a function, so there is one for each platform.
     """
-    forward = functools.partial(plain, window)
-    by_image = functools.partial(_image_gradient, window, image)
-    by_kernel = functools.partial(_kernel_gradient, window, size)
+    forward: Op = functools.partial(plain, window)
+    by_image: Op = functools.partial(_image_gradient, window, image)
+    by_kernel: Op = functools.partial(_kernel_gradient, window, size)
     own = (forward, by_image, by_kernel)
     if platform == "cpu":
         own = (
@@ -150,7 +151,7 @@ def _batched_kernel_gradient(
 def _over_agents(
     op: Op,
     folded: Callable[..., tuple[jax.Array, int]],
-    channels: Callable[[tuple[int, ...], tuple[int, ...]], tuple[int, int]],
+    channels: Callable[[tuple[int, ...], tuple[int, ...]], tuple[int, ...]],
     *,
     side_by_side: bool,
     batched: Op | None = None,
