@@ -26,7 +26,9 @@ RUNS = {
     # Two agents each, and a classifier that is fitted by sums over sites.
     "fine-tuned": (
         *("--algorithm=qg-dsgdm-n", *CCL, "--agents=2", "--final_merge"),
-        *("--train=last:1", "--model=hub:NETWORK"),
+        # The momentum is a difference of parameters over the learning rate, so the small default rate
+        # of fine-tuning would magnify their rounding errors.
+        *("--train=last:1", "--model=hub:NETWORK", "--lr=0.05"),
     ),
 }
 
