@@ -84,7 +84,9 @@ def export(
             batch_stats=variables.get("batch_stats", {}),
         )
     else:
-        arrays = traverse_util.flatten_dict(variables, sep="/")
+        # The paths of an NNX model contain list indices.
+        by_path = traverse_util.flatten_dict(variables)
+        arrays = {"/".join(map(str, keys)): x for keys, x in by_path.items()}
     # In the order of rows: safetensors writes the memory as it lies.
     arrays = {name: np.array(x, order="C") for name, x in jax.device_get(arrays).items()}
     path = path or run.directory / "export" / f"{whose}{format_.ending}"

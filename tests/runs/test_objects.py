@@ -17,7 +17,7 @@ import ccl_jax
 from ccl_jax import Config, models
 from ccl_jax.data import datasets
 from ccl_jax.runs import _arrays, _objects
-from experiments import predict
+from experiments import export, predict
 
 CONFIG = Config(agents=2, partition="iid", epochs=2, devices=1, quiet=True, figures=False)
 VECTORS = np.random.default_rng(0).normal(size=(160, 4))
@@ -129,6 +129,9 @@ def test_a_registered_nnx_class_trains_and_predict_asks_for_images(capsys):
     assert predict.main(["predict", "--run=run", "--images=new.npz"]) == 0
     classes = [line.split(",")[1] for line in capsys.readouterr().out.splitlines()[1:]]
     assert classes == list(map(str, result.predict(PIXELS[:5]).argmax(-1).tolist()))
+    assert export.main(["export", "--run=run", "--format=npz"]) == 0
+    with np.load("run/export/consensus.npz") as exported:
+        assert exported["params/layers/layers/0/kernel"].shape == (4, 6)
 
     # A run of an earlier release has the default dataset in its settings.
     stored = json.loads(Path("run/config.json").read_text())
