@@ -2,6 +2,7 @@
 
 import collections
 import math
+import re
 import textwrap
 from collections.abc import Sequence
 
@@ -62,12 +63,13 @@ def inventory(images: Images) -> str:
 def method(config: Config, images: Images, seeds: int) -> str:
     """Describes the model, the training and the test images."""
     size = images.pixels.shape[1]
+    name = re.sub(r"(@[0-9a-f]{7})[0-9a-f]{33}$", r"\1", config.model)  # A short commit hash.
     if ":" not in config.model:
         model = f"{config.model}, trained from scratch"
     elif config.train == "head":
-        model = f"a linear classifier on {config.model}"
+        model = f"a linear classifier on {name}"
     else:
-        model = f"{config.model}, fine-tuned with --train={config.train}"
+        model = f"{name}, fine-tuned with --train={config.train}"
     sentences = [f"Model: {model}, at {size} x {size} pixels."]
     if config.class_weights:
         sentences.append(f"Class weights: {config.class_weights}.")

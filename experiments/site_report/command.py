@@ -164,7 +164,7 @@ def _predict(
     total = len(seeds) * _predictions.count_models(images)
     shown = _shows_progress(run.config)
     if shown:
-        print(f"Training {total} models", file=sys.stderr)
+        print(f"Models to train: {total}", file=sys.stderr)
     by_seed = []
     with _progress.counting(total, "model", shown) as advance:
         for seed in seeds:

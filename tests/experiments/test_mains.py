@@ -310,7 +310,8 @@ def test_fmnist_trains_from_the_original_files(fashion, tmp_path, capsys):
     out, err = capsys.readouterr()
     assert (code, err) == (
         0,
-        "note: fmnist: found 400 training and 60 test images, but the published dataset has 60,000 training "
+        "note: fmnist: found 400 training and 60 test images, but the published "
+        "dataset has 60,000 training "
         "and 10,000 test images. This copy is a subset, incomplete or another version.\n",
     )
     assert f"run directory: {workdir}" in out

@@ -83,13 +83,15 @@ def run(tmp_path, capsys, registries):
         (
             "lambda p, s, t: (p, s, None)",
             "base.update",
-            "communicate of own-m must accept the arguments (params, state, talk, lr), but its signature does not match: too many",
+            "communicate of own-m must accept the arguments (params, state, talk, "
+            "lr), but its signature does not match: too many",
         ),
         ("base.communicate", "3", "update of own-m is 3; it must be a function"),
         (
             "lambda p, s, t, lr: (p, s, p)",
             "base.update",
-            "communicate of the method returns dict as models. It must return the message from talk.send",
+            "communicate of the method returns dict as models. It must return the "
+            "message from talk.send",
         ),
         (
             "lambda p, s, t, lr: (t.send('params', p), s, None)",
@@ -206,8 +208,8 @@ def test_what_a_loss_is_given(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "0.0").replace(", distance)", ")")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
     assert (
-        "own-l must accept the arguments (own, received, distance), but its signature does not match: too many"
-        in line
+        "own-l must accept the arguments (own, received, distance), but its "
+        "signature does not match: too many" in line
     )
     assert code == 2
     line, code = run(text.replace("heard)", "heard, distance, heat)"), "--algorithm=dsgd")
