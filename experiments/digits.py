@@ -2,8 +2,8 @@
 
     python -m experiments.digits
 
-compares DSGDm-N, QG-DSGDm-N and CCL on a ring of 8 agents with heterogeneous data. --algorithm
-runs a single method; --dataset=folder trains on your own images, in folders DIR/<class>/:
+This compares DSGDm-N, QG-DSGDm-N and CCL on a ring of 8 agents with heterogeneous data. --algorithm
+runs a single method, and --dataset=folder trains on your own images in folders DIR/<class>/:
 
     python -m experiments.digits --algorithm=qg-dsgdm-n --lambda_m=0.1 --lambda_d=0.1
     python -m experiments.digits --dataset=folder --data_dir=DIR

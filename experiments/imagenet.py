@@ -1,9 +1,9 @@
-"""Trains decentralized agents on ImageNet, decoded during training.
+"""Trains decentralized agents on ImageNet, decoding the images during training.
 
     python -m experiments.imagenet --data_dir=DIR --alpha=0.1 --lambda_m=0.1 --lambda_d=0.1
 
-DIR has train/<class>/ and val/<class>/, or the set as `experiments.prepare` makes it. metrics.jsonl
-has images_per_second beside seconds_per_step, to choose the number of --workers.
+DIR contains train/<class>/ and val/<class>/, or the files written by `experiments.prepare`. To choose
+the number of --workers, compare images_per_second and seconds_per_step in metrics.jsonl.
 """
 
 import sys

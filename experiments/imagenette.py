@@ -3,9 +3,9 @@
     python -m experiments.imagenette --topology=ring --alpha=0.1 --lambda_m=0.1 --lambda_d=0.1
     python -m experiments.imagenette --dataset=imagenette-full --model=resnet18
 
-The first trains on images of 32x32 pixels in memory, the second on 224x224, decoded in training.
---data_dir is the folder imagenette2 (or its 320 or 160 pixel version), the folder that has it, or
-that of `experiments.prepare`.
+The first command trains on 32x32 images held in memory. The second trains on 224x224 images, which
+are decoded during training. --data_dir is the folder imagenette2 (or its 320 or 160 pixel version),
+its parent folder, or a folder written by `experiments.prepare`.
 """
 
 import sys

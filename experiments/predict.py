@@ -177,9 +177,10 @@ def draw(
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
-    values = trained.define(f"{trained.CONSENSUS} or a number")
+    values = trained.define(f"{trained.CONSENSUS} (the mean of all agents) or an agent's number")
     values.define_texts(
-        images="image, folder of images, folder with one folder per class, .npz, or table",
+        images="images to classify: an image, a folder of images, a folder with one subfolder per "
+        "class, a .npz file or a table; default: the run's test set",
         output="CSV file to write; figures are saved in the same folder",
         data_dir="dataset directory, if the data have moved",
     )

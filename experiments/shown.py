@@ -78,17 +78,28 @@ class Shown:
         except (OSError, ValueError) as error:
             self.left_out[index] = f"{self.names[index]} {error}"
             if len(self.left_out) > self._most_left_out:
-                raise ValueError(f"{self.left_out[index]}; mend or remove it") from error
+                raise ValueError(
+                    f"{self.left_out[index]}. Replace or remove this image."
+                ) from error
             return np.zeros((*self._size, channels), np.uint8)
         if pixels.shape[2] != channels and {pixels.shape[2], channels} != {1, 3}:
-            raise ValueError(f"images have {pixels.shape[2]} channels, those of the run {channels}")
+            raise ValueError(
+                f"The images have {pixels.shape[2]} channels, but the model expects {channels}. "
+                "Convert them to the channels of the training images."
+            )
         if pixels.shape[:2] != self._size:
             size = " x ".join(map(str, self._size))
-            what = f"were resized to {size} pixels (the shorter side; the longer is cropped)"
+            what = (
+                f"were resized to {size} pixels (scaled by the shorter side, then centre-cropped)"
+            )
             self._changed[what].add(index)
             pixels = augment.centre_crop(_square(pixels, facts), self._size)
         if (pixels == pixels[..., :1]).all() != (channels == 1):
-            self._changed["were made grey" if channels == 1 else "have no colour"].add(index)
+            if channels == 1:
+                what = "were converted to greyscale"
+            else:
+                what = "are greyscale, but the model was trained on colour images"
+            self._changed[what].add(index)
         if channels == 1 < pixels.shape[2]:
             grey = (pixels @ np.array(Preprocessing.of(facts).grey_weights))[..., None]
             whole = pixels.dtype == np.uint8
@@ -105,11 +116,13 @@ class Shown:
         if self.left_out:
             named = [text for _, text in sorted(self.left_out.items())]
             which = "; ".join(named[:3]) + ("; ..." if len(named) > 3 else "")
-            notes.append(f"{len(named)} of {number} images are left out: {which}")
+            notes.append(f"{len(named)} of {number} images were skipped: {which}")
         if self._are_own:
             notes += [f"{len(k)} of {number} images {what}" for what, k in self._changed.items()]
         if self._white != self._facts.scale:
-            notes.append(f"pixels were scaled to the run's range, 0 to {self._facts.scale:g}")
+            notes.append(
+                f"pixel values were scaled to the training range, 0 to {self._facts.scale:g}"
+            )
         return notes
 
 
@@ -117,8 +130,8 @@ def test_set(dataset: Dataset | StreamedDataset, facts: DatasetInfo, max_unreada
     """A dataset's test images; its classes must be those of the run."""
     if published.names_like(dataset, facts.class_names) != facts.class_names:
         raise ValueError(
-            f"the test set has the classes {_listed(dataset.class_names)}, the run was trained on "
-            f"{_listed(facts.class_names)}; give the data that it was trained on as --data_dir"
+            f"The test set has the classes {_listed(dataset.class_names)}, but the run was trained on "
+            f"{_listed(facts.class_names)}. Pass the run's original dataset as --data_dir."
         )
     if isinstance(dataset, StreamedDataset):
         store = dataset.test
@@ -149,7 +162,8 @@ def given(path: Path, facts: DatasetInfo, label_column: str | None = None) -> Sh
 def _read_given(path: Path, facts: DatasetInfo, label_column: str | None) -> Shown:
     if not path.exists():
         raise ValueError(
-            f"{path}: does not exist; give a folder of images, an image, a .npz or a table"
+            f"{path} does not exist. Set --images to a folder of images, an image, a .npz file or a "
+            "table."
         )
     if path.suffix.lower() == ".npz" and path.is_file():
         return _of_arrays(path, npz.read_images(path), facts)
@@ -163,8 +177,8 @@ def _read_given(path: Path, facts: DatasetInfo, label_column: str | None) -> Sho
         names, labels = [path.name], None
     else:
         raise ValueError(
-            f"{path}: is not a folder of images, an image, a .npz or a table; save a photo of another "
-            "format, such as .heic, as .jpg"
+            f"{path} is not a folder of images, an image, a .npz file or a table. Convert photographs "
+            "in unsupported formats, such as .heic, to .jpg."
         )
     pixels = lambda k: images.decode(store.read(k))
     return Shown(names, labels if known else None, pixels, facts, known=notes)
@@ -176,14 +190,17 @@ def _of_arrays(path: Path, read: arrays.Shown, facts: DatasetInfo) -> Shown:
         labels = _as_classes(path, labels, class_names, facts)
     if found.min() < 0 or found.max() > facts.scale:
         raise ValueError(
-            f"{path}: has pixels from {found.min():g} to {found.max():g}; those of the run go from 0 to "
-            f"{facts.scale:g} and are normalised by it: bring them there"
+            f"{path} has pixel values from {found.min():g} to {found.max():g}, but the model expects 0 "
+            f"to {facts.scale:g}. Rescale them to that range; normalisation is applied automatically."
         )
     notes = []
     if found.dtype != np.uint8 and found.max() <= 1 < facts.scale:
         found = found * np.float32(facts.scale)  # Fractions of white, as training reads them.
     elif found.max() <= 1 < facts.scale:
-        notes.append(f"the brightest pixel is {found.max():g} of {facts.scale:g}")
+        notes.append(
+            f"the largest pixel value is {found.max():g}, but the model expects values from 0 to "
+            f"{facts.scale:g}; check the scale of the images"
+        )
     return Shown(range(len(found)), labels, found.__getitem__, facts, facts.scale, notes)
 
 
@@ -202,8 +219,8 @@ def _as_classes(
     called = {k: names[k] if k < len(names) else str(k) for k in occurring}
     if others := [name for name in called.values() if name not in own]:
         raise ValueError(
-            f"{path}: has the classes {_listed(others)}, the run was trained on {_listed(own)}; give "
-            "images of those, or leave out the labels"
+            f"{path} has the classes {_listed(others)}, but the run was trained on {_listed(own)}. "
+            "Use only the run's classes, or remove the labels from the file."
         )
     return np.array([own.index(called[k]) for k in labels.tolist()], np.int32)
 

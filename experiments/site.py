@@ -1,4 +1,4 @@
-"""Trains together with other sites, each on its own images, which never leave it.
+"""Trains a model together with other sites, without sharing any images.
 
 Start this command at every site, with the same settings and its own --process_id and --data_dir:
 
@@ -11,7 +11,9 @@ a site column:
     python -m experiments.site --simulate=DIR
 
 The default model is a linear classifier on a pretrained DINOv2 backbone. With --model=resnet8, or
-with CCL's weights, a model is trained from scratch. --agents is the number of agents per site.
+with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the number of agents
+per site.
+
 experiments.site_report tells whether training together pays off, with the same defaults and split.
 docs/sites.md has an example, and lists what other sites can learn.
 """

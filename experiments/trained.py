@@ -13,20 +13,20 @@ CONSENSUS, ALL = "consensus", "all"
 def define(whose: str) -> FlagValues:
     """The flags that both have; `whose` says what `--agent` may be."""
     values = FlagValues().define_texts(run="run directory")
-    text = "checkpoint: last, best (consensus accuracy) or a step"
+    text = "checkpoint to load: last, best (highest consensus accuracy) or a step number"
     flags.DEFINE_string("checkpoint", "last", text, flag_values=values)
-    flags.DEFINE_string("agent", CONSENSUS, f"whose model: {whose}", flag_values=values)
+    flags.DEFINE_string("agent", CONSENSUS, f"model to use: {whose}", flag_values=values)
     return values
 
 
 def load(values: FlagValues) -> LoadedRun:
     """The run that the flags name; ValueError if there is none, or it cannot be loaded."""
     if values.run is None:
-        raise ValueError("give --run=DIR, the directory of a run; --help tells more")
+        raise ValueError("--run is required. Pass the directory of a training run as --run=DIR.")
     if Path(values.run, "record.json").exists() and not Path(values.run, "checkpoints").exists():
         raise ValueError(
-            f"{values.run} is of a study, which keeps no models; train one with the settings in its "
-            "config.json"
+            f"{values.run} belongs to a study, and studies do not save models. Train a new run with "
+            "the settings in its config.json."
         )
     return load_run(values.run, values.checkpoint)
 
@@ -37,7 +37,7 @@ def agent(values: FlagValues, run: LoadedRun) -> int | None:
         return None
     if not values.agent.isdecimal() or int(values.agent) >= run.config.agents:
         raise ValueError(
-            f"agent is {values.agent!r}; give {CONSENSUS} or 0 to {run.config.agents - 1}, an agent of "
-            f"{run.directory}"
+            f"--agent={values.agent} is not an agent of {run.directory}. Pass {CONSENSUS} or a number "
+            f"from 0 to {run.config.agents - 1}."
         )
     return int(values.agent)

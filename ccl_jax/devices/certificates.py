@@ -64,24 +64,25 @@ def read(folder: Path) -> Certificates:
     """
     if "mtls_cert_file" not in inspect.signature(jax.distributed.initialize).parameters:
         raise ValueError(
-            f"JAX {jax.__version__} does not support certificates; install JAX 0.11.2 or later at all "
-            "sites (Python 3.12 or later), or leave out --certificates"
+            f"JAX {jax.__version__} does not support certificates. Install JAX 0.11.2 or later at all "
+            "sites (it requires Python 3.12 or later), or remove --certificates."
         )
     found = Certificates(*(folder / f"{name}.pem" for name in Certificates._fields))
     if missing := [file.name for file in found if not file.is_file()]:
         raise ValueError(
-            f"{folder} has no {', '.join(missing)}; give a folder with cert.pem, key.pem and ca.pem as "
-            "--certificates"
+            f"{folder} does not contain {', '.join(missing)}. Set --certificates to a folder with "
+            "cert.pem, key.pem and ca.pem."
         )
     try:
         names = _own_names(found)
     except (ssl.SSLError, OSError) as error:
         raise ValueError(
-            f"the certificates in {folder} cannot be used: {_reason(error)}"
+            f"The certificates in {folder} cannot be used: {_reason(error)}. Check that cert.pem is "
+            "valid, matches key.pem and is signed by ca.pem."
         ) from error
     if not any(name.startswith(URI) for name in names):
         raise ValueError(
-            f"{found.cert} is not a certificate for sites; make one with subjectAltName=URI:{URI}NAME"
+            f"{found.cert} is not a site certificate. Create one with subjectAltName=URI:{URI}NAME."
         )
     return found
 
@@ -120,10 +121,10 @@ def meet(coordinator: str, certificates: Certificates | None) -> None:
             refusals.append(why)
         time.sleep(1)
     if certificates is None:
-        raise ValueError("their coordinator expects certificates; give --certificates")
+        raise ValueError("The coordinator requires a certificate. Pass --certificates=FOLDER.")
     raise ValueError(
-        f"their coordinator and this site refuse each other's certificates ({refusals[-1]}); start all "
-        "sites with --certificates, of one authority"
+        f"The TLS handshake with the coordinator failed ({refusals[-1]}). Start all sites with "
+        "--certificates, using certificates signed by the same authority."
     )
 
 

@@ -38,8 +38,8 @@ def check_jax() -> None:
     for name, bad in _CANNOT_TRAIN.items():
         if (value := getattr(jax.config, name, None)) in bad:
             raise ValueError(
-                f"{name} is {value}, with which JAX cannot train here; unset {name.upper()} in the "
-                f'environment, or call jax.config.update("{name}", {bad[value]!r})'
+                f"Training does not support {name}={value}. Unset the environment variable "
+                f'{name.upper()}, or call jax.config.update("{name}", {bad[value]!r}).'
             )
 
 
@@ -51,9 +51,9 @@ def check_fork() -> None:
     """
     if _jax_started_in not in (None, os.getpid()):
         raise ValueError(
-            "this process was forked after JAX had started, so JAX would hang here; start it with "
-            'multiprocessing.get_context("spawn").Process, or give that context to '
-            "ProcessPoolExecutor as mp_context"
+            "This process was forked after JAX had started, so JAX would deadlock. Start it with "
+            'multiprocessing.get_context("spawn").Process, or pass that context to '
+            "ProcessPoolExecutor as mp_context."
         )
 
 
@@ -182,8 +182,8 @@ def _usable(folder: str) -> bool:
 def _warn(folder: str, reason: str | None) -> None:
     """Says it once: there may be many programs, and many runs."""
     print(
-        f"warning: compiled programs cannot be kept in {folder} ({reason}), so later runs compile them "
-        "anew; choose another folder by --compile_cache",
+        f"warning: The compilation cache in {folder} cannot be written ({reason}), so later runs will "
+        "recompile. Set --compile_cache to another folder.",
         file=sys.stderr,
     )
 

@@ -122,8 +122,8 @@ def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
         own = list(_site_images.read_several(config).values())
     if other := sorted({name for each in own for name in each.class_names} - {*class_names}):
         raise ValueError(
-            f"{config.data_dir} has the class {other[0]!r}, which the run does not know. Pass its "
-            "training data as --data_dir."
+            f"{config.data_dir} has the class {other[0]!r}, which the run was not trained on. Pass "
+            "the run's original dataset as --data_dir."
         )
     return _join(own, class_names)
 

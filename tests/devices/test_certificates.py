@@ -56,8 +56,10 @@ def test_only_sites_with_certificates_of_one_authority_join(folder):
     join = lambda me, own: start("-c", JOIN, str(port), str(me), own and str(folder / own))
     first = join(0, "a")
     refused = [join(1, own).communicate(timeout=90)[0] for own in ("", "others/b")]
-    assert refused[0].endswith("their coordinator expects certificates; give --certificates\n")
-    assert "refuse each other's certificates (unable to get local issuer certificate)" in refused[1]
+    assert refused[0].endswith(
+        "The coordinator requires a certificate. Pass --certificates=FOLDER.\n"
+    )
+    assert "with the coordinator failed (unable to get local issuer certificate)" in refused[1]
     ends = [process.communicate(timeout=90) for process in (join(1, "b"), first)]
     assert all(out.endswith("[0, 1]\n") for out, _ in ends), ends
 
@@ -70,13 +72,16 @@ def test_files_that_others_would_refuse_are_said_at_once(folder, coordinator, ca
     assert "cannot be used: key values mismatch" in capsys.readouterr().err
     key.unlink()
     assert site.main(["site", coordinator, f"--certificates={folder}/c"]) == 2
-    assert "has no key.pem; give a folder with cert.pem, key.pem" in capsys.readouterr().err
+    assert (
+        "does not contain key.pem. Set --certificates to a folder with cert.pem, key.pem"
+        in capsys.readouterr().err
+    )
 
 
 @pytest.mark.skipif(SUPPORTED, reason="this JAX has mutual TLS")
 def test_jax_without_certificates_is_refused_in_one_line(coordinator, capsys):
     assert site.main(["site", coordinator, "--certificates=."]) == 2
     assert capsys.readouterr().err == (
-        f"error: JAX {jax.__version__} does not support certificates; install JAX 0.11.2 or later at "
-        "all sites (Python 3.12 or later), or leave out --certificates\n"
+        f"error: JAX {jax.__version__} does not support certificates. Install JAX 0.11.2 or later at "
+        "all sites (it requires Python 3.12 or later), or remove --certificates.\n"
     )

@@ -96,8 +96,8 @@ def test_storage_that_only_jax_knows_is_left_to_it(tmp_path, monkeypatch):
 
 
 CANNOT = (
-    "warning: compiled programs cannot be kept in {} ({}), so later runs compile them anew; choose "
-    "another folder by --compile_cache\n"
+    "warning: The compilation cache in {} cannot be written ({}), so later runs will recompile. Set "
+    "--compile_cache to another folder.\n"
 )
 
 

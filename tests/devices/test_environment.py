@@ -63,8 +63,8 @@ def test_settings_with_which_jax_cannot_train_are_refused(name, bad, good, tmp_p
     finally:
         jax.config.update(name, before)
     assert str(refused.value) == (
-        f"{name} is {bad}, with which JAX cannot train here; unset {name.upper()} in the environment, "
-        f'or call jax.config.update("{name}", {good!r})'
+        f"Training does not support {name}={bad}. Unset the environment variable {name.upper()}, "
+        f'or call jax.config.update("{name}", {good!r}).'
     )
     environment.check_jax()
 

@@ -142,7 +142,7 @@ def test_a_folder_of_images_is_brought_to_the_runs_range(trained, pictures, caps
     assert [int(row["class"]) for row in found] == wanted.argmax(-1).tolist()
     said = [float(row["probability"]) for row in found]
     np.testing.assert_allclose(said, wanted.max(-1), atol=0.02)
-    assert err == "note: pixels were scaled to the run's range, 0 to 16\n"
+    assert err == "note: pixel values were scaled to the training range, 0 to 16\n"
 
 
 def test_a_folder_for_each_class_is_counted(trained, pictures, tmp_path, capsys):
@@ -175,7 +175,7 @@ def test_other_sizes_and_colours_are_changed_and_said(trained, tmp_path, capsys)
     assert run(trained, f"--images={folder}") == 0
     out, err = capsys.readouterr()
     assert "note: 1 of 2 images were resized to 8 x 8 pixels" in err
-    assert "note: 1 of 2 images were made grey" in err
+    assert "note: 1 of 2 images were converted to greyscale" in err
     assert f"{folder}: skipped files in an unsupported format: notes.heic" in err
     found = list(csv.DictReader(out.splitlines()))
     mixed = np.round(0.299 * colour[..., 0] + 0.587 * colour[..., 1]) * (16 / 255)
@@ -240,7 +240,7 @@ def test_unreadable_images_are_named_and_the_others_classified(trained, pictures
     said = list(csv.DictReader(out.splitlines()))
     assert [row["file"] for row in said] == [str(file.relative_to(folder)) for file in others]
     assert (
-        f"note: 2 of 40 images are left out: {first.relative_to(folder)} cannot be decoded" in err
+        f"note: 2 of 40 images were skipped: {first.relative_to(folder)} cannot be decoded" in err
     )
     assert f"; {second.relative_to(folder)} cannot be decoded (no image of a known format)\n" in err
     right = sum(row["class"] == row["label"] for row in said)
@@ -337,7 +337,9 @@ def test_a_run_in_colour_takes_grey_images(tmp_path, capsys):
     for path in ("x.npz", "folder"):
         assert run(tmp_path / "run", f"--images={tmp_path / path}") == 0
         out, err = capsys.readouterr()
-        assert err == "note: 4 of 4 images have no colour\n"
+        assert (
+            err == "note: 4 of 4 images are greyscale, but the model was trained on colour images\n"
+        )
         lines.append([line.split(",")[1:] for line in out.splitlines()])
     assert lines[0] == lines[1]
     found = ccl_jax.load_run(tmp_path / "run").predict(np.repeat(pixels[..., None], 3, axis=3))
@@ -363,13 +365,13 @@ def test_a_streamed_test_set_and_its_unreadable_images(tmp_path, capsys):
     assert run(tmp_path / "run") == 0
     out, err = capsys.readouterr()
     assert "of 5 folder-full images right" in out
-    assert err.startswith(f"note: 1 of 6 images are left out: {bad} cannot be decoded (")
+    assert err.startswith(f"note: 1 of 6 images were skipped: {bad} cannot be decoded (")
     # The same files by hand.
     assert run(tmp_path / "run", f"--images={tmp_path}/data/val", f"--output={tmp_path}/x.csv") == 0
     right = re.search(r": (\d) of 5 ", out)[1]
     out, err = capsys.readouterr()
     assert f": {right} of 5 " in out
-    assert "note: 1 of 6 images are left out: dog/1.jpg cannot be decoded (" in err
+    assert "note: 1 of 6 images were skipped: dog/1.jpg cannot be decoded (" in err
 
 
 def test_a_test_set_of_other_classes_is_refused(tmp_path, capsys):
@@ -382,7 +384,7 @@ def test_a_test_set_of_other_classes_is_refused(tmp_path, capsys):
     saved_run.save(tmp_path / "run", config, facts)
     assert run(tmp_path / "run") == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert "has the classes cat, cow, the run was trained on class 0, class 1; give" in line
+    assert "has the classes cat, cow, but the run was trained on class 0, class 1. Pass" in line
     shutil.move(tmp_path / "data", tmp_path / "moved")
     assert run(tmp_path / "run") == 2
     assert "does not exist. Check --data_dir" in capsys.readouterr().err
@@ -401,19 +403,20 @@ def saved(tmp_path_factory):
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (["--agent=2"], "agent is '2'; give consensus or 0 to 1, an agent of"),
-        (["--agent=all"], "give consensus or 0 to 1"),
+        (["--agent=2"], "--agent=2 is not an agent of"),
+        (["--agent=2"], "Pass consensus or a number from 0 to 1."),
+        (["--agent=all"], "Pass consensus or a number from 0 to 1."),
         (["--checkpoint=31"], "checkpoint '31' is not in"),
-        (["--images={0}/nowhere"], "nowhere: does not exist"),
+        (["--images={0}/nowhere"], "nowhere does not exist"),
         (["--images={0}/empty"], "contains no images in a format that Pillow can read"),
-        (["--images={0}/text.txt"], "is not a folder of images, an image or a .npz; save a photo of"),
+        (["--images={0}/text.txt"], "is not a folder of images, an image, a .npz file or a table."),
         (["--images={0}/broken"], "cannot be decoded"),
-        (["--images={0}/names.npz"], "has the classes cat, the run was trained on class 0"),
-        (["--images={0}/names.npz"], "give images of those, or leave out the labels"),
-        (["--images={0}/few.npz"], "has the classes 2, the run was trained on class 0, class 1"),
-        (["--images={0}/labels.npz"], "has the classes 3, the run was trained on class 0"),
-        (["--images={0}/channels.npz"], "images have 2 channels, those of the run 1"),
-        (["--images={0}/bright.npz"], "has pixels from 0 to 256; those of the run go from 0 to 255"),
+        (["--images={0}/names.npz"], "has the classes cat, but the run was trained on class 0"),
+        (["--images={0}/names.npz"], "Use only the run's classes, or remove the labels"),
+        (["--images={0}/few.npz"], "has the classes 2, but the run was trained on class 0, class 1"),
+        (["--images={0}/labels.npz"], "has the classes 3, but the run was trained on class 0"),
+        (["--images={0}/channels.npz"], "images have 2 channels, but the model expects 1"),
+        (["--images={0}/bright.npz"], "has pixel values from 0 to 256, but the model expects 0 to 255"),
         (["--images={0}/nan.npz"], "is empty or contains NaN or infinite values"),
         (["--images={0}/none.npz"], "its arrays are: pictures"),
         (["--images={0}/count.npz"], "has 2 images but 3 labels"),
@@ -448,7 +451,7 @@ def test_one_line_and_exit_code_2(flags, said, saved, tmp_path, capsys):
 
 def test_what_is_no_run(tmp_path, capsys):
     assert predict.main(["predict"]) == 2
-    assert "give --run=DIR" in capsys.readouterr().err
+    assert "--run is required" in capsys.readouterr().err
     assert predict.main(["predict", "runs/x"]) == 2
     assert "'runs/x' is not a flag; did you mean --run=runs/x?" in capsys.readouterr().err
     assert run(tmp_path, "b.png") == 2
@@ -463,4 +466,4 @@ def test_what_is_no_run(tmp_path, capsys):
 def test_a_run_of_a_study_has_no_model(tmp_path, capsys):
     (tmp_path / "record.json").write_text("{}")
     assert run(tmp_path) == 2
-    assert "is of a study, which keeps no models; train one with" in capsys.readouterr().err
+    assert "belongs to a study, and studies do not save models. Train" in capsys.readouterr().err
