@@ -242,7 +242,7 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--run={saved}", "--format=tflite"], "'tflite'"),
         (["--run={empty}", "--format=npz"], "is not a run directory (no config.json)"),
         (["--run={bare}", "--format=npz"], "has no checkpoint yet"),
-        (["--run={saved}", "--format=npz", "--checkpoint=7"], "give last, best or a step"),
+        (["--run={saved}", "--format=npz", "--checkpoint=7"], "pass last, best or a step"),
         (["--run={saved}", "--format=npz", "--agent=3"], "Pass consensus or a number from 0 to 2"),
         (["--run={saved}", "--format=npz", "--agent=-1"], "Pass consensus or a number from 0 to 2"),
         (["--run={saved}", "--format=pytorch"], "no mapping to PyTorch's parameter names"),

@@ -364,7 +364,7 @@ def test_a_streamed_test_set_and_its_unreadable_images(tmp_path, capsys):
     bad.write_bytes(bad.read_bytes()[:100])
     assert run(tmp_path / "run") == 0
     out, err = capsys.readouterr()
-    assert "of 5 folder-full images right" in out
+    assert "of 5 test images of data are classified correctly" in out
     assert err.startswith(f"note: 1 of 6 images were skipped: {bad} cannot be decoded (")
     # The same files by hand.
     assert run(tmp_path / "run", f"--images={tmp_path}/data/val", f"--output={tmp_path}/x.csv") == 0
