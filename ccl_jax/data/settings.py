@@ -16,25 +16,23 @@ class DataSettings:
 
     dataset: str = setting(
         "digits",
-        f"dataset name: {listed(datasets.names())}. For your own data, use folder, folder-full "
-        "(streamed), npz or table with --data_dir; for the Hugging Face Hub, hub:OWNER/NAME",
+        f"{listed(datasets.names())}, or hub:OWNER/NAME on the Hugging Face Hub; folder, folder-full, "
+        "npz and table read your --data_dir",
     )
     data_dir: str | None = setting(
         None,
-        "directory or file with the dataset, and the destination of downloads; default: search "
-        "the standard dataset directories, then download to ~/.cache/ccl_jax/data",
+        "dataset directory or file, also for downloads; default: the standard dataset directories, "
+        "then ~/.cache/ccl_jax/data",
         may_differ=True,
     )
     partition: str = setting(
         "dirichlet",
-        f"how the training data are divided among the agents: {listed(partitions.NAMES)}; "
-        "dirichlet is the split of the CCL paper, users requires a user for each image (the users "
-        "array of an .npz file), sites requires folders DIR/<site>/<class>/ or --site_column",
+        f"division of the training data among agents: {listed(partitions.NAMES)}; dirichlet is the CCL "
+        "paper's, users and sites require each image's user or site",
     )
     alpha: float = setting(
         0.1,
-        "Dirichlet concentration of the label distribution, > 0; smaller values are more "
-        "heterogeneous",
+        "Dirichlet concentration, > 0; smaller values are more heterogeneous",
         ranges.POSITIVE,
     )
     classes_per_agent: int = setting(

@@ -15,7 +15,7 @@ class NetworkSettings:
 
     agents: int = setting(16, "number of agents", ranges.at_least(1))
     topology: str = setting(
-        "ring", "communication graph; `python -m experiments.topologies` lists all graphs"
+        "ring", "communication graph; `python -m experiments.topologies` lists all"
     )
     weights: str = setting("uniform", f"mixing weights: {listed(graphs.WEIGHTS)}")
     compression: str = setting(

@@ -75,7 +75,7 @@ class Config(
     workdir: str | None = setting(None, "run directory; default: a new one under runs/")
     eval_every: int | str = setting(
         AUTO,
-        "epochs between evaluations; auto: evaluations take at most a tenth of the time. Runs of 50 "
+        "epochs between evaluations; auto: at most a tenth of the time in long runs. Runs of 50 "
         "epochs or more also evaluate each of the last five",
         ranges.Range(
             f"{AUTO} or a whole number, at least 1",

@@ -100,7 +100,7 @@ def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
 @pytest.mark.parametrize(
     "flags, message",
     [
-        (("--image_size=64",), "image_size is for"),
+        (("--image_size=64",), "--image_size does not apply"),
         (("--verify_checksums",), ", only to cifar10"),
         (
             ("--lambda_m=0",),

@@ -82,7 +82,7 @@ def test_a_preset_starts(main, write, overrides, steps, found, tmp_path, capsys)
     assert config["augment"] == main.DEFAULTS.augment
     # What a step sends is what the preset says; it does not depend on the number of agents in a ring.
     said = re.search(
-        r"each agent sends ([\d,]+) bytes a step to 2 neighbours", presets.describe(name)
+        r"each agent sends ([\d,]+) bytes per step to 2 neighbours", presets.describe(name)
     )
     assert summary["bytes_sent_per_agent"] == steps * int(said[1].replace(",", ""))
 

@@ -24,6 +24,24 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 named = lambda path: f"{path.parent.name}-{path.stem}"
 
 
+# Descriptions and messages that stored pages print, and their present wording.
+REWORDED = {
+    "neighbours' models on my data": ("the neighbours' features on the local batch"),
+    "what neighbours' models say of my data": ("the neighbours' logits on the local batch"),
+    "class sums of my model on my neighbours' data": (
+        "class sums of the local model's features on the neighbours' batches"
+    ),
+    "class means of my neighbours' own features": ("class means of the neighbours' own features"),
+    "my model before it was mixed, on my data": ("features of the local model before mixing"),
+    "my model as it was last mixed, on my data": (
+        "features of the local model after the last mixing"
+    ),
+    "neighbours; or take another method for a network with faults": (
+        "neighbours. For a network with faults, you can also use another algorithm."
+    ),
+}
+
+
 def stored(pattern: str) -> list[Path]:
     """Stored files, but one of those that did not change from a release to another."""
     return sorted({path.read_text(): path for path in sorted(HERE.glob(pattern))}.values())
@@ -50,6 +68,8 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
             capsys.readouterr().out,
             re.compile(r"\d+(?=%)"),
         )  # It differs by processor.
+        for before, now in REWORDED.items():
+            shown = shown.replace(before, now)
         assert not shown or accuracy.sub("", said) == accuracy.sub("", shown)
 
 
@@ -78,7 +98,8 @@ METHODS = {"ccl": METHODS["ccl"]}
 assert dict(plan.mesh.shape) == {"agents": 4, "batch": 1} and schedule.rows_moved == 2
 (summary,) = summaries
 assert (summary["label"], summary["steps"]) == ("CCL + qg-dsgdm-n", 5)
-assert runner.execute(runner.prepare(config.replace(resume=True), cifar)) == summary
+import ccl_jax
+assert ccl_jax.execute(ccl_jax.prepare(config.replace(resume=True), cifar)) == summary
 """,
     ),
     "your_own_algorithm": (

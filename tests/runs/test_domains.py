@@ -49,8 +49,8 @@ def test_a_folder_of_domains(domains, tmp_path, capsys):
     assert split["samples_by_agent"] == [8, 8, 8, 8] and split["classes"] == ["ant", "bee"]
     classes = "2 classes from the folder names (ant 10, bee 10)."
     assert capsys.readouterr().err == (
-        f"note: {domains}/photo: 16 training and 4 test images, 20% of each class, the same in every "
-        f"run; {classes}\nnote: {domains}/sketch: 16 training and 4 test images; {classes}\n"
+        f"note: {domains}/photo: 16 training and 4 test images (20% of each class, the same in every "
+        f"run); {classes}\nnote: {domains}/sketch: 16 training and 4 test images; {classes}\n"
     )
 
 

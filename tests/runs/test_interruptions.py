@@ -157,7 +157,7 @@ def test_a_full_disk_is_one_clear_line_and_the_run_can_go_on(launch, whole, tmp_
     said = run.finish(1)
     (line,) = (line for line in said.splitlines() if line.startswith("error: "))
     steps = Checkpoints(workdir / "checkpoints").steps()
-    assert steps and f"complete ones are there of steps {steps}" in line
+    assert steps and f"the checkpoints of steps {steps} are intact" in line
     assert re.search(r"checkpoint of step \d+ could not be written to .*too large", line)
     assert "Traceback" not in said
     launch(workdir, "--resume").finish(0)

@@ -114,7 +114,7 @@ def test_one_that_diverges_says_so_and_the_others_end_well(tmp_path, capsys):
     config = tiny_main.DEFAULTS.replace(dataset="digits", epochs=1, devices=1, figures=False)
     config = config.replace(workdir=str(tmp_path / "one"), algorithm="dsgd")
     methods = {"good": config, "wild": config.replace(method_name="wild", lr=1e30)}
-    with pytest.raises(Diverged, match="1 of 2 runs have diverged"):
+    with pytest.raises(Diverged, match="1 of 2 runs diverged"):
         sweep.finish(config, *sweep.compare(config, methods))
     out, err = capsys.readouterr()
     assert "wild, seed 0: the " in err and " is no longer finite at step" in err
@@ -124,7 +124,7 @@ def test_one_that_diverges_says_so_and_the_others_end_well(tmp_path, capsys):
     # Where all have, there is nothing to go on with.
     assert run(tmp_path / "all", "--seeds=2", "--epochs=1", "--devices=1", "--lr=1e30") == 1
     out, err = capsys.readouterr()
-    assert err.splitlines()[-1].startswith("error: 2 of 2 runs have diverged") and out == ""
+    assert err.splitlines()[-1].startswith("error: 2 of 2 runs diverged") and out == ""
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_in_code(tmp_path, monkeypatch):
     assert {path.name for path in folder.iterdir()} == {"seed-7", "seed-1"}
     with pytest.raises(ValueError, match=r"take ccl_jax\.train_seeds"):
         ccl_jax.train(config.replace(seeds=2))
-    with pytest.raises(ValueError, match="must be different ones"):
+    with pytest.raises(ValueError, match="each seed only once"):
         ccl_jax.train_seeds(config, (1, 1))
     assert sweep.done([Diverged("x"), {"seed": 1}]) == [{"seed": 1}]
 
@@ -255,10 +255,11 @@ def test_nothing_to_go_on_with_is_refused(tmp_path, capsys):
     assert "already holds a run" in capsys.readouterr().err
     # Nor is one sent to and fro between --resume and none.
     for place, flags, said in (
-        ("run", (), "it contains the runs seed-2, seed-3; pass the path of one"),
-        ("run", ("--seeds=2", "--seed=7"), "it holds the runs seed-2, seed-3; give the flags with"),
-        ("run/seed-2", ("--seeds=2",), "it is a single run; give the flags"),
+        ("run", ("--seeds=2", "--seed=7"), "it holds the runs seed-2, seed-3; pass the flags that"),
+        ("run/seed-2", ("--seeds=2",), "it holds a single run"),
     ):
         assert run(tmp_path / place, *flags, "--resume") == 2
         assert said in capsys.readouterr().err
+    assert run(tmp_path / "run", "--resume") == 0  # The number of seeds is saved.
+    assert "seed-3 has already finished" in capsys.readouterr().err
     assert json.loads((tmp_path / "run" / "seed-2" / "config.json").read_text())["seeds"] == 1
