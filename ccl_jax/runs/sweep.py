@@ -192,7 +192,7 @@ def train_all(
         notes = tuple(note for note in run.data.notes if note not in said)
         said.update(notes)
         run = dataclasses.replace(run, data=dataclasses.replace(run.data, notes=notes))
-        if hosts.is_first():
+        if hosts.is_first() and signals.in_command():
             workdir.path.mkdir(parents=True, exist_ok=True)
             workdir.write_json(SWEEP_FILE, {"settings": vars(config), "methods": list(methods)})
         try:

@@ -191,7 +191,7 @@ def test_one_method_alone_prints_its_table_and_learns(tmp_path, capsys):
     code = run(digits, *QUICK, *flags)
     out, err = capsys.readouterr()
     assert (code, err) == (0, "")
-    head, rule, row, where, *others = out.splitlines()
+    head, rule, row, legend, where, *others = out.splitlines()
     assert " ".join(head.split()) == "method local mean min max consensus disagreement MB sent"
     assert set(rule) == {"-", " "}
     summary = read(workdir / "summary.json")
@@ -205,6 +205,7 @@ def test_one_method_alone_prints_its_table_and_learns(tmp_path, capsys):
         assert text == f"{100 * summary[key]:.2f}%"
     assert disagreement == f"{summary['consensus_distance']:.4f}"
     assert sent == f"{summary['bytes_sent_per_agent'] / 1e6:.2f}"
+    assert legend.endswith("tested on all test images of digits.")
     assert where == f"run directory: {workdir}" and others[0] == "next:"
     # Chance is 0.1; in the evaluations of epochs 1, 5 and 6 it must be clearly better in the end.
     assert [row["epoch"] for row in rows(workdir) if "consensus_accuracy" in row] == [1, 5, 6]

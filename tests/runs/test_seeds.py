@@ -51,7 +51,11 @@ def test_a_seed_is_what_it_is_alone(tmp_path, capsys):
     """To the bit; with a flag that released programs give."""
     assert run(tmp_path / "all", "--seeds=2", "--devices=1", "--pack_seeds=yes") == 0
     assert "mean ± standard deviation" in capsys.readouterr().out
-    assert {path.name for path in (tmp_path / "all").iterdir()} == {"seed-2", "seed-3"}
+    assert {path.name for path in (tmp_path / "all").iterdir()} == {
+        "seed-2",
+        "seed-3",
+        "sweep.json",
+    }
     assert run(tmp_path / "alone", "--seed=3", "--devices=1") == 0
     own, other = tmp_path / "all" / "seed-3", tmp_path / "alone"
     assert files(own) == files(other)
@@ -138,7 +142,7 @@ def test_a_comparison_has_its_seeds_by_method(tmp_path, capsys):
     assert out.count(", seed 1 ") == 3 and " 2 " in out
     assert f"python -m experiments.compare {tmp_path / 'c'}\n" in out
     names = [
-        f"{method}/seed-{seed}" for method in ("ccl", "dsgdm-n", "qg-dsgdm-n") for seed in (0, 1)
+        f"{method}/seed-{seed}" for method in ("dsgdm-n", "qg-dsgdm-n", "ccl") for seed in (0, 1)
     ]
     assert [run.name for run in compare.read([tmp_path / "c"])] == names
 
@@ -238,7 +242,7 @@ def test_in_code(tmp_path, monkeypatch):
     assert [summary["seed"] for summary in results.values()] == list(results) == [7, 1]
     (folder,) = (tmp_path / "runs").iterdir()
     assert {path.name for path in folder.iterdir()} == {"seed-7", "seed-1"}
-    with pytest.raises(ValueError, match=r"take ccl_jax\.train_seeds"):
+    with pytest.raises(ValueError, match=r"Use ccl_jax\.train_seeds"):
         ccl_jax.train(config.replace(seeds=2))
     with pytest.raises(ValueError, match="each seed only once"):
         ccl_jax.train_seeds(config, (1, 1))
@@ -260,6 +264,6 @@ def test_nothing_to_go_on_with_is_refused(tmp_path, capsys):
     ):
         assert run(tmp_path / place, *flags, "--resume") == 2
         assert said in capsys.readouterr().err
-    assert run(tmp_path / "run", "--resume") == 0  # The number of seeds is saved.
+    assert run(tmp_path / "run", "--resume", "--epochs=1") == 0  # The number of seeds is saved.
     assert "seed-3 has already finished" in capsys.readouterr().err
     assert json.loads((tmp_path / "run" / "seed-2" / "config.json").read_text())["seeds"] == 1
