@@ -100,7 +100,7 @@ _ENTRIES = (
     Graph("chain", "a ring with one edge cut", static.chain),
     Graph("star", "agent 0 connected to all others", static.star),
     Graph("full", "all agents connected to each other", static.full),
-    Graph("tree[:BRANCHING]", "a balanced tree, 2 children an agent unless given",
+    Graph("tree[:BRANCHING]", "a balanced tree, 2 children per agent unless given",
           static.tree, _fields(branching=int)),
     Graph("circulant:OFFSET,OFFSET,...", "agents i and i + offset connected, for each offset",
           static.circulant, _fields(offsets=_offsets), "circulant:1,3"),
@@ -353,7 +353,7 @@ def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarra
 def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
     """Edge counts, or mixing matrices where the graph weighs; `[rounds, agents, agents]`."""
     if agents < 1:
-        raise ValueError(f"{agents} agents are too few; give 1 or more")
+        raise ValueError(f"{agents} agents are too few; use at least 1")
     key, colon, text = name.partition(":")
     if key in _SYNONYMS and key not in GRAPHS:
         raise ValueError(f"unknown topology {key!r}: did you mean {_SYNONYMS[key]!r}?")

@@ -29,7 +29,7 @@ def peer_exponential(agents: int, peers: int) -> np.ndarray:
     p + 1, L rounds of gossip with uniform weights give the exact average.
     """
     if peers < 1:
-        raise ValueError(f"p-peer-exponential: {peers} peers a round are too few; give 1 or more")
+        raise ValueError(f"p-peer-exponential: {peers} peers per round are too few; use at least 1")
     if agents == 1:
         return np.zeros((1, 1, 1), np.int64)
     powers = [1]
@@ -81,7 +81,7 @@ def epidemic(agents: int, peers: int, rounds: int = ROUNDS, seed: int = 0) -> np
     _check_rounds("epidemic", rounds)
     if not 1 <= peers < agents:
         raise ValueError(
-            f"epidemic: {peers} peers of {agents} agents cannot be drawn; give 1 to {agents - 1}"
+            f"epidemic: {peers} peers of {agents} agents cannot be drawn; use 1 to {agents - 1}"
         )
     rng = np.random.default_rng(seed)
     counts = np.zeros((rounds, agents, agents), np.int64)
@@ -123,4 +123,4 @@ def edges_come_and_go(
 
 def _check_rounds(name: str, rounds: int) -> None:
     if rounds < 1:
-        raise ValueError(f"{name}: {rounds} rounds are too few; give 1 or more")
+        raise ValueError(f"{name}: {rounds} rounds are too few; use at least 1")

@@ -75,7 +75,7 @@ def full(agents: int) -> np.ndarray:
 def tree(agents: int, branching: int = 2) -> np.ndarray:
     """A balanced tree whose last level may be unfinished; every agent has `branching` children."""
     if branching < 1:
-        raise ValueError(f"tree: {branching} children an agent are too few; give 1 or more")
+        raise ValueError(f"tree: {branching} children per agent are too few; use at least 1")
     return edge_counts(nx.full_rary_tree(branching, agents))
 
 

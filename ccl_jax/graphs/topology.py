@@ -222,7 +222,7 @@ def from_neighbors(
         r, i, j = np.argwhere((weights != 0) & (voices == 0))[0]
         raise ValueError(
             f"{name}: agent {i} gives agent {j} the weight {weights[r, i, j]:.6g} in round {r} but "
-            "does not receive from it; give weights to neighbours only"
+            "does not receive from it; only neighbours may have weights"
         )
     return Topology(name, weights, incoming, outgoing, stochastic)
 
@@ -273,7 +273,7 @@ def _array(name: str, what: str, values: Any) -> np.ndarray:
         return np.asarray(values.toarray() if hasattr(values, "toarray") else values)
     except ValueError as error:  # rows of different lengths
         raise ValueError(
-            f"{name}: {what} is not an array ({error}); give rows of one length"
+            f"{name}: {what} is not an array ({error}); all rows must have the same length"
         ) from error
 
 

@@ -42,7 +42,7 @@ def simple_base(agents: int, k: int) -> np.ndarray:
     blocks, in round t, and spreads the result inside itself, while the others do the same.
     """
     if k < 1:
-        raise ValueError(f"base-graph: {k} neighbours a round are too few; give 1 or more")
+        raise ValueError(f"base-graph: {k} neighbours per round are too few; use at least 1")
     whole = _hypercuboid(range(agents), k)
     if whole is not None:
         return np.stack(_matrices(whole, agents))
@@ -153,7 +153,7 @@ def equi_static(agents: int, offsets: int, directed: bool, seed: int = 0) -> np.
       ValueError: Fewer than 1 offset.
     """
     if offsets < 1:
-        raise ValueError(f"equistatic: {offsets} offsets are too few; give 1 or more")
+        raise ValueError(f"equistatic: {offsets} offsets are too few; use at least 1")
     if agents == 1:
         return np.ones((1, 1))
     drawn = np.random.default_rng(seed).integers(1, agents, offsets)

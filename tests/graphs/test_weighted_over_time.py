@@ -57,7 +57,7 @@ def test_epidemic_learning_averages_what_was_received():
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("base-graph:0", {}, "0 neighbours a round are too few"),
+        ("base-graph:0", {}, "0 neighbours per round are too few"),
         ("base-graph", {}, "needs k; write base-graph:K"),
         (
             "base-graph:1",
@@ -65,7 +65,7 @@ def test_epidemic_learning_averages_what_was_received():
             "has weights of its own, .* or use --weights=lazy",
         ),
         ("alternating:ring+base-graph:1", {}, "cannot be part of another"),
-        ("epidemic:6", {}, "give 1 to 5"),
+        ("epidemic:6", {}, "use 1 to 5"),
         ("od-equidyn:1.5", {}, "above 0 and at most 1"),
         ("u-equistatic:0", {}, "0 offsets are too few"),
     ],
