@@ -52,9 +52,10 @@ def common(root):
 
 
 def report(root, data, workdir, *flags):
-    return command.main(
-        ["report", f"--data_dir={data}", f"--workdir={workdir}", *common(root), *flags]
-    )
+    shared = common(root)
+    if "--algorithm=dpa" in flags:  # DPA has no weight decay.
+        shared.remove("--weight_decay=0.001")
+    return command.main(["report", f"--data_dir={data}", f"--workdir={workdir}", *shared, *flags])
 
 
 @pytest.fixture(scope="module")
