@@ -116,9 +116,12 @@ def _fonts_with(letters: frozenset[str]) -> tuple[str, ...]:
     fonts = {x: next((name for name in best if x in there[name]), "") for x in sorted(missing)}
     if none := [letter for letter, font in fonts.items() if not font]:
         print(
-            f"note: no font has the letters {''.join(none[:8])}{' ...' * (len(none) > 8)}, for which "
-            "figures show boxes; install one, as the package fonts-noto-cjk (Chinese, Japanese, Korean) "
-            "or fonts-noto-core of Debian and Ubuntu",
+            (
+                "note: No installed font has the characters "
+                f"{''.join(none[:8])}{' ...' * (len(none) > 8)}, so figures show boxes instead. On "
+                "Debian and Ubuntu, install fonts-noto-cjk (Chinese, Japanese, Korean) or "
+                "fonts-noto-core."
+            ),
             file=sys.stderr,
         )
     return tuple(dict.fromkeys(filter(None, fonts.values())))

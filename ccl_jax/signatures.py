@@ -51,7 +51,7 @@ def options(
     for name, default in found.items():
         if default is inspect.Parameter.empty:
             raise ValueError(
-                f"{name} of {what} has no default; write {name}=VALUE in its signature"
+                f"{name} of {what} has no default. Add one to its signature: {name}=VALUE."
             )
     return found
 

@@ -255,11 +255,14 @@ def output(text: str) -> Path:
     """Where a file can be written, by its name on the command line; makes sure of it before the work."""
     path = Path(text)
     if not path.name or path.is_dir():
-        raise ValueError(f"output is {text!r}; it must be the name of a file")
+        raise ValueError(f"--output={text} is not a file name. Pass the path of a file.")
     folder = next(parent for parent in path.absolute().parents if parent.exists())
     for place, fits in ((folder, folder.is_dir()), (path, path.is_file() or not path.exists())):
         if not fits or (place.exists() and not os.access(place, os.W_OK)):
-            raise ValueError(f"output is {path}, and {place} cannot be written to; choose another")
+            raise ValueError(
+                f"--output={path} cannot be used, because {place} is not writable. Choose another "
+                "path."
+            )
     return path
 
 

@@ -300,7 +300,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         means, figure = output.with_stem(f"{output.stem}-mean"), output.with_suffix(".png")
         if figure == output:
             raise ValueError(
-                f"output is {output}, which is the name of the figure; pass a name that ends in .csv"
+                f"--output={output} would be overwritten by the figure. Pass a name that ends in "
+                ".csv."
             )
         runs = read(given)
         for file, table_there in ((output, output), (means, means), (figure, output)):

@@ -117,7 +117,9 @@ def load(name: str, main: str) -> dict[str, Any]:
         name = name if name.count("/") == 2 else f"{main}/{name}"
         of_preset, settings = name.partition("/")[0], dict(look_up("preset", name, PRESETS))
     if of_preset != main:
-        raise ValueError(f"preset {name} is for python -m experiments.{of_preset}")
+        raise ValueError(
+            f"preset {name} is for another dataset. Run it with python -m experiments.{of_preset}."
+        )
     return settings
 
 

@@ -128,7 +128,10 @@ def test_letters_that_no_font_has_are_a_note(tmp_path, capsys):
     for _ in range(2):
         plots.class_bubbles(np.ones((2, 2), int), tmp_path / "p.png", "", ["\U00010f70", "dog"])
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("note: no font has the letters \U00010f70,") and "fonts-noto-cjk" in line
+    assert (
+        line.startswith("note: No installed font has the characters \U00010f70,")
+        and "fonts-noto-cjk" in line
+    )
 
 
 def test_a_figure_that_cannot_be_drawn_is_a_warning(tmp_path, capsys):

@@ -294,7 +294,8 @@ def register(
     choice(f"stochastic of {name}", stochastic, ("row", "column"))
     if not (capabilities is None or isinstance(capabilities, Capabilities)):
         raise ValueError(
-            f"capabilities of {name} are {capabilities!r:.40}; write Capabilities(...)"
+            f"capabilities of {name} is {capabilities!r:.40}. Pass an instance of "
+            "ccl_jax.algorithms.Capabilities."
         )
     checks = (check,) if callable(check) or isinstance(check, str) else tuple(check or ())
     for function in checks:
@@ -350,8 +351,8 @@ def check_hyperparameters(name: str, hyperparameters: Mapping[str, Any]) -> None
     unknown = sorted(set(hyperparameters) - set(method.hyperparameters))
     if unknown and not signatures.takes_any(method.build):
         raise ValueError(
-            f"{name} has no hyper-parameter {', '.join(unknown)}; it takes "
-            f"{', '.join(method.hyperparameters) or 'none'}"
+            f"{name} has no hyperparameter {', '.join(unknown)}. Remove the setting. The "
+            f"hyperparameters of {name} are: {', '.join(method.hyperparameters) or 'none'}."
         )
     declared = inspect.signature(method.build).parameters
     for key, value in hyperparameters.items():

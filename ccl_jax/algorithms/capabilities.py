@@ -126,7 +126,9 @@ def _check_faults(
     weights = network.topology.weights
     if network.faults.straggle and (bears.keeps_sums or why):
         broken = (
-            "keeps sums over all agents" if bears.keeps_sums else "needs the messages of its step"
+            "tracks sums over all agents"
+            if bears.keeps_sums
+            else "requires the messages of the current step"
         )
         _refuse(method, f"{broken}, so it does not support stale messages. Remove --straggle")
     if why and (network.faults.drop or network.faults.offline):

@@ -28,7 +28,7 @@ _REFERENCE = "Esfandiari et al., ICML 2021, arXiv:2103.02051"
 
 @base.register(
     "cga",
-    summary="cross-gradients joined by a quadratic programme",
+    summary="cross-gradients combined by quadratic programming",
     reference=_REFERENCE,
     capabilities=base.Capabilities(uncompressed=cross_gradients.UNCOMPRESSED, float64=True),
     graph="undirected",

@@ -65,18 +65,18 @@ def check_exchange(eval_params: PyTree, models: Any, params: PyTree) -> None:
         )
     if type(eval_params) is tuple and not isinstance(params, tuple):
         raise ValueError(
-            f"communicate of the method returns {len(eval_params)} values as eval_params; they must be "
-            "the parameters alone, as the first value of base.gossip"
+            f"communicate of the method returns {len(eval_params)} values as eval_params. Return "
+            "only the parameters, which are the first result of base.gossip."
         )
     of = {"eval_params": eval_params} | ({} if models is None else {"models": models.own})
     for what, values in of.items():
         if found := trees.difference(values, params):
             at, now, due = found
-            is_ = f"{at} as {now or 'nothing'}, which in params is {due or 'nothing'}"
+            is_ = f"{at} as {now or 'nothing'}, but params has {due or 'nothing'} there"
             raise ValueError(
                 "communicate of the method returns "
-                f"{what}{is_ if now or due else ' in other containers than params'}. Both must have "
-                "the same structure, shapes and dtypes."
+                f"{what}{is_ if now or due else ' with other container types than params'}. "
+                "Both must have the same structure, shapes and dtypes."
             )
 
 
@@ -114,12 +114,15 @@ def check_step(now: tuple[PyTree, PyTree], before: tuple[PyTree, PyTree]) -> Non
 def _differs(what: str, found: trees.Difference) -> str:
     at, now, before = found
     if now and before:
-        return f"{what}{at} as {now}; it was {before} and must stay so"
+        return f"{what}{at} as {now}, but it was {before}. Its shape and dtype must not change."
     if now:
         return f"the {what} with a new leaf {now} at {at}. Its structure must not change."
     if before:
         return f"the {what} without {at}, which was {before}. Its structure must not change."
-    return f"the {what} in other containers than before, such as a list for a tuple"
+    return (
+        f"the {what} with different container types, for example a list instead of a tuple. Its "
+        "structure must not change."
+    )
 
 
 def check_value(method: str, name: str, value: Any, default: Any, annotation: Any = None) -> None:

@@ -100,7 +100,7 @@ _GRAPH: dict[str, Any] = {"graph": "static, smallest eigenvalue > -0.41", "check
 
 @base.register(
     "dpa-1g",
-    summary="DPA with one exchange a step, every fifth without a gradient",
+    summary="DPA with one exchange per step; every fifth step has no gradient",
     reference=_REFERENCE,
     # What an agent sent some steps ago can be an iterate where models are mixed.
     capabilities=base.Capabilities(rarely=False, keeps_sums=True),

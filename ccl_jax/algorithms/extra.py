@@ -43,7 +43,7 @@ class ExtraState(NamedTuple):
 
 @base.register(
     "simplegt",
-    summary="EXTRA with the whole bias corrected at once",
+    summary="EXTRA with the full bias correction in every step",
     reference="team-decent/decent-bench",
     capabilities=dataclasses.replace(
         base.EVERY_STEP, uncompressed="does not damp compression errors. Use extra"

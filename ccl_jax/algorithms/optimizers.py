@@ -60,7 +60,7 @@ def adam(
 
 @base.register(
     "optax",
-    summary="any optax optimizer as the local step: hyper-parameter optimizer=NAME",
+    summary="any Optax optimizer as the local update: --hparam=optimizer=NAME",
     reference="DeepMind, optax",
     capabilities=base.GOSSIP,
 )
@@ -81,14 +81,20 @@ def from_optax(
     build = getattr(optax, optimizer, None)
     parameters = inspect.signature(build).parameters if inspect.isfunction(build) else {}
     if "learning_rate" not in parameters:
-        raise ValueError(f"optax has no optimizer {optimizer!r}; try lion, adagrad, lamb, rmsprop")
+        raise ValueError(
+            f"optax has no optimizer {optimizer!r}. Use the name of an Optax optimizer, such as "
+            "lion, adagrad, lamb or rmsprop."
+        )
     if "learning_rate" in options:
         raise ValueError(
             f"The learning rate of optax.{optimizer} cannot be a hyperparameter. Set it with --lr."
         )
     unknown = sorted(set(options) - set(parameters))
     if unknown:
-        raise ValueError(f"optax.{optimizer} does not take {', '.join(unknown)}")
+        raise ValueError(
+            f"optax.{optimizer} has no argument {', '.join(unknown)}. Its arguments are: "
+            f"{', '.join(parameters)}."
+        )
     for name, value in options.items():
         plain = isinstance(value, (int, float, str)) and not isinstance(value, bool)
         if plain and isinstance(parameters[name].default, bool):
@@ -119,11 +125,14 @@ def _check_linear(name: str, build: Callable[..., optax.GradientTransformation])
             transforms = [build(learning_rate=rate) for rate in (1.0, 0.5)]
             whole, half = (t.update(grads, t.init(params), params)[0]["w"] for t in transforms)
     except (TypeError, ValueError, NotImplementedError) as error:
-        raise ValueError(f"optax.{name} cannot be the local step ({error})") from error
+        raise ValueError(
+            f"optax.{name} cannot be used as the local optimizer ({error}). Check its "
+            "hyperparameters, or use another optimizer."
+        ) from error
     if not np.allclose(0.5 * whole, half, rtol=1e-4):
         raise ValueError(
-            f"the step of optax.{name} is not proportional to the learning rate, which schedules "
-            "need; try lion, adagrad, lamb, rmsprop"
+            f"the update of optax.{name} is not proportional to the learning rate, so it cannot "
+            "follow a schedule. Use another optimizer, such as lion, adagrad, lamb or rmsprop."
         )
 
 

@@ -40,7 +40,7 @@ class PushSumState(NamedTuple):
     reference="Assran et al., ICML 2019, arXiv:1811.10792",
     # No gradient pulls w back to 1: noise on it adds up, until somebody divides by nearly 0.
     capabilities=base.Capabilities(keeps_sums=True, adds_up=True),
-    graph="any with column-stochastic weights, also over time",
+    graph="any with column-stochastic weights, also time-varying",
     stochastic="column",
 )
 def push_sum(

@@ -69,7 +69,7 @@ def read(path: str, agents: int, directed: bool = False) -> nx.Graph:
                 found = parse(content)
             except Exception as error:  # Each parser has errors of its own.
                 why = " ".join(str(error).split())[:100]
-                raise ValueError(f"{name} is damaged or no {form}: {why}") from error
+                raise ValueError(f"{name} is not a valid {form} file: {why}") from error
             graph = found if isinstance(found, nx.Graph) else _of_matrix(name, found, agents)
             return _one_way_or_both(name, _numbered(name, graph, agents), directed)
 
@@ -107,7 +107,9 @@ def _pajek(content: bytes) -> nx.Graph:
             if part == "*edges":
                 graph.add_edge(*words[1::-1])
         elif words:
-            raise ValueError(f"its part {part or words[0]} is not read; write *edges or *arcs")
+            raise ValueError(
+                f"the section {part or words[0]} is not supported. Use *edges or *arcs."
+            )
     return nx.relabel_nodes(graph, names)
 
 
@@ -134,12 +136,12 @@ _Found: TypeAlias = nx.Graph | np.ndarray | sparse.sparray
 # Each form, how it begins, and its parser.
 _MARKED: tuple[tuple[str, bytes, Callable[[bytes], _Found]], ...] = (
     ("NumPy array", rb"\x93NUMPY", lambda x: np.load(io.BytesIO(x), allow_pickle=False)),
-    ("NumPy archive of one matrix", rb"PK\x03\x04", _npz),
-    ("Matrix Market file", rb"%%MatrixMarket", lambda x: scipy.io.mmread(io.BytesIO(x))),
+    ("single-matrix NumPy", rb"PK\x03\x04", _npz),
+    ("Matrix Market", rb"%%MatrixMarket", lambda x: scipy.io.mmread(io.BytesIO(x))),
     ("GEXF", rb"(?s)\s*(<\?.{0,200})?<gexf", lambda x: nx.read_gexf(io.BytesIO(x))),
     ("GraphML", rb"\s*<", lambda x: nx.read_graphml(io.BytesIO(x))),
     ("Pajek", rb"(?i)\s*(%[^\n]*\n\s*)*\*(network|vertices)", _pajek),
-    ("JSON of nodes and links", rb"\s*\{", _json),
+    ("node-link JSON", rb"\s*\{", _json),
     ("GML", rb"([^\n]*\n){0,9}?\s*graph\s*\[", _gml),
     ("graph6", rb"(>>graph6<<)?[?-~]+\s*$", lambda x: nx.from_graph6_bytes(x.strip())),
     ("sparse6", rb"(>>sparse6<<)?:[?-~]+\s*$", lambda x: nx.from_sparse6_bytes(x.strip())),
@@ -162,8 +164,8 @@ def _of_matrix(
     others = ~np.eye(agents, dtype=bool)
     if not np.isin(matrix[others], (0, 1)).all():
         raise ValueError(
-            f"{name} has a matrix with other numbers than 0 and 1; write 1 for each edge, or give "
-            "mixing weights to ccl_jax.graphs.from_matrix"
+            f"{name} has a matrix with entries other than 0 and 1. Write 1 for each edge, or pass "
+            "mixing weights to ccl_jax.graphs.from_matrix."
         )
     graph = nx.from_numpy_array(others & (matrix != 0), create_using=nx.DiGraph)
     return graph if names is None else nx.relabel_nodes(graph, dict(enumerate(names)))
@@ -180,8 +182,8 @@ def _numbered(name: str, graph: nx.Graph, agents: int) -> nx.Graph:
     first = min(numbers.values())
     if first not in (0, 1) or set(numbers.values()) != set(range(first, first + agents)):
         raise ValueError(
-            f"{name} names agents {', '.join(map(str, list(graph)[:3]))[:60]}; number them 0 to "
-            f"{agents - 1}, or 1 to {agents}"
+            f"{name} has nodes named {', '.join(map(str, list(graph)[:3]))[:60]}. Number the nodes "
+            f"from 0 to {agents - 1}, or from 1 to {agents}."
         )
     return nx.relabel_nodes(graph, {node: number - first for node, number in numbers.items()})
 
@@ -260,14 +262,14 @@ def _lists(name: str, rows: list[Row], agents: int) -> list[list[int]]:
             raise _no_agent(row, str(max(numbers)), agents)
         if len(numbers) > 2 and len(set(numbers)) < len(numbers):
             raise ValueError(
-                f"{row.where}: {row.line!r} names an agent twice, as a weight at its end would; write "
-                "only the two agents of each edge, or a weight in every line"
+                f"{row.where}: {row.line!r} lists an agent twice, so its last number may be a "
+                "weight. Write only the two agents of each edge, or add a weight to every line."
             )
     missing = sorted(set(range(first, first + agents)) - named)
     if missing:
         raise ValueError(
-            f"{name} names {len(named)} of {agents} agents (agent {missing[0]} is missing); it must "
-            "name each of them at least once"
+            f"{name} lists only {len(named)} of the {agents} agents (agent {missing[0]} is "
+            "missing). Add edges for the missing agents, or change --agents."
         )
     return [[number - first for number in numbers] for numbers in lists]
 
@@ -313,8 +315,9 @@ def _one_line_each(rows: list[Row], agents: int) -> list[Row]:
         for row in rows:
             if len(row.cells) == 1 and row.cells[0] in heads:
                 raise ValueError(
-                    f"{row.where}: agent {row.cells[0]} stands alone and begins another line, as in a "
-                    "multiline adjacency list, but lines are missing; write the file again"
+                    f"{row.where}: agent {row.cells[0]} appears both alone and at the start of "
+                    "another line. The file looks like a multiline adjacency list with missing "
+                    "lines. Export the graph again."
                 )
     return rows
 
@@ -340,8 +343,8 @@ def _without_attributes(rows: list[Row], agents: int) -> list[Row]:
     if all(i in neighbors.get(j, ()) for i, others in neighbors.items() for j in others):
         return rows
     raise ValueError(
-        f"{rows[0].where}: all lines have {len(columns)} numbers, as this one, and those after the "
-        "second may be neighbours or weights; write one edge a line, its two agents only"
+        f"{rows[0].where}: every line has {len(columns)} numbers, so the numbers after the second "
+        "could be neighbours or weights. Write one edge per line, with only its two agents."
     )
 
 
@@ -350,8 +353,8 @@ def _number(row: Row, cell: str, agents: int) -> int:
     cell = _without_point(cell)
     if not (cell.isascii() and cell.isdigit()):
         raise ValueError(
-            f"{row.where}: {row.line!r} is not a list of agents; write whole numbers separated by "
-            "blanks, such as '0 1', with weights in all lines or in none"
+            f"{row.where}: {row.line!r} is not a list of agents. Write integers separated by "
+            "spaces, such as '0 1', with a weight either in every line or in none."
         )
     # Python converts only so many digits: zeros in front go, and length is looked at first.
     digits = cell.lstrip("0") or "0"
@@ -370,6 +373,6 @@ def _without_point(cell: str) -> str:
 def _no_agent(row: Row, digits: str, agents: int) -> ValueError:
     short = digits if len(digits) <= 20 else f"{digits[:10]}... ({len(digits)} digits)"
     return ValueError(
-        f"{row.where}: there is no agent {short} among {agents} agents; number them 0 to {agents - 1}, "
-        f"or 1 to {agents}"
+        f"{row.where}: agent {short} is out of range for {agents} agents. Number them from 0 to "
+        f"{agents - 1}, or from 1 to {agents}, or change --agents."
     )

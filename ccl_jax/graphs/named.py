@@ -100,15 +100,15 @@ _ENTRIES = (
     Graph("chain", "a ring with one edge cut", static.chain),
     Graph("star", "agent 0 connected to all others", static.star),
     Graph("full", "all agents connected to each other", static.full),
-    Graph("tree[:BRANCHING]", "a balanced tree, 2 children per agent unless given",
+    Graph("tree[:BRANCHING]", "a balanced tree, 2 children per agent by default",
           static.tree, _fields(branching=int)),
     Graph("circulant:OFFSET,OFFSET,...", "agents i and i + offset connected, for each offset",
           static.circulant, _fields(offsets=_offsets), "circulant:1,3"),
     Graph("circulant-torus", "offsets 1 and 4: the torus of the CCL authors' code",
           static.circulant_torus),
-    Graph("torus[:ROWSxCOLUMNS]", "a grid closed in both directions, nearly square unless given",
+    Graph("torus[:ROWSxCOLUMNS]", "a 2D grid with wrap-around edges, nearly square by default",
           static.torus, _fields(size=_size)),
-    Graph("hypercube", "agents differ in one binary digit; a power of two of them",
+    Graph("hypercube", "neighbours' indices differ in one bit; needs 2^k agents",
           static.hypercube),
     Graph("exponential", "directed: agent i receives from i - 1, i - 2, i - 4, ...",
           static.exponential),
@@ -121,28 +121,28 @@ _ENTRIES = (
           static.generated, _generator, "networkx:random_regular_graph:3"),
     Graph("file:PATH", "an edge list, adjacency list or matrix, GML, GraphML, Pajek, graph6",
           static.from_file, lambda text: {"path": text}),
-    Graph("directed-file:PATH", "the same, where each line's first agent sends to the others",
+    Graph("directed-file:PATH", "directed: the first agent of each line sends to the others",
           _directed_file, lambda text: {"path": text}),
     # Graphs over time.
     Graph("one-peer-exponential", "directed: in round t agent i receives from i - 2^t, t modulo log2 N",
           lambda agents: over_time.peer_exponential(agents, peers=1)),
-    Graph("p-peer-exponential:PEERS", "directed: p peers a round at distances j (p+1)^t, j = 1..p",
+    Graph("p-peer-exponential:PEERS", "directed: p peers per round at distances j (p+1)^t, j = 1..p",
           over_time.peer_exponential, _fields(peers=int), "p-peer-exponential:3"),
-    Graph("random-matching[:ROUNDS]", "random pairs, another in each of 64 rounds",
+    Graph("random-matching[:ROUNDS]", "new random pairs in each round; 64 rounds by default",
           over_time.random_matching, _fields(rounds=int)),
-    Graph("random-regular:DEGREE[:ROUNDS]", "a random regular graph, another in each of 64 rounds",
+    Graph("random-regular:DEGREE[:ROUNDS]", "a new random regular graph in each of 64 rounds",
           over_time.random_regular, _fields(degree=int, rounds=int), "random-regular:3"),
-    Graph("alternating:GRAPH+GRAPH+...", "named graphs one after the other",
+    Graph("alternating:GRAPH+GRAPH+...", "cycles through the listed graphs, one per round",
           over_time.alternating, _names, "alternating:ring+star"),
-    Graph("edges-come-and-go:GRAPH:PROBABILITY", "each edge of a graph works at times, at random",
+    Graph("edges-come-and-go:GRAPH:PROBABILITY", "each edge is active with PROBABILITY in a round",
           over_time.edges_come_and_go, _graph_and_probability,
           "edges-come-and-go:ring:0.5"),
-    Graph("epidemic:PEERS[:ROUNDS]", "directed: everyone sends to random others, in 64 rounds",
+    Graph("epidemic:PEERS[:ROUNDS]", "directed: each agent sends to random peers; 64 rounds",
           over_time.epidemic, _fields(peers=int, rounds=int), "epidemic:2"),
     # Graphs with weights of their own.
-    Graph("base-graph:K", "Base-(K+1): the exact mean after a period, at most K neighbours a round",
+    Graph("base-graph:K", "Base-(K+1): exact consensus in finite time with at most K neighbours",
           weighted_over_time.base, _fields(k=int), "base-graph:1", weighs=True),
-    Graph("simple-base-graph:K", "Simple Base-(K+1): the same, often in more rounds",
+    Graph("simple-base-graph:K", "Simple Base-(K+1): like base-graph, often with more rounds",
           weighted_over_time.simple_base, _fields(k=int), "simple-base-graph:1", weighs=True),
     Graph("d-equistatic:OFFSETS", "directed: OFFSETS random offsets",
           partial(weighted_over_time.equi_static, directed=True), _fields(offsets=int), "d-equistatic:4",
@@ -150,10 +150,10 @@ _ENTRIES = (
     Graph("u-equistatic:OFFSETS", "OFFSETS random offsets, in both directions",
           partial(weighted_over_time.equi_static, directed=False), _fields(offsets=int),
           "u-equistatic:4", weighs=True),
-    Graph("od-equidyn[:ETA[:ROUNDS]]", "directed: a random offset a round, 64 rounds, ETA 0.5",
+    Graph("od-equidyn[:ETA[:ROUNDS]]", "directed: one random offset per round; ETA 0.5, 64 rounds",
           partial(weighted_over_time.equi_dynamic, directed=True), _fields(eta=float, rounds=int),
           weighs=True),
-    Graph("ou-equidyn[:ETA[:ROUNDS]]", "pairs at a random offset a round, 64 rounds, ETA 0.5",
+    Graph("ou-equidyn[:ETA[:ROUNDS]]", "pairs at one random offset per round; ETA 0.5, 64 rounds",
           partial(weighted_over_time.equi_dynamic, directed=False), _fields(eta=float, rounds=int),
           weighs=True),
 )
@@ -346,14 +346,17 @@ def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarra
     """Builds the edge counts of a named graph, `[rounds, agents, agents]`."""
     entry = GRAPHS.get(name.partition(":")[0])
     if entry and entry.weighs:
-        raise ValueError(f"topology {name} has weights of its own; it cannot be part of another")
+        raise ValueError(
+            f"topology {name} defines its own weights, so it cannot be combined with other graphs. "
+            "Use a graph without weights, such as ring."
+        )
     return _build(name, agents, seed, **options)
 
 
 def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
     """Edge counts, or mixing matrices where the graph weighs; `[rounds, agents, agents]`."""
     if agents < 1:
-        raise ValueError(f"{agents} agents are too few; use at least 1")
+        raise ValueError(f"a graph needs at least 1 agent, got {agents}.")
     key, colon, text = name.partition(":")
     if key in _SYNONYMS and key not in GRAPHS:
         raise ValueError(f"unknown topology {key!r}: did you mean {_SYNONYMS[key]!r}?")
@@ -365,7 +368,7 @@ def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
         try:
             options = {**entry.parse(text), **options}
         except ValueError as error:
-            raise ValueError(f"topology {name!r} is not understood; {how}") from error
+            raise ValueError(f"the options of topology {name!r} are invalid; {how}") from error
     parameters = inspect.signature(entry.build).parameters
     given = {"seed": seed, "build": _edge_counts}
     if not parameters:
@@ -434,8 +437,9 @@ def _check_connected(name: str, counts: np.ndarray) -> None:
     if len(parts) > 1:
         sizes = ", ".join(map(str, parts[:8])) + (", ..." if len(parts) > 8 else "")
         raise ValueError(
-            f"topology {name} is disconnected: {len(parts)} components of {sizes} agents. The graph "
-            "must be strongly connected; add edges or rounds, or try another seed."
+            f"topology {name} is disconnected: it has {len(parts)} components of {sizes} agents. "
+            "The graph must be strongly connected. Add edges or rounds, or try another --seed for "
+            "a random graph."
         )
 
 

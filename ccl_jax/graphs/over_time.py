@@ -29,7 +29,7 @@ def peer_exponential(agents: int, peers: int) -> np.ndarray:
     p + 1, L rounds of gossip with uniform weights give the exact average.
     """
     if peers < 1:
-        raise ValueError(f"p-peer-exponential: {peers} peers per round are too few; use at least 1")
+        raise ValueError(f"p-peer-exponential needs at least 1 peer per round, got {peers}.")
     if agents == 1:
         return np.zeros((1, 1, 1), np.int64)
     powers = [1]
@@ -40,9 +40,9 @@ def peer_exponential(agents: int, peers: int) -> np.ndarray:
         for hop in hops:
             if hop % agents == 0:
                 raise ValueError(
-                    f"p-peer-exponential with {peers} peers on {agents} agents: the hop {hop} is a "
-                    f"multiple of {agents} and leads an agent back to itself; use a power of "
-                    f"{peers + 1} as number of agents, or another number of peers"
+                    f"p-peer-exponential with {peers} peers on {agents} agents would connect an "
+                    f"agent to itself, because the offset {hop} is a multiple of {agents}. Use a "
+                    f"number of agents that is a power of {peers + 1}, or another number of peers."
                 )
     return np.stack([static.circulant_edges(agents, hops) for hops in rounds])
 
@@ -81,7 +81,7 @@ def epidemic(agents: int, peers: int, rounds: int = ROUNDS, seed: int = 0) -> np
     _check_rounds("epidemic", rounds)
     if not 1 <= peers < agents:
         raise ValueError(
-            f"epidemic: {peers} peers of {agents} agents cannot be drawn; use 1 to {agents - 1}"
+            f"epidemic needs 1 to {agents - 1} peers with {agents} agents, got {peers}."
         )
     rng = np.random.default_rng(seed)
     counts = np.zeros((rounds, agents, agents), np.int64)
@@ -123,4 +123,4 @@ def edges_come_and_go(
 
 def _check_rounds(name: str, rounds: int) -> None:
     if rounds < 1:
-        raise ValueError(f"{name}: {rounds} rounds are too few; use at least 1")
+        raise ValueError(f"{name} needs at least 1 round, got {rounds}.")

@@ -75,7 +75,7 @@ def full(agents: int) -> np.ndarray:
 def tree(agents: int, branching: int = 2) -> np.ndarray:
     """A balanced tree whose last level may be unfinished; every agent has `branching` children."""
     if branching < 1:
-        raise ValueError(f"tree: {branching} children per agent are too few; use at least 1")
+        raise ValueError(f"tree needs at least 1 child per agent, got {branching}.")
     return edge_counts(nx.full_rary_tree(branching, agents))
 
 
@@ -192,7 +192,8 @@ def generated(
     """A graph made by one of the generators of networkx that are known to be safe and to fit."""
     if generator not in _GENERATORS:
         raise ValueError(
-            f"networkx generator {generator!r} is not offered; choose from {', '.join(_GENERATORS)}"
+            f"networkx generator {generator!r} is not supported. Choose one of: "
+            f"{', '.join(_GENERATORS)}."
         )
     types, make = _GENERATORS[generator]
     try:

@@ -42,7 +42,7 @@ def simple_base(agents: int, k: int) -> np.ndarray:
     blocks, in round t, and spreads the result inside itself, while the others do the same.
     """
     if k < 1:
-        raise ValueError(f"base-graph: {k} neighbours per round are too few; use at least 1")
+        raise ValueError(f"base-graph needs at least 1 neighbour per round, got {k}.")
     whole = _hypercuboid(range(agents), k)
     if whole is not None:
         return np.stack(_matrices(whole, agents))
@@ -153,7 +153,7 @@ def equi_static(agents: int, offsets: int, directed: bool, seed: int = 0) -> np.
       ValueError: Fewer than 1 offset.
     """
     if offsets < 1:
-        raise ValueError(f"equistatic: {offsets} offsets are too few; use at least 1")
+        raise ValueError(f"equistatic needs at least 1 offset, got {offsets}.")
     if agents == 1:
         return np.ones((1, 1))
     drawn = np.random.default_rng(seed).integers(1, agents, offsets)
@@ -183,7 +183,8 @@ def equi_dynamic(
     """
     if not 0 < eta <= 1 or rounds < 1:
         raise ValueError(
-            f"equidyn: eta {eta:g} must be above 0 and at most 1, and the {rounds} rounds 1 or more"
+            f"equidyn needs an eta in (0, 1] and at least 1 round, got eta {eta:g} and {rounds} "
+            "rounds."
         )
     if agents == 1:
         return np.ones((1, 1))

@@ -36,8 +36,8 @@ def metropolis(counts: np.ndarray, stochastic: Stochastic = "row") -> np.ndarray
     """
     if not np.array_equal(counts, np.swapaxes(counts, -1, -2)):
         raise ValueError(
-            "metropolis weights need an undirected graph and this one is directed; use uniform "
-            "weights"
+            "metropolis weights need an undirected graph, but this graph is directed. Use "
+            "--weights=uniform."
         )
     degree = counts.sum(axis=-1)
     weights = counts / (np.maximum(degree[:, :, None], degree[:, None, :]) + 1)

@@ -101,7 +101,8 @@ class FeatureLoss:
         for x in jax.tree.leaves(begun):
             if not trees.is_number(x):
                 raise ValueError(
-                    f"memory of feature loss {self.name} begins with {trees.form(x)}; it must be arrays"
+                    f"the initial memory of feature loss {self.name} contains {trees.form(x)}. Its "
+                    "leaves must be numeric arrays."
                 )
         return jax.tree.map(jnp.asarray, begun)
 
@@ -118,8 +119,8 @@ class FeatureLoss:
             return self._scalar(found), None
         if not isinstance(found, tuple) or len(found) != 2:
             raise ValueError(
-                f"feature loss {self.name} has a memory; it must return (scalar, memory), and returns "
-                f"{type(found).__name__}"
+                f"feature loss {self.name} has a memory, so it must return (scalar, memory), but "
+                f"it returns {type(found).__name__}."
             )
         value, memory = self._scalar(found[0]), found[1]
         if found := trees.difference(memory, received["memory"]):
@@ -138,7 +139,7 @@ class FeatureLoss:
         if not array or value.shape or not jnp.issubdtype(value.dtype, jnp.floating):
             is_ = f"{value.dtype}{list(value.shape)}" if array else f"{value!r:.40}"
             raise ValueError(
-                f"feature loss {self.name} returns {is_}; it must return a scalar of floating point"
+                f"feature loss {self.name} returns {is_}; it must return a floating-point scalar"
             )
         return value
 
@@ -151,7 +152,9 @@ class FeatureLoss:
         for name, value in given.items():
             if name not in self.options:
                 takes = ", ".join(self.options) or "none"
-                raise ValueError(f"feature loss {self.name} has no option {name}; it takes {takes}")
+                raise ValueError(
+                    f"feature loss {self.name} has no option {name}. Its options are: {takes}."
+                )
             annotation = inspect.signature(self.loss).parameters[name].annotation
             ranges.check_option(
                 f"feature loss {self.name}", name, value, self.options[name], annotation
@@ -208,8 +211,8 @@ def register(
             )
         if not isinstance(names, (tuple, list)) or not all(isinstance(x, str) for x in names):
             raise ValueError(
-                f"{argument} of feature loss {name} are {names!r:.40}; write a tuple of names of "
-                "ccl_jax.losses.NEEDS"
+                f"{argument} of feature loss {name} is {names!r:.40}. Pass a tuple of names from "
+                "ccl_jax.losses.NEEDS."
             )
 
     def enter(loss: Callable[..., Any]) -> Callable[..., Any]:

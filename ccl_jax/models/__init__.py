@@ -155,8 +155,8 @@ def make(
         del options["dtype"]
     for field in (*options, *["rngs"] * is_nnx):
         if not free and field not in takes:
-            leave = "; leave out norm" if field == "norm" else ", which every model has"
-            raise ValueError(f"model {name} has no field {field}{leave}")
+            fix = "Remove --norm" if field == "norm" else "Add it to the module"
+            raise ValueError(f"model {name} has no field {field}. {fix}.")
     if is_nnx:
         model: Any = _nnx.NnxModel(lambda rngs: build(**options, rngs=rngs), name, num_classes)
         return model
@@ -252,7 +252,7 @@ def _shapes(model: Model, image_shape: tuple[int, int, int]) -> tuple[dict, dict
     with _without_devices():
         params, model_state = jax.eval_shape(lambda: init(model, jax.random.key(0), image_shape))
     if not all(x.size for x in jax.tree.leaves(params)):
-        raise ValueError("they are too small: nothing is left after the pooling")
+        raise ValueError("they are too small: pooling leaves an empty feature map")
     return params, model_state
 
 

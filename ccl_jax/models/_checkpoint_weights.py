@@ -75,7 +75,7 @@ def safetensors() -> Any:
     try:
         import safetensors.numpy
     except ImportError as error:
-        raise ValueError(f"pretrained networks need the package safetensors: {INSTALL}") from error
+        raise ValueError(f"pretrained models require the package safetensors: {INSTALL}") from error
     return safetensors.numpy
 
 

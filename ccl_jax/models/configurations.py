@@ -237,7 +237,7 @@ def _per_channel(mean: Any, std: Any, channels: int) -> tuple[tuple[float, ...],
 
     means, stds = expand("mean", mean), expand("standard deviation", std)
     if 0 in stds:
-        raise ValueError(f"standard deviation is {std}, but images cannot be divided by 0")
+        raise ValueError(f"standard deviation is {std}, but it must not be 0")
     return means, stds
 
 

@@ -196,7 +196,7 @@ class RunDirectory:
                     break
                 raise ValueError(f"{error}, in line {number} of metrics.jsonl") from None
         if not all(isinstance(row.get("epoch"), int) for row in rows):
-            raise ValueError("metrics.jsonl has a row without its epoch")
+            raise ValueError("metrics.jsonl has a row without the key 'epoch'")
         return rows
 
     def read_json(self, name: str) -> dict[str, Any]:

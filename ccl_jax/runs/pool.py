@@ -122,7 +122,10 @@ def _elsewhere(
                         process, answer = processes.pop(ours), None
                         process.join()
                         if process.exitcode not in _STOPPED:
-                            answer = OSError("a worker has died; fewer --workers need less memory")
+                            answer = OSError(
+                                "A worker process has died, possibly because it ran out of "
+                                "memory. Try fewer --workers."
+                            )
                     if isinstance(answer, Exception):
                         raise answer
                     if answer is None:

@@ -50,7 +50,10 @@ def make(name: str, lr: float, steps: int, warmup_steps: int = 0) -> optax.Sched
     if not 0 < lr < float("inf"):
         raise ValueError(f"the learning rate is {lr}; it must be a number > 0")
     if not 0 <= warmup_steps <= steps:
-        raise ValueError(f"warm-up is {warmup_steps} steps; it must be 0 to {steps}, the whole run")
+        raise ValueError(
+            f"warm-up is {warmup_steps} steps; it must be between 0 and the {steps} steps of the "
+            "run"
+        )
     schedule = build(lr, steps)
     warmup = optax.linear_schedule(0.0, 1.0, warmup_steps) if warmup_steps else lambda step: 1.0
 
@@ -82,8 +85,8 @@ class AveragingRate:
     epoch_steps: int
 
     def __post_init__(self) -> None:
-        ranges.check_range("the start of ars", self.start, ranges.UP_TO_1)
-        ranges.check_range("the growth of ars", self.growth, ranges.POSITIVE)
+        ranges.check_range("START in ars:START:GROWTH", self.start, ranges.UP_TO_1)
+        ranges.check_range("GROWTH in ars:START:GROWTH", self.growth, ranges.POSITIVE)
         ranges.check_range("epoch_steps", self.epoch_steps, ranges.at_least(1))
 
     def __call__(self, step: jax.Array | int) -> jax.Array:

@@ -92,7 +92,9 @@ def compile_for(values: flags.FlagValues, config: Config) -> None:
     config, log = with_method(config, values), record.make_log(values)
     counts = [config.devices or n for n in CHIPS if n <= len(among) and agents % n == 0]
     if (left := sorted(set(CHIPS) - set(counts))) and not config.devices:
-        why = f"{target} has {len(among)}, and the number of chips must divide {agents} agents"
+        why = (
+            f"{target} has {len(among)} chips, and the number used must divide the {agents} agents"
+        )
         print(f"Skipping {left} chips: {why}", file=sys.stderr)
     rows = {}
     for n in dict.fromkeys(counts):

@@ -9,7 +9,7 @@ EvoNorm's x * clamp(x / 6 + 1/2, 0, 1) is PyTorch's fused hardswish, and its var
 as `torch.var` is slower on a CPU. The loop runs in several forms, FORMS; which one is fastest depends on
 the model and the machine.
 
-Importing this module needs PyTorch: `pip install 'ccl_jax[torch]'`.
+Importing this module requires PyTorch: `pip install torch`.
 """
 
 import functools

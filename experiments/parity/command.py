@@ -43,7 +43,9 @@ def main(argv: list[str] | None = None) -> int:
     def body() -> None:
         nonlocal passed
         if values["trace"].value is None:
-            raise ValueError("no recording given; name one with --trace=FILE")
+            raise ValueError(
+                "--trace is required. Pass the recording to replay as --trace=FILE.npz."
+            )
         trace = traces.load(values["trace"].value)
         result = next((known.replay for known in REPLAYERS if known.fits(trace)), replay)(trace)
         print(json.dumps(plain(result)))

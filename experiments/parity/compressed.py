@@ -87,10 +87,10 @@ def read(c: Mapping[str, Any]) -> Compression | None:
     if name in ("random-biased", "random-unbiased"):
         entries, biased = count("kept_entries"), name == "random-biased"
         return Compression(name, lambda x, m: x * m * (1 if biased else x.size / entries), "masks")
-    why = "is unknown here"
+    why = "ccl_jax does not implement it"
     if name.startswith('"top"'):
-        why = "keeps the smallest entries, and top-k those of largest magnitude"
-    raise ValueError(f"the recorded compressor {name!r} {why}; it cannot be replayed")
+        why = "it keeps the smallest entries, whereas top-k keeps the entries of largest magnitude"
+    raise ValueError(f"the recorded compressor {name!r} cannot be replayed, because {why}.")
 
 
 def _qsgd(x: jax.Array, uniforms: jax.Array, levels: int, biased: bool) -> jax.Array:

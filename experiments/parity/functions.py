@@ -49,7 +49,9 @@ def cases(
     """The settings and arrays of every case; `kinds` and `axes` say what one must have (`traces`)."""
     listed = traces.read_config(trace, {"cases": list})["cases"]
     if not listed:
-        raise ValueError("the recording's config has an empty list of cases")
+        raise ValueError(
+            "the recording's config has an empty list of cases. Record at least one case."
+        )
     for k, case in enumerate(listed):
         traces.check_entries(f"case {k} of the recording's config", case, kinds)
         named = {f"case{k}.{name}": lengths for name, lengths in axes.items()}
@@ -61,8 +63,8 @@ def check_labels(name: str, labels: np.ndarray, classes: int) -> None:
     """Raises ValueError unless labels are classes."""
     if not 0 <= labels.min() <= labels.max() < classes:
         raise ValueError(
-            f"the recording's {name} go from {labels.min()} to {labels.max()}; they must be 0 to "
-            f"{classes - 1}"
+            f"the recording's {name} range from {labels.min()} to {labels.max()}, but must be "
+            f"class indices from 0 to {classes - 1}."
         )
 
 

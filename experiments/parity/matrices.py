@@ -39,7 +39,10 @@ def _build(trace: Trace, graph: str) -> np.ndarray:
     """Our matrices of a recorded graph."""
     found = _GRAPH.fullmatch(graph)
     if not found or (found["kind"] in _BY_DEGREE) != bool(found["k"]):
-        raise ValueError(f"the recorded graph {graph!r} is not offered: it is unknown here")
+        raise ValueError(
+            f"the recorded graph {graph!r} cannot be replayed, because ccl_jax does not implement "
+            "it."
+        )
     kind, agents = found["kind"], int(found["n"])
     if kind in _BY_DEGREE:
         return _BY_DEGREE[kind](agents, int(found["k"]))

@@ -56,14 +56,18 @@ def load(path: str | os.PathLike) -> dict[str, np.ndarray]:
         with open(path, "rb") as file, np.load(file, allow_pickle=False) as arrays:
             trace = dict(arrays)
     except FileNotFoundError:
-        raise ValueError(f"{path} does not exist; --trace takes a recorded .npz file") from None
+        raise ValueError(
+            f"{path} does not exist. Pass the .npz file of a recording as --trace."
+        ) from None
     except Exception:  # A damaged archive fails in as many ways as it has parts.
         # NumPy's own words would advise to unpickle whatever is no archive.
         raise ValueError(
-            f"{path} is not a readable .npz file; --trace takes a recorded .npz file"
+            f"{path} is not a readable .npz file. Pass the .npz file of a recording as --trace."
         ) from None
     if "config" not in trace:
-        raise ValueError(f"{path} has no entry 'config'; it is not a recording of a run")
+        raise ValueError(
+            f"{path} has no entry 'config', so it is not a recording. --help describes the format."
+        )
     return trace
 
 
@@ -72,7 +76,7 @@ def read_config(trace: Trace, kinds: Mapping[str, type | tuple[type, ...]]) -> d
     try:
         config = json.loads(np.asarray(trace["config"]).item())
     except (TypeError, ValueError) as error:
-        raise ValueError(f"the recording's config is not JSON: {error}") from None
+        raise ValueError(f"the recording's config is not valid JSON: {error}") from None
     check_entries("the recording's config", config, kinds)
     return config
 
@@ -82,11 +86,17 @@ def check_entries(where: str, config: Any, kinds: Mapping[str, type | tuple[type
     if not isinstance(config, dict):
         raise ValueError(f"{where} is {config!r}; it must be a JSON object")
     for name, kind in kinds.items():
-        if not isinstance(config.get(name), kind):
+        if isinstance(config.get(name), kind):
+            continue
+        if name not in config:
             raise ValueError(
-                f"{where} has {name} = {config.get(name, 'missing')!r}; it needs all of "
-                f"{', '.join(kinds)}, each of its type"
+                f"{where} has no entry {name}. The required entries are: {', '.join(kinds)}."
             )
+        types = kind if isinstance(kind, tuple) else (kind,)
+        raise ValueError(
+            f"{where} has {name} = {config[name]!r}, but the value must have type "
+            f"{' or '.join(each.__name__ for each in types)}."
+        )
 
 
 def check_arrays(trace: Trace, axes: Axes, integers: Sequence[str] = ()) -> dict[str, int]:
@@ -102,7 +112,10 @@ def check_arrays(trace: Trace, axes: Axes, integers: Sequence[str] = ()) -> dict
       The length of every named axis.
     """
     if missing := [name for name in axes if name not in trace]:
-        raise ValueError(f"the recording lacks {', '.join(missing)}; it cannot be replayed")
+        raise ValueError(
+            "the recording cannot be replayed, because these arrays are missing: "
+            f"{', '.join(missing)}."
+        )
     lengths: dict[str, int] = {}
     for name, wanted in axes.items():
         array, wanted = trace[name], wanted.split() if isinstance(wanted, str) else wanted

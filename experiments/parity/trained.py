@@ -68,7 +68,9 @@ def replay(trace: Trace) -> dict[str, Any]:
     name = config["arch"].replace("-", "").replace("_", "").lower()
     params = _parameters(trace, "init", name)
     if "bias" not in params.get("head", {}):
-        raise ValueError("the recording lacks the bias of the last layer; it cannot be replayed")
+        raise ValueError(
+            "the recording cannot be replayed, because the bias of the last layer is missing."
+        )
     num_classes = len(params["head"]["bias"])
     norm: Any = config.get("norm")
     model = models.make(name, num_classes, norm=_NORMS.get(norm, norm))

@@ -124,7 +124,9 @@ VARIANTS: dict[str, dict[str, Variant | Callable[[Config], Variant] | str]] = {
     },
     DEMUON: {
         "DeMuon": _last("demuon"),
-        "DeMuon, Newton-Schulz in bfloat16": "we orthogonalise as precisely as models, not in bfloat16",
+        "DeMuon, Newton-Schulz in bfloat16": (
+            "it orthogonalises in bfloat16, whereas ccl_jax uses the dtype of the parameters"
+        ),
         "DeMuon, exact polar factor": _last("demuon", step="polar"),
         "GT-DSGD": _last("demuon", step="plain"),
         "GT-NSGDm": _last("demuon", step="normalized"),
@@ -155,8 +157,8 @@ VARIANTS: dict[str, dict[str, Variant | Callable[[Config], Variant] | str]] = {
             "it compresses model updates, whereas ccl_jax compresses differences to the "
             "neighbours' copies"
         ),
-        "DeepSqueeze": "it sends whole models compressed; we send compressed differences",
-        "ECD-PSGD": "it sends models extrapolated and compressed; we send compressed differences",
+        "DeepSqueeze": "it compresses whole models, whereas ccl_jax compresses differences",
+        "ECD-PSGD": "it compresses extrapolated models, whereas ccl_jax compresses differences",
         "plain decentralized SGD": _last("dsgd"),
     },
     "epfml/quasi-global-momentum": {
@@ -166,17 +168,19 @@ VARIANTS: dict[str, dict[str, Variant | Callable[[Config], Variant] | str]] = {
         "DSGT": _first("dsgt"),
         "QG-Adam": _last("qg-adam"),
         "QG-DSGD": _last("qg-dsgdm{n}-ema"),
-        "QG-DSGDm, EMA form, buffer updated": "our quasi-global momentum is renewed in every step",
+        "QG-DSGDm, EMA form, buffer updated": "ccl_jax updates the quasi-global momentum in every step",
         "decentralized Adam": _last("adam"),
     },
     "epfml/relaysgd": {
         "D2": _last("d2", form="correction"),
         "DSGD": _relay_dsgd,
         "QG-DSGD": _last("qg-dsgdm{n}-ema"),
-        "QG-DSGDm-N variant, step divided by (1+beta)": "that rescaled step is a simulator's only",
+        "QG-DSGDm-N variant, step divided by (1+beta)": (
+            "ccl_jax does not implement this rescaled step, which only the authors' simulator uses"
+        ),
         "RelaySGD": _last("relaysgd", fill="start"),
         "RelaySGD, divide by the received count": _last("relaysgd", fill="counts"),
-        "RelaySGD/Grad": "we relay models, as the paper recommends",
+        "RelaySGD/Grad": "it relays gradients, whereas ccl_jax relays models, as the paper recommends",
         "SGP": _last("sgp"),
         "exact diffusion": _last("exact-diffusion"),
         # At a constant rate and without momentum, tracking gradients and tracking steps are the same.
@@ -184,7 +188,7 @@ VARIANTS: dict[str, dict[str, Variant | Callable[[Config], Variant] | str]] = {
     },
     "facebookresearch/stochastic_gradient_push": {
         "SGP": _last("sgp"),
-        "overlap SGP": "our messages arrive in the step they are sent in",
+        "overlap SGP": "it delays messages, whereas ccl_jax delivers them in the same step",
     },
     "liboyue/beer": {"BEER": _first("beer", "zero")},
     "mlolab/MoTEF": {
@@ -227,9 +231,11 @@ def variant(config: Config) -> Variant:
     source, method = config.get("source"), str(config.get("method"))
     named = VARIANTS.get(str(source), {})
     start = max((start for start in named if method.startswith(start)), key=len, default=None)
-    found = "it is unknown here" if start is None else named[start]
+    found = "ccl_jax does not implement it" if start is None else named[start]
     if isinstance(found, str):
-        raise ValueError(f"the recorded variant {method!r} of {source} is not offered: {found}")
+        raise ValueError(
+            f"the recorded variant {method!r} of {source} cannot be replayed, because {found}."
+        )
     c = _DEFAULTS | config
     c |= {ours: c[theirs] for theirs, ours in _RENAMED.items() if theirs in c}
     c = {"ema_factor": 1 - c["momentum"], "quasi_global_momentum": False} | c
@@ -238,7 +244,7 @@ def variant(config: Config) -> Variant:
         compression = None if found.copies is None else compressed.read(c)
     except KeyError as error:
         raise ValueError(
-            f"the recording's config lacks {error}, which its method needs; it cannot be replayed"
+            f"the recording's config has no entry {error}, which its method requires."
         ) from None
     name = found.name.format(n="-n" if c["nesterov"] else "")
     # What a recording has under gradient_at is a sentence.
@@ -246,7 +252,9 @@ def variant(config: Config) -> Variant:
     hyper = {key: c[key] for key in sorted(taken)} | found.hyper
     for key in ("momentum", "weight_decay"):
         if c[key] and key not in hyper:
-            raise ValueError(f"the recording has {key} {c[key]}, and {name} has none")
+            raise ValueError(
+                f"the recording sets {key} to {c[key]}, but {name} has no such hyperparameter."
+            )
     steps = c["local_steps"]
     ranges.check_range("the recording's local_steps", steps, ranges.at_least(1))
     return found._replace(name=name, hyper=hyper, compression=compression, local_steps=steps)

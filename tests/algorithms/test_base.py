@@ -34,7 +34,7 @@ def test_a_name_fixes_what_it_stands_for():
     assert algorithms.get("dsgdm-n").fixed == {"nesterov": True}
     assert "nesterov" not in algorithms.get("dsgdm-n").hyperparameters
     assert algorithms.get("dsgdm").hyperparameters["momentum"] == 0.9
-    with pytest.raises(ValueError, match="dsgd has no hyper-parameter momentum; it takes weight"):
+    with pytest.raises(ValueError, match=r"dsgd has no hyperparameter momentum.* are: weight"):
         algorithms.make("dsgd", momentum=0.5)
 
 
@@ -54,9 +54,7 @@ def test_ccl_is_explained(name):
 
 
 def test_an_unknown_hyper_parameter_is_named_with_those_there_are():
-    with pytest.raises(
-        ValueError, match="no hyper-parameter betta; it takes momentum, weight_decay"
-    ):
+    with pytest.raises(ValueError, match=r"no hyperparameter betta.* are: momentum, weight_decay"):
         algorithms.make("dsgdm-n", betta=0.9)
 
 
@@ -167,7 +165,7 @@ def test_one_check_of_the_graph_needs_no_tuple(registries):
     "wrong, says",
     [
         ({"stochastic": "col"}, "stochastic of own is 'col'; it must be row or column"),
-        ({"capabilities": "gossip"}, "capabilities of own are 'gossip'; write Capabilities"),
+        ({"capabilities": "gossip"}, "capabilities of own is 'gossip'. Pass an instance of"),
         ({"check": "star"}, "check of own is 'star'; it must be a function"),
         (
             {"momentun": 0.5},

@@ -89,7 +89,7 @@ def test_motef_without_momentum_is_beer(eps):
 def test_refuses():
     with pytest.raises(ValueError, match="start is 'x'; it must be gradient or zero"):
         algorithms.make("motef", start="x")
-    with pytest.raises(ValueError, match="beer has no hyper-parameter momentum"):
+    with pytest.raises(ValueError, match="beer has no hyperparameter momentum"):
         algorithms.make("beer", momentum=0.5)
     with pytest.raises(ValueError, match="needs a doubly stochastic mixing matrix"):
         algorithms.get("beer").check(graphs.make("star", 5))

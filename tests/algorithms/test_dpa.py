@@ -97,7 +97,7 @@ def test_defaults_are_the_published_values():
         ("dpa", {"q_a": 0.0}, "q_a is 0.0; it must be a number > 0"),
         ("dpa", {"schedule_steps": 0}, "schedule_steps is 0; it must be at least 1"),
         ("dpa", {"ema_factor": 0.0}, "ema_factor of dpa is 0.0; it must be in (0, 1]"),
-        ("dpa", {"t_x": 5}, "dpa has no hyper-parameter t_x"),
+        ("dpa", {"t_x": 5}, "dpa has no hyperparameter t_x"),
         ("dpa-1g", {"t_x": 1}, "t_x is 1; it must be at least 2"),
         ("dpa-1g", {"t_x": 0}, "t_x is 0; it must be at least 2"),
         ("dpa-1g", {"t_x": None}, "t_x of dpa-1g is None; it must be a whole number"),

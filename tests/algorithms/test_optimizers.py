@@ -65,11 +65,11 @@ def test_weight_decay_inside_the_gradient_and_beside_it_differ():
 
 
 def test_refuses():
-    with pytest.raises(ValueError, match="no optimizer 'lyon'; try lion"):
+    with pytest.raises(ValueError, match=r"no optimizer 'lyon'.* such as lion"):
         algorithms.make("optax", optimizer="lyon")
     with pytest.raises(ValueError, match="no optimizer 'apply_updates'"):
         algorithms.make("optax", optimizer="apply_updates")
-    with pytest.raises(ValueError, match="lion does not take eps"):
+    with pytest.raises(ValueError, match="lion has no argument eps"):
         algorithms.make("optax", optimizer="lion", eps=1.0)
     with pytest.raises(
         ValueError, match=r"learning rate of optax\.lion cannot be a hyperparameter"
@@ -81,7 +81,7 @@ def test_refuses():
         algorithms.make("optax", optimizer="sgd", momentum=0.9, nesterov="no")
     algorithms.make("optax", optimizer="sgd", momentum=0.9, nesterov=True)
     for options in ({"optimizer": "lbfgs"}, {"optimizer": "lion", "mu_dtype": "abc"}):
-        with pytest.raises(ValueError, match="cannot be the local step"):
+        with pytest.raises(ValueError, match="cannot be used as the local optimizer"):
             algorithms.make("optax", **options)
     with pytest.raises(ValueError, match="not proportional to the learning rate"):
         algorithms.make("optax", optimizer="fromage")

@@ -349,11 +349,17 @@ def test_a_run_of_an_older_version_had_the_default(tmp_path, capsys):
         (["{0}/a", "{0}/torn"], "torn is damaged (Expecting"),
         (["{0}/a", "{0}/torn"], "(char 10), in line 1 of metrics.jsonl); omit it"),
         (["{0}/a", "{0}/list"], "list is damaged ([1] is not a JSON object)"),
-        (["{0}/a", "{0}/hasty"], "hasty is damaged (metrics.jsonl has a row without its epoch)"),
+        (
+            ["{0}/a", "{0}/hasty"],
+            "hasty is damaged (metrics.jsonl has a row without the key 'epoch')",
+        ),
         (["{0}/a", "--epochs=3"], "Unknown command line flag 'epochs'"),
-        (["{0}/a", "--output="], "output is ''; it must be the name of a file"),
-        (["{0}/a", "--output={0}"], "it must be the name of a file"),
-        (["{0}/a", "--output={0}/x.png"], "the name of the figure; pass a name that ends in .csv"),
+        (["{0}/a", "--output="], "--output= is not a file name"),
+        (["{0}/a", "--output={0}"], "is not a file name"),
+        (
+            ["{0}/a", "--output={0}/x.png"],
+            "overwritten by the figure. Pass a name that ends in .csv",
+        ),
     ],
 )
 def test_one_line_and_exit_code_2(given, said, tmp_path, monkeypatch, capsys):

@@ -63,7 +63,7 @@ def run(tmp_path, capsys, registries):
         (
             "base.communicate",
             "lambda g, p, s, t, lr: (jax.tree.map(lambda x: x[..., None], p), s)",
-            "and must stay so",
+            "Its shape and dtype must not change",
         ),
         (
             "base.communicate",
@@ -101,12 +101,12 @@ def run(tmp_path, capsys, registries):
         (
             "lambda p, s, t, lr: ((p, p), s, None)",
             "base.update",
-            "communicate of the method returns 2 values as eval_params; they must be the parameters",
+            "communicate of the method returns 2 values as eval_params. Return only the parameters",
         ),
         (
             "lambda p, s, t, lr: (None, s, None)",
             "base.update",
-            "eval_params['Dense_0']['bias'] as nothing, which in params is float32[3, 6]",
+            "eval_params['Dense_0']['bias'] as nothing, but params has float32[3, 6]",
         ),
         (
             "lambda p, s, t, lr: (t.gather(t.send('params', p)), s, None)",
@@ -157,7 +157,10 @@ def test_how_a_method_begins(init, said, run):
 
 def test_a_hyper_parameter_without_a_default(run):
     line, code = run(METHOD.replace("momentum=0.9", "momentum"), "--algorithm=own-m")
-    assert "line 5: momentum of own-m has no default; write momentum=VALUE" in line and code == 2
+    assert (
+        "line 5: momentum of own-m has no default. Add one to its signature: momentum=VALUE" in line
+        and code == 2
+    )
 
 
 def test_what_builds_a_method(run):
@@ -175,8 +178,12 @@ def test_what_builds_a_method(run):
             "own.features.sum(axis=1)",
             "feature loss own-l returns float32[64]; it must return a",
         ),
-        ("", "None", "feature loss own-l returns None; it must return a scalar"),
-        ("", "own.labels.sum()", "feature loss own-l returns int32[]; it must return a scalar"),
+        ("", "None", "feature loss own-l returns None; it must return a floating-point scalar"),
+        (
+            "",
+            "own.labels.sum()",
+            "feature loss own-l returns int32[]; it must return a floating-point scalar",
+        ),
         (
             "memory=lambda own: (jnp.zeros(2),),",
             "own.features.sum()",
@@ -188,7 +195,7 @@ def test_what_builds_a_method(run):
             "needs of feature loss own-l is the string 'class_sums'; write (",
         ),
         ("", "heard['class_sums']", "mine.py, line 7, in own: KeyError: 'class_sums'"),
-        ("memory=lambda own: 'a',", "0.0, 0", "memory of feature loss own-l begins with str"),
+        ("memory=lambda own: 'a',", "0.0, 0", "memory of feature loss own-l contains str"),
         ("memory=lambda own: 0.0,", "0.0, own", "returns the memory.features float32["),
         (
             "memory=lambda: 0.0,",
@@ -213,7 +220,10 @@ def test_what_a_loss_is_given(run):
     )
     assert code == 2
     line, code = run(text.replace("heard)", "heard, distance, heat)"), "--algorithm=dsgd")
-    assert "heat of feature loss own-l has no default; write heat=VALUE" in line and code == 2
+    assert (
+        "heat of feature loss own-l has no default. Add one to its signature: heat=VALUE" in line
+        and code == 2
+    )
 
 
 def test_a_loss_that_is_not_finite_is_what_is_blamed(run):

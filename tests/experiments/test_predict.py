@@ -421,9 +421,9 @@ def saved(tmp_path_factory):
         (["--images={0}/none.npz"], "its arrays are: pictures"),
         (["--images={0}/count.npz"], "has 2 images but 3 labels"),
         (["--images={0}/text.npz"], "cannot be loaded (it is not an .npz archive)"),
-        (["--output="], "output is ''; it must be the name of a file"),
-        (["--output={0}/empty"], "output is '{0}/empty'; it must be the name of a file"),
-        (["--output={0}/text.txt/x.csv"], "{0}/text.txt cannot be written to"),
+        (["--output="], "--output= is not a file name"),
+        (["--output={0}/empty"], "--output={0}/empty is not a file name"),
+        (["--output={0}/text.txt/x.csv"], "{0}/text.txt is not writable"),
     ],
 )  # fmt: skip
 def test_one_line_and_exit_code_2(flags, said, saved, tmp_path, capsys):

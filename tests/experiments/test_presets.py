@@ -137,7 +137,7 @@ def test_another_method_takes_what_it_has(algorithm, momentum, weight_decay, gos
     "name, said",
     [
         ("ring17/0.1", "did you mean 'cifar10/ring16/0.1'"),
-        ("fmnist/ring16/0.1", "is for python -m experiments.fmnist"),
+        ("fmnist/ring16/0.1", "Run it with python -m experiments.fmnist"),
     ],
 )
 def test_an_unknown_preset_is_one_line(name, said, capsys):

@@ -140,7 +140,7 @@ def test_a_published_run_has_the_papers_name():
     [
         ("dpa2026/fmnist-ring16-0.1/qgdsgdm", "did you mean 'qg-dsgdm'?"),
         ("dpa2026/fmnist-ring32-0.1/dpa", "did you mean 'dpa2026/fmnist-ring16-0.1'?"),
-        ("dpa2026/cifar10-vgg11-ring16-0.1/dpa", "is for python -m experiments.cifar10"),
+        ("dpa2026/cifar10-vgg11-ring16-0.1/dpa", "Run it with python -m experiments.cifar10"),
         (
             "dpa2026/fmnist-ring16-0.1",
             "unknown published experiment 'dpa2026': did you mean 'dpa2026/",

@@ -63,7 +63,7 @@ def test_every_graph_has_places_for_its_agents(key):
         (["--topology=rnig"], "did you mean 'ring'"),
         (["--agents=0"], "agents"),
         (["--out=figure.txt"], "figure.txt has an unsupported extension"),
-        (["--out=/dev/null/a.png", "--topology=ring"], "/dev/null cannot be written to"),
+        (["--out=/dev/null/a.png", "--topology=ring"], "/dev/null is not writable"),
         (["ring"], "'ring' is not a flag"),
         (["--weight=lazy"], "weight"),
     ],

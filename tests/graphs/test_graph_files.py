@@ -117,8 +117,11 @@ def test_forms_that_say_the_direction(tmp_path, write):
     ("content", "words"),
     [
         # A multiline adjacency list of a chain, without its last lines.
-        (b"0 1\n1\n1 1\n2\n2 1\n", "line 2: agent 1 stands alone and begins another line"),
-        (b"0 .5 .5\n.5 .5 0\n.5 0 .5\n", "matrix with other numbers than 0 and 1; write 1 for"),
+        (
+            b"0 1\n1\n1 1\n2\n2 1\n",
+            "line 2: agent 1 appears both alone and at the start of another",
+        ),
+        (b"0 .5 .5\n.5 .5 0\n.5 0 .5\n", "matrix with entries other than 0 and 1. Write 1 for"),
         (
             b"%%MatrixMarket matrix array real general\n2 1\n1\n0\n",
             "has a matrix of 2 x 1, but 3 agents",
@@ -126,11 +129,11 @@ def test_forms_that_say_the_direction(tmp_path, write):
         (b"0 0 1 x\n1 1 0 1\n2 0 1 0\n", "line 1: '0 0 1 x' is not a list of agents"),
         (b"0,1\n,2\n", "line 2: ',2' is not a list of agents"),
         (b"0,1\n1,2\n#REF!,2\n", "line 3: '#REF!,2' is not a list of agents"),
-        (b"graph [ node [ id 0 ]", "g is damaged or no GML: "),
+        (b"graph [ node [ id 0 ]", "g is not a valid GML file: "),
         (b">>graph6<<Cl\n", "has 4 agents, but the run has 3. Use --agents=4"),
         (
             b"*Vertices 3\n1 Ann\n2 Bob\n3 Cy\n*Edges\n1 2\n2 3\n",
-            "names agents Ann, Bob, Cy; number them",
+            "nodes named Ann, Bob, Cy. Number the nodes",
         ),
     ],
 )
@@ -162,7 +165,7 @@ def test_what_may_be_weights_is_refused(tmp_path, content):
     (tmp_path / "g").write_text(content)
     numbers = len(content.split("\n")[0].split())
     with pytest.raises(
-        ValueError, match=f"g, line 1: all lines have {numbers} numbers.*neighbours or"
+        ValueError, match=f"g, line 1: every line has {numbers} numbers.*neighbours or"
     ):
         graphs.make(f"file:{tmp_path}/g", 4)
 
@@ -177,7 +180,7 @@ def test_neighbours_may_have_a_decimal_point(tmp_path):
 
 def test_weights_are_not_blamed_where_agents_are_missing(tmp_path):
     (tmp_path / "g").write_text("0 1 0.5\n1 2 0.5\n")
-    with pytest.raises(ValueError, match="names 3 of 4 agents"):
+    with pytest.raises(ValueError, match="lists only 3 of the 4 agents"):
         graphs.make(f"file:{tmp_path}/g", 4)
 
 

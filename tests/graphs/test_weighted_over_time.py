@@ -57,17 +57,17 @@ def test_epidemic_learning_averages_what_was_received():
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("base-graph:0", {}, "0 neighbours per round are too few"),
+        ("base-graph:0", {}, "at least 1 neighbour per round, got 0"),
         ("base-graph", {}, "needs k; write base-graph:K"),
         (
             "base-graph:1",
             {"weights": "metropolis"},
             "has weights of its own, .* or use --weights=lazy",
         ),
-        ("alternating:ring+base-graph:1", {}, "cannot be part of another"),
-        ("epidemic:6", {}, "use 1 to 5"),
-        ("od-equidyn:1.5", {}, "above 0 and at most 1"),
-        ("u-equistatic:0", {}, "0 offsets are too few"),
+        ("alternating:ring+base-graph:1", {}, "cannot be combined with other graphs"),
+        ("epidemic:6", {}, "needs 1 to 5"),
+        ("od-equidyn:1.5", {}, r"eta in \(0, 1\]"),
+        ("u-equistatic:0", {}, "at least 1 offset, got 0"),
     ],
 )
 def test_errors_say_what_to_give(name, options, message):

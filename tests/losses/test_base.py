@@ -95,8 +95,12 @@ def test_options_are_the_keyword_arguments_of_a_loss():
 @pytest.mark.parametrize(
     ("name", "given", "says"),
     [
-        ("moon", {"tau": 1.0}, "moon has no option tau; it takes temperature"),
-        ("prototype", {"temperature": 1.0}, "prototype has no option temperature; it takes none"),
+        ("moon", {"tau": 1.0}, "moon has no option tau. Its options are: temperature"),
+        (
+            "prototype",
+            {"temperature": 1.0},
+            "prototype has no option temperature. Its options are: none",
+        ),
         ("moon", {"temperature": 0.0}, "temperature of feature loss moon is 0.0; .* a number > 0"),
         ("moon", {"temperature": "hot"}, "temperature of feature loss moon is 'hot'"),
         ("moon", {"temperature": True}, "temperature of feature loss moon is True"),
@@ -126,10 +130,10 @@ def test_options_may_be_what_their_defaults_may_be(registries):
     [
         ({"needs": "class_sums"}, "needs of feature loss own is the string"),
         ({"apart": "class_sums"}, "apart of feature loss own is the string"),
-        ({"needs": None}, "needs of feature loss own are None; write a tuple of names"),
+        ({"needs": None}, "needs of feature loss own is None. Pass a tuple of names"),
         (
             {"needs": (losses.class_sums,)},
-            "needs of feature loss own are .* write a tuple of names",
+            "needs of feature loss own is .* Pass a tuple of names",
         ),
     ],
 )

@@ -235,9 +235,9 @@ def test_bad_input():
         around = functools.wraps(models.MODELS["untyped"])(lambda **fields: OneLayer())
         patch.setitem(models.MODELS, "around", around)
         models.make("around", 2, norm="batch")
-        with pytest.raises(ValueError, match="model plain has no field norm; leave out norm"):
+        with pytest.raises(ValueError, match=r"model plain has no field norm\. Remove --norm"):
             models.make("plain", 2, norm="batch")
-        with pytest.raises(ValueError, match="untyped has no field dtype, which every model has"):
+        with pytest.raises(ValueError, match=r"untyped has no field dtype\. Add it to the module"):
             models.make("untyped", 2)
         assert flops.forward("plain", 2, (2, 2, 1)) == 2 * 4 * 2
     with pytest.raises(ValueError, match="image_shape is \\(28, 28\\)"):

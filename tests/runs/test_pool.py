@@ -114,7 +114,7 @@ def test_several_workers_on_a_tpu_are_refused(platforms, monkeypatch):
 
 
 def test_a_worker_that_dies_ends_all():
-    with pytest.raises(OSError, match="a worker has died"):
+    with pytest.raises(OSError, match="A worker process has died"):
         list(pool.run_all([9, 9], os._exit, 2))
 
 

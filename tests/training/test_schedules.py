@@ -52,7 +52,7 @@ def test_schedules_are_float32_and_can_be_traced(name):
         (("step", -0.1, 10), "must be a number > 0"),
         (("step", float("nan"), 10), "must be a number > 0"),
         (("step", float("inf"), 10), "must be a number > 0"),
-        (("step", 0.1, 10, 11), "warm-up is 11 steps; it must be 0 to 10"),
+        (("step", 0.1, 10, 11), "warm-up is 11 steps; it must be between 0 and the 10"),
         (("step", 0.1, 10, -1), "warm-up is -1 steps"),
     ],
 )
@@ -78,10 +78,10 @@ def test_the_gossip_rate_grows_at_the_first_step_of_every_epoch_up_to_one():
         ("ars:0.1", "gossip_rate is ars:0.1; it must be"),
         ("ars:0.1:x", "gossip_rate is ars:0.1:x; it must be"),
         ("ars:0.1:1.1:2", "gossip_rate is ars:0.1:1.1:2; it must be"),
-        ("ars:0:1.1", "the start of ars is 0.0; it must be in (0, 1]"),
-        ("ars:1.1:1.1", "the start of ars is 1.1; it must be in (0, 1]"),
-        ("ars:0.1:0", "the growth of ars is 0.0; it must be a number > 0"),
-        ("ars:0.1:inf", "the growth of ars is inf; it must be a number > 0"),
+        ("ars:0:1.1", "START in ars:START:GROWTH is 0.0; it must be in (0, 1]"),
+        ("ars:1.1:1.1", "START in ars:START:GROWTH is 1.1; it must be in (0, 1]"),
+        ("ars:0.1:0", "GROWTH in ars:START:GROWTH is 0.0; it must be a number > 0"),
+        ("ars:0.1:inf", "GROWTH in ars:START:GROWTH is inf; it must be a number > 0"),
     ],
 )
 def test_refuses_gossip_rates(text, said):

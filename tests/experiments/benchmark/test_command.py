@@ -217,7 +217,7 @@ def test_ratios_are_taken_round_by_round():
         ("--devices=2", "3 agents cannot be divided evenly"),
         ("--dtype=float16", "float16"),
         ("--topology=rign", "ring"),
-        ("--output=/dev/null/x", "/dev/null cannot be written to; choose another"),
+        ("--output=/dev/null/x", "/dev/null is not writable. Choose another"),
         ("more", "'more' is not a flag"),
         ("--max_agents=8", "--max_agents has no effect without --scaling. Remove it."),
         ("--data_dir=.", "--data_dir has no effect without --whole"),

@@ -180,7 +180,7 @@ def test_numbers_of_chips_that_are_left_out_are_told(monkeypatch, tmp_path, caps
     assert command.main(["benchmark", *flags]) == 0
     out, error = capsys.readouterr()
     assert "Skipping [4, 8] chips: tpu:v5e:2x2 has 4, " in error
-    assert "and the number of chips must divide 6 agents" in error
+    assert "and the number used must divide the 6 agents" in error
     assert "1 x float32" in out and "1 x bfloat16" in out
 
 

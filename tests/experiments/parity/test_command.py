@@ -208,5 +208,5 @@ def test_a_damaged_recording_on_quadratics_is_one_line(tmp_path, capsys):
     assert json.loads(out)["max_error"] == 0.0
     assert "weight_decay" in complaint(said(source | {"weight_decay": "some"}))
     assert "method" in complaint(said({"source": "epfml"}))
-    assert "not offered" in complaint(said({"source": "epfml", "method": "D3"}))
+    assert "cannot be replayed" in complaint(said({"source": "epfml", "method": "D3"}))
     assert "c is" in complaint(said(source, c=np.zeros((n, 3))))

@@ -75,14 +75,18 @@ def test_a_changed_recording_fails(name, change):
         (
             "epfml-choco_dl_choco_topk_a",
             {"method": "DeepSqueeze, top-k"},
-            "whole models compressed",
+            "compresses whole models",
         ),
         ("liboyue-beer_beer_topk_a", {"compressor": '"top" as published'}, "the smallest entries"),
-        ("mlolab-motef_beer_topk_a", {"compressor": "gzip"}, "'gzip' is unknown here"),
+        (
+            "mlolab-motef_beer_topk_a",
+            {"compressor": "gzip"},
+            "'gzip' cannot be replayed, because ccl_jax does not",
+        ),
         ("epfml-choco_choco_qsgd_a", {"levels": 0}, "levels is 0; it must be at least 1"),
         ("aketi-adag_choco_topk_a", {"compression_ratio": 1.0}, "compression_ratio is 1.0"),
         ("aketi-ars_qgm_a", {"epoch_length": "3"}, "epoch_length = '3'"),
-        ("aketi-ars_qgm_a", {"growth_rate": 0.0}, "the growth of ars is 0.0"),
+        ("aketi-ars_qgm_a", {"growth_rate": 0.0}, "GROWTH in ars:START:GROWTH is 0.0"),
         (
             "aketi-adag_adagossip_qsgd_a",
             {"entries": {"uniforms": lambda u: u[1:]}},
@@ -117,4 +121,6 @@ def test_what_a_method_needs_and_a_recording_lacks_is_named(tmp_path, capsys):
     del config["kept_entries"]
     np.savez(tmp_path / "x.npz", **trace | {"config": np.array(json.dumps(config))})
     assert command.main(["parity", f"--trace={tmp_path / 'x.npz'}"]) == 2
-    assert "config lacks 'kept_entries', which its method needs" in capsys.readouterr().err
+    assert (
+        "config has no entry 'kept_entries', which its method requires" in capsys.readouterr().err
+    )

@@ -65,17 +65,17 @@ def test_a_changed_recording_fails(name, change):
     [
         ("kgt_k5", {"local_steps": 0}, "local_steps is 0; it must be at least 1"),
         ("kgt_k5", {"local_steps": 2.5}, "local_steps = 2.5"),
-        ("led_k1", {"momentum": 0.9}, "has momentum 0.9, and led has none"),
+        ("led_k1", {"momentum": 0.9}, "sets momentum to 0.9, but led has no such"),
         ("proxskip", {"chi": 0}, "chi = 0; it must be positive"),
         ("proxskip", {"method": "ProxSkip-VR"}, None),
-        ("ed", {"method": "ADMM"}, "it is unknown here"),
+        ("ed", {"method": "ADMM"}, "does not implement it"),
     ],
 )
 def test_what_cannot_be_replayed_exits_2(name, change, answer, tmp_path, capsys):
     trace = changed(load(f"decentbench_{name}_a"), **change)
     if answer is None:
         del trace["communicate"]
-        answer = "lacks communicate"
+        answer = "missing: communicate"
     np.savez(tmp_path / "x.npz", **trace)
     assert command.main(["parity", f"--trace={tmp_path / 'x.npz'}"]) == 2
     assert answer in capsys.readouterr().err

@@ -51,11 +51,11 @@ def test_a_changed_recording_fails(name, change):
 @pytest.mark.parametrize(
     "name, change, answer",
     [
-        ("dpa", {"weight_decay": 0.01}, "has weight_decay 0.01, and dpa has none"),
+        ("dpa", {"weight_decay": 0.01}, "sets weight_decay to 0.01, but dpa has no such"),
         ("dpa", {"a_schedule": "cosine"}, "a_schedule is 'cosine'; it must be exp or linear"),
         ("dpa", {"beta_1": "0.9"}, "beta_1 = '0.9'"),
         ("dpa_1g", {"t_gossip_x": 1}, "t_x is 1; it must be at least 2"),
-        ("mt_paper_init", {"method": "momentum tracking, another start"}, "it is unknown here"),
+        ("mt_paper_init", {"method": "momentum tracking, another start"}, "does not implement it"),
     ],
 )
 def test_what_cannot_be_replayed_exits_2(name, change, answer, tmp_path, capsys):

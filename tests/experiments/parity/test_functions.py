@@ -126,17 +126,17 @@ def test_other_sizes_and_settings_are_read_from_the_file(tmp_path, capsys):
 @pytest.mark.parametrize(
     "name, change, said",
     [
-        (MOON, {"drop": ["case3.z_global"]}, "lacks case3.z_global"),
+        (MOON, {"drop": ["case3.z_global"]}, "missing: case3.z_global"),
         (MOON, {"cases": {1: {"mu": "one"}}}, "case 1 of the recording's config"),
         (MOON, {"arrays": {"case0.z": lambda z: z[:, :3]}}, "case0.z_global is"),
-        ("moon_loss_a", {"method": "LUNA"}, "it needs all of gossip_rate, momentum"),
-        (PROTO, {"drop": ["client1.loss2"]}, "lacks client1.loss2"),
+        ("moon_loss_a", {"method": "LUNA"}, "required entries are: gossip_rate, momentum"),
+        (PROTO, {"drop": ["client1.loss2"]}, "missing: client1.loss2"),
         (PROTO, {"clients": 2}, "local_prototypes is float64 (3, 6, 8); it must be numbers [2, 6,"),
         (PROTO, {"classes": 7}, "it must be numbers [3, 7, features 8]"),
         (PROTO, {"batch_size": 4}, "client0.loss2 is float64 (3,); it must be numbers [5]"),
-        (PROTO, {"arrays": {"client0.labels": lambda y: y + 6}}, "client0.labels go from"),
+        (PROTO, {"arrays": {"client0.labels": lambda y: y + 6}}, "client0.labels range from"),
         (SAM, {"cases": {0: {"momentum": 1.5}}}, "momentum of dsgdm is 1.5"),
-        (SAM, {"arrays": {"case0.labels": lambda y: y - 1}}, "labels go from -1"),
+        (SAM, {"arrays": {"case0.labels": lambda y: y - 1}}, "labels range from -1"),
         (ROUNDS, {"arrays": {"W": lambda w: 2 * w}}, "sum to 1"),
     ],
 )

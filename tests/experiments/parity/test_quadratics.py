@@ -14,11 +14,11 @@ from tests.support.recordings import changed, check_replay, metropolis
 FOLDER = pathlib.Path(__file__).parents[2] / "fixtures" / "algorithms"
 FILES = sorted(path.stem for path in FOLDER.glob("*.npz"))
 NOT_OFFERED = {
-    "mozarturing-demuon_ns_bfloat16_a": "not in bfloat16",
-    "epfl-qgm_qgm_interval_a": "renewed in every step",
+    "mozarturing-demuon_ns_bfloat16_a": "orthogonalises in bfloat16",
+    "epfl-qgm_qgm_interval_a": "momentum in every step",
     "epfl-relaysgd-simulator_qgm_a": "rescaled step",
-    "epfl-relaysgd_relaysgd_grad_a": "relay models",
-    "fb_osgp_a": "arrive in the step",
+    "epfl-relaysgd_relaysgd_grad_a": "relays models",
+    "fb_osgp_a": "delivers them in the same step",
 }
 
 

@@ -44,7 +44,7 @@ from tests.support.studies import SMALL
         ("alpha = 1.0", 'topology = "dyck"', "dyck"),
         ("alpha = 1.0", 'partition = "idd"', "unknown partition 'idd': did you mean 'iid'"),
         ("alpha = 1.0", 'compression = "topk:2"', "topk"),
-        ("alpha = 1.0", 'hparam = ["momntum=0.9"]', "dsgdm-n has no hyper-parameter momntum"),
+        ("alpha = 1.0", 'hparam = ["momntum=0.9"]', "dsgdm-n has no hyperparameter momntum"),
         (
             '"plain" = { algorithm = "dsgdm-n" }',
             '"plain" = { algorithm = "d2", local_steps = 3 }',
