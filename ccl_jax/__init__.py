@@ -34,10 +34,11 @@ from ccl_jax import (
     losses,
     models,
     network,
+    privacy,
     runs,
     training,
 )
-from ccl_jax._library.batching import Batch, batches
+from ccl_jax._library.batching import Batch, batches, private_batches
 from ccl_jax._library.flax_models import from_linen, from_nnx
 from ccl_jax._library.functions import (
     CrossFeatures,
@@ -99,6 +100,8 @@ __all__ = [
     "models",
     "network",
     "prepare",
+    "privacy",
+    "private_batches",
     "replicate",
     "runs",
     "shard_step",

@@ -1,5 +1,6 @@
 """Stacked mini-batches from arrays in memory."""
 
+import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -10,6 +11,7 @@ from ccl_jax import ranges
 from ccl_jax._library.arguments import check_leading_axes
 from ccl_jax.data import feeds
 from ccl_jax.data.partition import Partition
+from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
 from ccl_jax.randomness import check_seed
 
 PyTree = Any
@@ -74,29 +76,95 @@ def batches(
       (2, 2, 2) [[True, True], [True, True]]
       (2, 2, 2) [[False, False], [True, False]]
     """
-    inputs, labels = jax.tree.map(np.asarray, inputs), np.asarray(labels)
-    fix = "Pass arrays, not lists, with one row per label."
-    check_leading_axes("inputs", inputs, labels.shape[:1], fix)
+    inputs, labels = _as_arrays(inputs, labels)
     shards = _as_partition(partition, len(labels))
     ranges.check_range("epochs", epochs, ranges.at_least(0))
     ranges.check_range("start_epoch", start_epoch, ranges.at_least(0))
     check_seed(seed)
     feeds.steps_per_epoch(shards, batch_size)  # Checks the batch size before the first iteration.
 
-    def fetch(indices: np.ndarray) -> Batch:
-        mask = indices != feeds.PADDING
-        # Padding repeats real samples of the same agent, so that batch statistics stay realistic.
-        first_samples = np.array([shard[0] for shard in shards.indices])
-        rows = np.where(mask, indices, first_samples[:, None])
-        feeds.fill_gaps(rows, mask)
-        return Batch(jax.tree.map(lambda x: x[rows], inputs), labels[rows], mask)
-
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
-            yield from map(fetch, feeds.epoch_indices(shards, batch_size, epoch, seed))
+            for indices in feeds.epoch_indices(shards, batch_size, epoch, seed):
+                yield _fetch(inputs, labels, shards, indices)
 
     return iterate()
+
+
+def private_batches(
+    inputs: PyTree,
+    labels: Any,
+    partition: Partition | Sequence[Any],
+    mechanism: Mechanism,
+    *,
+    seed: int | None = None,
+) -> Iterator[PrivateBatch]:
+    """Iterates over the Poisson batches and noise keys of differentially private training.
+
+    The iterator ends after `mechanism.steps` batches, when the privacy budget is spent. Use each batch
+    for one step only.
+
+    Args:
+      inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`.
+      labels: `[samples]`, the training labels.
+      partition: A `Partition`, or a sequence with one array of sample indices per agent.
+      mechanism: The result of `privacy.calibrate`.
+      seed: The seed of a simulation, whose mechanism has `secret=False`; the default is 0.
+
+    Returns:
+      An iterator of `PrivateBatch` with NumPy arrays, padded to `mechanism.padded_batch_size`.
+
+    Raises:
+      ValueError: If an agent has more samples than the mechanism is calibrated for, or if a secret
+        mechanism is given a seed.
+
+    Example:
+      >>> def apply_fn(w, x):
+      ...     return x, x @ w
+      >>> x, y = np.ones((400, 5), np.float32), np.zeros(400, int)
+      >>> shards, ring = np.arange(400).reshape(4, 100), ccl_jax.graphs.make("ring", 4)
+      >>> mechanism = ccl_jax.privacy.calibrate(3.0, steps=20, dataset_size=100, sampling_rate=0.5)
+      >>> init, step = ccl_jax.make_train_step(apply_fn, ring, optax.sgd(0.1), privacy=mechanism)
+      >>> state, step = init(jnp.zeros((5, 2)), x[:1]), jax.jit(step)
+      >>> for batch in ccl_jax.private_batches(x, y, shards, mechanism):
+      ...     state, _ = step(state, batch)
+      >>> int(state.step), round(mechanism.epsilon(), 1)
+      (20, 3.0)
+    """
+    if mechanism.secret and seed is not None:
+        raise ValueError(
+            "A seed would reveal the noise of a secret mechanism. Remove the seed, or calibrate with "
+            "secret=False for a simulation that is not private."
+        )
+    inputs, labels = _as_arrays(inputs, labels)
+    shards = _as_partition(partition, len(labels))
+    check_seed(seed or 0)
+    sampler, all_agents = Sampler(mechanism, shards, seed or 0), slice(None)
+
+    def iterate() -> Iterator[PrivateBatch]:
+        for epoch in itertools.count(1):
+            keys = sampler.noise_keys(epoch, all_agents)
+            for indices, key in zip(sampler.indices(epoch, all_agents), keys, strict=True):
+                yield PrivateBatch(*_fetch(inputs, labels, shards, indices), key)
+
+    return itertools.islice(iterate(), mechanism.steps)
+
+
+def _as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, np.ndarray]:
+    inputs, labels = jax.tree.map(np.asarray, inputs), np.asarray(labels)
+    fix = "Pass arrays, not lists, with one row per label."
+    check_leading_axes("inputs", inputs, labels.shape[:1], fix)
+    return inputs, labels
+
+
+def _fetch(inputs: PyTree, labels: np.ndarray, shards: Partition, indices: np.ndarray) -> Batch:
+    mask = indices != feeds.PADDING
+    # Padding repeats real samples of the same agent, so that batch statistics stay realistic.
+    first_samples = np.array([shard[0] for shard in shards.indices])
+    rows = np.where(mask, indices, first_samples[:, None])
+    feeds.fill_gaps(rows, mask)
+    return Batch(jax.tree.map(lambda x: x[rows], inputs), labels[rows], mask)
 
 
 def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:

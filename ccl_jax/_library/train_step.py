@@ -19,12 +19,14 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network
 from ccl_jax.network.compression import make as make_compressor
+from ccl_jax.privacy import Mechanism, PrivateBatch
+from ccl_jax.training import _private
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
 
 PyTree = Any
-StepFn = Callable[[TrainState, Batch], tuple[TrainState, StepMetrics]]
+StepFn = Callable[[TrainState, Batch | PrivateBatch], tuple[TrainState, StepMetrics]]
 
 
 class InitFn(Protocol):
@@ -67,6 +69,7 @@ def make_train_step(
     gossip_steps: int = 1,
     gossip_batch_stats: bool = False,
     seed: int = 0,
+    privacy: Mechanism | None = None,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a classifier on a graph of agents.
 
@@ -112,6 +115,9 @@ def make_train_step(
       gossip_steps: The number of gossip rounds per exchange.
       gossip_batch_stats: Whether `model_state` is also mixed. By default it stays local.
       seed: The seed of message noise and random exchanges, and of dropout if `init` gets no key.
+      privacy: The result of `privacy.calibrate`, for differentially private training. The batches must
+        then come from `private_batches`. The state is private, but the losses and counts in
+        `StepMetrics` are not.
 
     Returns:
       The pair `(init, step)`.
@@ -175,7 +181,10 @@ def make_train_step(
         clip_norm=clip_norm,
         sam_rho=sam_rho,
         sam_adaptive=sam_adaptive,
+        privacy=privacy,
     ).on(network)
+    if privacy is not None:
+        _private.check_algorithm(built_algorithm)
     if method is not None:
         _check_support(method, options, network, objective, gossip_batch_stats)
 
@@ -196,8 +205,9 @@ def make_train_step(
 
         return start(variables, _typed_key(key, seed))
 
-    def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
-        stacked = _stacked_batch(batch, graph.agents)
+    def step(state: TrainState, batch: Batch | PrivateBatch) -> tuple[TrainState, StepMetrics]:
+        stack = _stacked_batch if privacy is None else _stacked_private_batch
+        stacked: Any = stack(batch, graph.agents)
         arguments.check_stacked(state.params, graph.agents)
         one_agent = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype),
@@ -357,9 +367,25 @@ def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
 
 def _stacked_batch(batch: Any, agents: int) -> needs.Batch:
     """Checks a batch, and converts it to the form that the trainer's step takes."""
+    if isinstance(batch, PrivateBatch):
+        raise ValueError(
+            "batch is a PrivateBatch, but the step adds no noise. Pass the mechanism to "
+            "make_train_step as `privacy`."
+        )
     if not isinstance(batch, (tuple, list)) or len(batch) not in (2, 3):
         raise ValueError(
             f"batch is a {type(batch).__name__}. Pass a ccl_jax.Batch, or a tuple (inputs, labels)."
         )
     inputs, labels, mask = Batch(*batch)
     return needs.Batch(*arguments.stacked_batch(inputs, labels, mask, agents))
+
+
+def _stacked_private_batch(batch: Any, agents: int) -> PrivateBatch:
+    """Like `_stacked_batch`, for a private step."""
+    if not isinstance(batch, PrivateBatch):
+        raise ValueError(
+            f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson sampling "
+            "and noise keys. Take the batches from ccl_jax.private_batches."
+        )
+    inputs, labels, mask = arguments.stacked_batch(*batch[:3], agents)
+    return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))

@@ -54,6 +54,8 @@ class Dataset:
       train_origins: The files and groups of the training images; None if they are not from files.
       test_origins: The same for the test images.
       round_crop_down: Whether the offset of the centre crop was rounded down when the files were read.
+      measured_constants: Whether `mean` and `std` were measured on the training images. Private runs
+        replace such constants by fixed ones.
 
     Raises:
       ValueError: If the shapes, types or labels are inconsistent.
@@ -83,6 +85,7 @@ class Dataset:
     train_origins: Origins | None = None
     test_origins: Origins | None = None
     round_crop_down: bool = False
+    measured_constants: bool = False
 
     def __post_init__(self) -> None:
         train, test = self.train_images, self.test_images

@@ -366,7 +366,9 @@ def with_own_constants(dataset: Dataset, place: object = None) -> Dataset:
         )
     shared = shared_images(dataset.train_images, dataset.test_images)
     notes += overlap_note(called, shared, dataset.test_images)
-    return dataclasses.replace(dataset, mean=tuple(means), std=tuple(stds), notes=notes)
+    return dataclasses.replace(
+        dataset, mean=tuple(means), std=tuple(stds), notes=notes, measured_constants=True
+    )
 
 
 MOST_FILES = 50_000

@@ -60,6 +60,22 @@ class Feed(Protocol):
         ...
 
 
+class Sampler(Protocol):
+    """Chooses batches in another way than by shuffling, for example by Poisson sampling.
+
+    Attributes:
+      steps: The number of steps of an epoch.
+      batch_size: The length of a batch, including its padding.
+    """
+
+    steps: int
+    batch_size: int
+
+    def indices(self, epoch: int, agents: slice | Sequence[int]) -> np.ndarray:
+        """Returns `[steps, agents, batch]` int32 positions in the training set, or `PADDING`."""
+        ...
+
+
 PADDING = -1
 """The index that stands for no sample."""
 
@@ -109,11 +125,11 @@ def gather(
     the batch's own once more.
     """
     mask = indices != PADDING
-    # Padding shows the batch's own samples again (they stand first), so that batch statistics are
-    # those of real images; an empty batch shows sample 0.
+    # Padding at the end of a batch shows the batch's own samples again, so that batch statistics are
+    # those of real images. Other padding, as in an empty batch, may show sample 0.
     held = mask.sum(axis=-1, keepdims=True, dtype=jnp.int32)
     place = jax.lax.broadcasted_iota(jnp.int32, indices.shape, indices.ndim - 1)
-    again = place % jnp.maximum(held, 1)
+    again = jnp.where(mask, place, place % jnp.maximum(held, 1))
     shown = jnp.maximum(jnp.take_along_axis(indices, again, axis=-1), 0)
     return images[shown], jnp.where(mask, labels[shown], 0), mask
 
@@ -127,7 +143,10 @@ def fill_gaps(pixels: np.ndarray, mask: np.ndarray) -> None:
 
 
 class Ordered:
-    """What all feeds share: the order of samples, of which a process sees those of its agents `here`."""
+    """What all feeds share: the order of samples, of which a process sees those of its agents `here`.
+
+    Samples are shuffled, unless a `sampler` chooses the batches and their size.
+    """
 
     def __init__(
         self,
@@ -135,29 +154,41 @@ class Ordered:
         batch_size: int,
         seed: int,
         here: slice | Sequence[int] = slice(None),
+        sampler: Sampler | None = None,
     ) -> None:
         self.agents = partition.agents
-        self.steps = steps_per_epoch(partition, batch_size)
+        self.steps = sampler.steps if sampler else steps_per_epoch(partition, batch_size)
+        self.batch_size = sampler.batch_size if sampler else batch_size
+        self._sampler = sampler
         self.here = here
         self.unreadable: set[int] = set()
         self._order = lambda epoch: epoch_indices(partition, batch_size, epoch, seed)
 
     def order(self, epoch: int, start: int = 0) -> np.ndarray:
         """`[steps, agents here, batch]` int32 indices of an epoch from its step `start` on."""
+        if self._sampler:
+            return self._sampler.indices(epoch, self.here)[start:]
         return self._order(epoch)[start:, self.here]
 
 
 class InMemory(Ordered):
     """A whole training set on the device; items are indices into it."""
 
-    def __init__(self, dataset: Dataset, partition: Partition, batch_size: int, seed: int) -> None:
-        super().__init__(partition, batch_size, seed)
+    def __init__(
+        self,
+        dataset: Dataset,
+        partition: Partition,
+        batch_size: int,
+        seed: int,
+        sampler: Sampler | None = None,
+    ) -> None:
+        super().__init__(partition, batch_size, seed, sampler=sampler)
         images, labels = dataset.train_images, dataset.train_labels
         self._image_shape = images.shape[1:]
         # Each image in one piece. Of [n, H, W, C] a TPU puts n innermost; to fetch images, every program
         # would then begin with a copy of the whole set, padded to four times its size.
         self.constants = (jnp.asarray(images.reshape(len(images), -1)), jnp.asarray(labels))
-        self.item = jax.ShapeDtypeStruct((self.agents, batch_size), jnp.int32)
+        self.item = jax.ShapeDtypeStruct((self.agents, self.batch_size), jnp.int32)
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[np.ndarray]:
         """`[agents, batch]` int32 indices for each step; see `Feed.epoch`."""
@@ -184,9 +215,10 @@ class Decoded(Ordered):
         seed: int,
         here: slice | Sequence[int] = slice(None),
         dtype: jax.typing.DTypeLike = np.uint8,
+        sampler: Sampler | None = None,
     ) -> None:
-        super().__init__(partition, batch_size, seed, here)
-        batch = (self.agents, batch_size)
+        super().__init__(partition, batch_size, seed, here, sampler)
+        batch = (self.agents, self.batch_size)
         self.constants = ()
         self.item = (
             jax.ShapeDtypeStruct((*batch, *image_shape), dtype),
@@ -218,6 +250,7 @@ class OnHost(Decoded):
         batch_size: int,
         seed: int,
         here: Sequence[int],
+        sampler: Sampler | None = None,
     ) -> None:
         images, labels = np.asarray(dataset.train_images), np.asarray(dataset.train_labels)
 
@@ -228,7 +261,7 @@ class OnHost(Decoded):
                 yield images[shown], np.where(mask, labels[shown], 0), mask
 
         # What frozen layers have made of images is float32.
-        settings = (partition, batch_size, seed, here, images.dtype)
+        settings = (partition, batch_size, seed, here, images.dtype, sampler)
         super().__init__(images.shape[1:], look_up, *settings)
 
 
@@ -308,8 +341,11 @@ class Streaming(Decoded):
         workers: int = 16,
         max_unreadable: int = 10,
         here: slice | Sequence[int] = slice(None),
+        sampler: Sampler | None = None,
     ) -> None:
         side, skipped = dataset.stored_side, Skipped(max_unreadable)
         decode = lambda order: decode_ahead(dataset.train, order, side, skipped, workers=workers)
-        super().__init__((side, side, 3), decode, partition, batch_size, seed, here)
+        super().__init__(
+            (side, side, 3), decode, partition, batch_size, seed, here, sampler=sampler
+        )
         self.unreadable = skipped.indices

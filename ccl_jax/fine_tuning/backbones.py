@@ -16,7 +16,7 @@ from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import finetuning, hub, pretrained
-from ccl_jax.models.finetuning import FineTuned, Pixels
+from ccl_jax.models.finetuning import FineTuned, Model, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
 from ccl_jax.runs._model_kinds import Seen
 from ccl_jax.runs.config import Config
@@ -138,12 +138,13 @@ def keep_pixels(model: nn.Module | FineTuned, data: Data) -> Data:
 def start(config: Config, seen: Seen, data: Data) -> PyTree | None:
     """Trained parameters before the first step; None for those that are drawn.
 
-    Where layers below the classifier are trained, it starts as `ridge` makes it.
+    Where layers below the classifier are trained, it starts as `ridge` makes it, unless the run is
+    private.
     """
     model, dataset = seen
     if not isinstance(model, FineTuned):
         return None
-    if isinstance(dataset, StreamedDataset) or model.train == finetuning.HEAD:
+    if not _fits_classifier(config, model, dataset):
         return model.start
     held = np.concatenate(data.partition.indices)
     held = held[held < len(dataset.train_labels)]  # Of sites, those that are here.
@@ -170,11 +171,16 @@ def start(config: Config, seen: Seen, data: Data) -> PyTree | None:
 
 def start_bytes(config: Config, model: nn.Module | FineTuned, data: Data) -> int:
     """What each agent sends for that classifier, in an all-reduce."""
-    fitted = isinstance(model, FineTuned) and model.train != finetuning.HEAD
-    if not fitted or isinstance(data.dataset, StreamedDataset):
+    if not _fits_classifier(config, model, data.dataset):
         return 0
     size = ridge.message_bytes(*model.start[finetuning.HEAD]["kernel"].shape)
     return all_reduce_bytes(size, config.agents)
+
+
+def _fits_classifier(config: Config, model: Model, dataset: Dataset | StreamedDataset) -> bool:
+    """Whether the classifier starts from `ridge`, which reads the images without noise."""
+    trains_layers = isinstance(model, FineTuned) and model.train != finetuning.HEAD
+    return trains_layers and config.dp_epsilon is None and not isinstance(dataset, StreamedDataset)
 
 
 def see(config: Config, model: nn.Module | FineTuned, data: Data) -> Seen:

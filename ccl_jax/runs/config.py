@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import ranges, settings
+from ccl_jax import privacy, ranges, settings
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
@@ -34,7 +34,13 @@ setting = in_group(OUTPUT)
 # Dataclasses have the fields of the last base first, as `--helpfull` shows them.
 @dataclasses.dataclass(frozen=True)
 class Config(
-    DeviceSettings, LossSettings, TrainingSettings, TalkSettings, NetworkSettings, DataSettings
+    privacy.PrivacySettings,
+    DeviceSettings,
+    LossSettings,
+    TrainingSettings,
+    TalkSettings,
+    NetworkSettings,
+    DataSettings,
 ):
     """All settings of one run, as an immutable value.
 
@@ -58,6 +64,7 @@ class Config(
       batch_size: The number of samples per agent and step.
       epochs: The number of epochs.
       seed: The seed of all random choices.
+      dp_epsilon: The privacy budget of each training image; None for no differential privacy.
       workdir: The run directory. The default is a new one under `runs/`.
       resume: Whether to continue the run in `workdir`.
 
@@ -148,6 +155,7 @@ class Config(
         settings.check(self)
         self.feature_losses()
         self.faults()
+        privacy.check_settings(self)
         epochs, size = self.epochs, self.batch_size
         most = f"at most {epochs}, the epochs"
         merges = self.merge_at is None or 1 <= self.merge_at <= epochs

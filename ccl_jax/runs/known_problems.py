@@ -67,7 +67,9 @@ def _of_settings(config: Config) -> Iterator[str]:
         return  # The learning rate is not known.
     usual = finetuning.learning_rate(config.train)
     adaptive = "adam" in config.algorithm or "muon" in config.algorithm
-    if pretrained.source_of(config.model) and not adaptive and config.lr >= 10 * usual:
+    # Clipping shrinks private gradients, which therefore need a higher learning rate.
+    is_plain = not adaptive and config.dp_epsilon is None
+    if pretrained.source_of(config.model) and is_plain and config.lr >= 10 * usual:
         risk = "a linear classifier trains unstably"
         if config.train != finetuning.HEAD:
             risk = "fine-tuning destroys the pretrained features"

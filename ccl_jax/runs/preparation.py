@@ -13,7 +13,7 @@ import optax
 
 from ccl_jax import algorithms, graphs, models, settings, training
 from ccl_jax.algorithms import capabilities
-from ccl_jax.data import augment, datasets, feeds
+from ccl_jax.data import augment, datasets
 from ccl_jax.data._class_weights import class_weights
 from ccl_jax.devices import environment, hosts, memory, parallel
 from ccl_jax.graphs.topology import Topology
@@ -21,13 +21,14 @@ from ccl_jax.models import finetuning
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, compression
 from ccl_jax.network.setup import TalkSettings
+from ccl_jax.privacy import Mechanism
 from ccl_jax.runs import _arrays, _objects, _unsaved, formats, provenance, run_data, trackers
 from ccl_jax.runs._model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs._objects import Objects
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.training import schedules
+from ccl_jax.training import _private, schedules
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.objective import LossSettings
 
@@ -93,6 +94,11 @@ class Run:
     def is_saved(self) -> bool:
         """Whether the run writes a run directory."""
         return not isinstance(self.directory, _unsaved.NoDirectory)
+
+    @property
+    def privacy(self) -> Mechanism | None:
+        """The mechanism of a run with `dp_epsilon`, which states its guarantee; otherwise None."""
+        return self.data.privacy
 
     @property
     def kind(self) -> ModelKind:
@@ -180,7 +186,9 @@ def _build(
     if plan is None:
         request_devices(config)  # Some methods start JAX where they are built, as optax does.
     method = algorithms.get(config.algorithm)
-    objects.make_algorithm(config)  # Raises before data are read.
+    algorithm = objects.make_algorithm(config)  # Raises before data are read.
+    if config.dp_epsilon is not None:
+        _private.check_algorithm(algorithm)
 
     # Data before the graph: a graph of far too many agents would not fit in memory.
     format = directory.format if config.resume else formats.FORMAT
@@ -190,8 +198,9 @@ def _build(
         data = run_data.load(config.replace(batch_size=batch_size), dataset, format)
         if config.batch_size not in (0, data.batch_size):  # It was given when the run began.
             data = run_data.load(config, dataset, format)
-    config, dataset = config.replace(batch_size=data.batch_size), data.dataset
-    steps = feeds.steps_per_epoch(data.partition, config.batch_size)
+    config = config.replace(batch_size=data.batch_size)
+    data = run_data.with_privacy(config, data)
+    dataset, steps = data.dataset, data.steps_per_epoch
     if steps * config.epochs >= 2**31:  # They are counted in int32.
         raise ValueError(
             f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
@@ -248,7 +257,8 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
       config: The new settings, with the same model and a batch size other than 0.
       data: The new data, with the same image shape and classes.
     """
-    steps = feeds.steps_per_epoch(data.partition, config.batch_size)
+    data = run_data.with_privacy(config, dataclasses.replace(data, batch_size=config.batch_size))
+    steps = data.steps_per_epoch
     network, objective, schedule = _make_parts_for(config, data, steps, run.plan, Objects())
     return dataclasses.replace(
         run,
@@ -289,6 +299,12 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
         raise ValueError(
             f"{directory.path} merges its models after {more} epochs (--final_merge), so it cannot "
             f"be extended to {config.epochs}. Remove --epochs, or start a new run."
+        )
+    if more and (budget := directory.settings().get("dp_epsilon")):
+        raise ValueError(
+            f"{directory.path} spends its privacy budget (epsilon {budget:g}) in {more} epochs, so it "
+            f"cannot be extended to {config.epochs}. Remove --epochs, or start a new run; the budgets "
+            "of runs on the same images add up."
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
     if _is_on_arrays(config, directory):
@@ -377,7 +393,11 @@ def _make_parts_for(
         config, objects, dataset.num_classes, steps, plan.blocks, sites
     )
     weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
-    return network, dataclasses.replace(objective, class_weights=weights), schedule
+    return (
+        network,
+        dataclasses.replace(objective, class_weights=weights, privacy=data.privacy),
+        schedule,
+    )
 
 
 def _make_parts(

@@ -13,9 +13,11 @@ from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, t
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
 from ccl_jax.data.sets import _annotations, reading
 from ccl_jax.data.sets._sites import Layout
+from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
+from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, for_run
 from ccl_jax.runs import formats
 from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs._location import DataLocation
@@ -44,6 +46,7 @@ class Data:
       notes: What a user should know of the files before training, one line each.
       batch_size: Samples per agent and step.
       sites: The sites, if each has its own images to train and test on.
+      privacy: The mechanism that samples the batches of a private run; see `with_privacy`.
     """
 
     dataset: AnyDataset
@@ -54,6 +57,19 @@ class Data:
     notes: tuple[str, ...] = ()
     batch_size: int = _USUAL_BATCH
     sites: DataLocation | None = None
+    privacy: Mechanism | None = None
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of steps of an epoch."""
+        if self.privacy is not None:
+            return self.privacy.steps_per_epoch
+        return feeds.steps_per_epoch(self.partition, self.batch_size)
+
+    @property
+    def padded_batch_size(self) -> int:
+        """The number of samples that a step computes for each agent, including padding."""
+        return self.batch_size if self.privacy is None else self.privacy.padded_batch_size
 
     @property
     def location(self) -> DataLocation:
@@ -98,6 +114,29 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     for shift, degree in zip(shifts, degrees, strict=True):
         report[f"feature_shift {shift.kind}:{shift.strength:g}"] = degree
     return Data(dataset, held, shifts, degrees, report, tuple(notes), batch_size)
+
+
+def with_privacy(config: Config, data: Data) -> Data:
+    """Returns the data with the privacy mechanism that the settings ask for, if any."""
+    secret = data.privacy is not None and data.privacy.secret
+    return dataclasses.replace(
+        data,
+        dataset=_without_measured_constants(config, data.dataset),
+        privacy=for_run(config, data.partition, secret),
+    )
+
+
+def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDataset:
+    """In a private run, replaces the mean and std of the training images by ImageNet's."""
+    is_measured = isinstance(dataset, Dataset) and dataset.measured_constants
+    if config.dp_epsilon is None or not is_measured:
+        return dataset
+    assert isinstance(dataset, Dataset)
+    mean: tuple[float, ...] = IMAGENET_MEAN
+    std: tuple[float, ...] = IMAGENET_STD
+    if (channels := dataset.image_shape[2]) != len(mean):
+        mean, std = (float(np.mean(mean)),) * channels, (float(np.mean(std)),) * channels
+    return dataclasses.replace(dataset, mean=mean, std=std, measured_constants=False)
 
 
 def _cut(config: Config, dataset: Any) -> AnyDataset:
@@ -231,7 +270,8 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
             f"{_call(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
             "not streamed, such as folder."
         )
-    return dataset
+    # Sites compare their constants before a run is built.
+    return _without_measured_constants(config, dataset)
 
 
 def _has_site_column(place: str | None, columns: Layout) -> bool:
@@ -316,6 +356,7 @@ def describe(
 def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> Feed:
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
+    sampler = data.privacy and Sampler(data.privacy, data.partition, config.seed)
     feed: Feed
     if isinstance(dataset, StreamedDataset):
         feed = Streaming(
@@ -324,12 +365,15 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
             workers=config.workers,
             max_unreadable=config.max_unreadable,
             here=slice(None) if here is None else here,
+            sampler=sampler,
         )
+    elif here is None:
+        feed = InMemory(dataset, *order, sampler)
     else:
-        feed = InMemory(dataset, *order) if here is None else OnHost(dataset, *order, here)
-    if not data.shifts:
-        return feed
-    return feature_shift.Shifted(feed, data.shifts, data.degrees, dataset.scale)
+        feed = OnHost(dataset, *order, here, sampler)
+    if data.shifts:
+        feed = feature_shift.Shifted(feed, data.shifts, data.degrees, dataset.scale)
+    return PrivateFeed(feed, sampler) if sampler else feed
 
 
 def throughput(data: Data, feed: Feed, row: dict[str, Any]) -> dict[str, Any]:

@@ -116,6 +116,9 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
         best_checkpoint=best_checkpoint,
         objective=dataclasses.asdict(run.objective),
     )
+    del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
+    if run.privacy is not None:
+        summary["privacy"] = run.privacy.summary()
     # Results are on disk before figures are drawn.
     run.directory.write_json("summary.json", summary)
     if epoch := guessing_since(rows, run.dataset.test_labels):

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import algorithms, models, training
+from ccl_jax import algorithms, models, privacy, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data import datasets
 from ccl_jax.data.dataset import DatasetInfo
@@ -317,7 +317,7 @@ def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainRe
 def notes(run: Run) -> list[str]:
     """What a user should know of a run before it trains, one line each."""
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
-    return [*run.data.notes, *of_graph, *known_problems.of(run.config)]
+    return [*run.data.notes, *of_graph, *known_problems.of(run.config), *privacy.notes(run.privacy)]
 
 
 def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], int]) -> Trained:
@@ -433,7 +433,7 @@ def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
 
     def data_step(state, constants, item):
         frozen = run.kind.step_arguments(constants)
-        whole = lambda state, batch: step(state, batch, *frozen)
+        whole = lambda state, batch: step(state, privacy.with_noise_key(batch, item), *frozen)
         return programs.make_data_step(whole, feed, dataset, augmentation)(state, constants, item)
 
     return data_step
@@ -494,7 +494,7 @@ def chunk_steps(run: Run) -> int:
     if isinstance(dataset, datasets.StreamedDataset):
         return 1
     if jax.default_backend() == "cpu":
-        of_agent = models.forward_bytes(model, dataset.image_shape, config.batch_size)
+        of_agent = models.forward_bytes(model, dataset.image_shape, run.data.padded_batch_size)
         if config.agents * of_agent >= SMALL_STEP:
             return 1
     # What is left of an epoch would be a program of its own, for which a TPU's compiler takes minutes.
@@ -513,4 +513,4 @@ def epochs_between_evaluations(run: Run, feed: Feed) -> int:
         return config.eval_every
     shown = (config.agents + 1) * len(run.dataset.test_labels)
     # A gradient is worth three forward passes.
-    return evaluation.interval(3 * feed.steps * config.agents * config.batch_size, shown)
+    return evaluation.interval(3 * feed.steps * config.agents * run.data.padded_batch_size, shown)

@@ -12,6 +12,8 @@ from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import Method
 from ccl_jax.names import look_up
 from ccl_jax.network import Network
+from ccl_jax.privacy import Mechanism
+from ccl_jax.privacy._settings import check_objective
 from ccl_jax.settings import METHOD, check, in_group, listed
 
 # The losses of the paper, which have settings of their own.
@@ -65,6 +67,7 @@ class Objective(LossSettings, _Classes):
         where agents work alone. `on` gives an objective that of a network.
       class_weights: The weight of each class in the cross-entropy; () weights all classes equally.
         The reported cross-entropy is always unweighted.
+      privacy: The mechanism that makes the gradient differentially private; None for the exact one.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -76,6 +79,7 @@ class Objective(LossSettings, _Classes):
     loss_options: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     local_steps: int = 1
     class_weights: tuple[float, ...] = dataclasses.field(default=(), kw_only=True)
+    privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
@@ -99,6 +103,8 @@ class Objective(LossSettings, _Classes):
         for name, options in self.loss_options.items():
             losses.get(name).check_options(options)
         look_up("distance", self.distance, losses.DISTANCES)
+        if self.privacy is not None:
+            check_objective(self.weights, self.sam_rho, self.measure)
 
     def check_method(self, method: Method, hyperparameters: Mapping[str, Any]) -> None:
         """Refuses a loss that compares with the mixed model beside a method that never sees it there.

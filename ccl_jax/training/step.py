@@ -5,6 +5,7 @@ arrays are stacked over agents, and the whole step is one pure function. The tra
 `ccl_jax.make_train_step` both use it.
 """
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -18,7 +19,7 @@ from ccl_jax.algorithms import Algorithm, _phases, base, contracts
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
-from ccl_jax.training import sam
+from ccl_jax.training import _private, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import KnownModels, exchange_for_losses
 from ccl_jax.training.gradient import Seen, make_gradient_fn
@@ -170,8 +171,9 @@ def _start_state(
     if network.remembers:
         # Tracing one step, without running it, gives the shapes of the channels' memory.
         schedule = optax.constant_schedule(0.0)
+        plain = dataclasses.replace(objective, privacy=None)  # It sends the same messages.
         step = make_step(
-            model, algorithm, network, objective, schedule, gossip_batch_stats=gossip_batch_stats
+            model, algorithm, network, plain, schedule, gossip_batch_stats=gossip_batch_stats
         )
         batch = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), Batch(inputs, labels, mask)
@@ -219,10 +221,12 @@ def make_step(
         gossip rate, and count them as traffic; otherwise each agent keeps its own.
 
     Returns:
-      `step(state, batch) -> (state, metrics)`.
+      `step(state, batch) -> (state, metrics)`. If the objective has a privacy mechanism, the batch
+      is a `PrivateBatch`.
 
     Raises:
-      ValueError: Statistics cannot be mixed because the weights do not average (push-sum).
+      ValueError: Statistics cannot be mixed because the weights do not average (push-sum), or the
+        algorithm cannot be made private.
     """
     if gossip_batch_stats and network.topology.stochastic != "row":
         raise ValueError(
@@ -230,6 +234,9 @@ def make_step(
             "--gossip_batch_stats."
         )
     model, objective = as_functional(model), objective.on(network)
+    if objective.privacy is not None:
+        _private.check_algorithm(algorithm)
+        model = _private.isolate_examples(model)
     if objective.clip_norm is not None:
         algorithm = base.clip(algorithm, objective.clip_norm)
     local_gradients = _make_local_gradients(model, objective)
@@ -293,8 +300,9 @@ def _make_local_gradients(
     model: FunctionalModel, objective: Objective
 ) -> Callable[..., tuple[PyTree, Seen]]:
     """Builds the function that computes every agent's gradient on its own batch."""
+    make = make_gradient_fn if objective.privacy is None else _private.make_gradient_fn
     gradient_fn = sam.sharpness_aware(
-        make_gradient_fn(model, objective), objective.sam_rho, objective.sam_adaptive
+        make(model, objective), objective.sam_rho, objective.sam_adaptive
     )
 
     def local_gradients(

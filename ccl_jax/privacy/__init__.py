@@ -1,0 +1,38 @@
+"""Differential privacy for every training example of every agent (DP-SGD).
+
+Each agent samples its batch by Poisson sampling, clips the gradient of every example, and adds Gaussian
+noise to the sum (Abadi et al., "Deep Learning with Differential Privacy", arXiv:1607.00133). Whatever
+an algorithm then computes and sends is post-processing. docs/privacy.md states what is protected.
+
+A `Mechanism` describes the sampling, the clipping and the noise. The trainer builds one from the
+settings of a run; in a loop of your own, use `calibrate`.
+"""
+
+from ccl_jax.privacy._clipping import private_gradient
+from ccl_jax.privacy._mechanism import Mechanism, calibrate
+from ccl_jax.privacy._runs import for_run, notes, steps_per_epoch, with_secret
+from ccl_jax.privacy._sampling import (
+    PrivateBatch,
+    PrivateFeed,
+    Sampler,
+    with_noise_key,
+    without_data,
+)
+from ccl_jax.privacy._settings import PrivacySettings, check_settings
+
+__all__ = [
+    "Mechanism",
+    "PrivacySettings",
+    "PrivateBatch",
+    "PrivateFeed",
+    "Sampler",
+    "calibrate",
+    "check_settings",
+    "for_run",
+    "notes",
+    "private_gradient",
+    "steps_per_epoch",
+    "with_noise_key",
+    "with_secret",
+    "without_data",
+]

@@ -1,0 +1,90 @@
+"""Privacy accounting, with the privacy loss distribution (PLD) accountant of dp-accounting."""
+
+import functools
+import math
+from types import ModuleType
+from typing import Any, NamedTuple
+
+# The grid of privacy losses, relative to min(1, epsilon). The accountant rounds pessimistically, so a
+# coarse grid never understates epsilon. This one is ten times faster than the accountant's default.
+_GRID = 1e-3
+# The relative tolerance of the search for the noise multiplier.
+_TOLERANCE = 1e-3
+
+
+class Sampling(NamedTuple):
+    """Poisson sampling at `rate` from `dataset_size` examples, truncated to `capacity` examples."""
+
+    rate: float
+    dataset_size: int
+    capacity: int
+
+
+@functools.lru_cache(maxsize=256)
+def epsilon(noise_multiplier: float, sampling: Sampling, steps: int, delta: float) -> float:
+    """Returns the epsilon of `steps` Gaussian mechanisms on sampled batches."""
+    if steps == 0:
+        return 0.0
+    if noise_multiplier == 0:
+        return math.inf
+    library = _dp_accounting()
+    if sampling.rate == 1:
+        # Without sampling, the steps compose to one Gaussian mechanism, whose epsilon is exact.
+        return float(library.get_epsilon_gaussian(noise_multiplier / math.sqrt(steps), delta))
+    event = _event(noise_multiplier, sampling, steps)
+    rough = _accountant(_GRID).compose(event).get_epsilon(delta)
+    if not 0 < rough < 1:
+        return float(rough)
+    return float(min(rough, _accountant(_GRID * rough).compose(event).get_epsilon(delta)))
+
+
+@functools.lru_cache(maxsize=256)
+def noise_multiplier(target: float, sampling: Sampling, steps: int, delta: float) -> float:
+    """Returns a noise multiplier whose epsilon is just below `target`."""
+    from scipy import optimize
+
+    # Sampling only improves privacy, so this much noise is enough at any rate.
+    full_batches = _dp_accounting().get_sigma_gaussian(target, delta) * math.sqrt(steps)
+    multiplier = full_batches
+
+    def excess(log_multiplier: float) -> float:
+        return epsilon(math.exp(log_multiplier), sampling, steps, delta) - target
+
+    if sampling.rate < 1:
+        # The accountant is slow for small multipliers, so the search approaches them from above.
+        high = math.log(max(1.0, full_batches * sampling.rate))
+        while excess(high) > 0:
+            high += 0.3
+        while excess(high - 0.3) <= 0:
+            high -= 0.3
+        multiplier = math.exp(optimize.brentq(excess, high - 0.3, high, xtol=_TOLERANCE / 2))
+    # Four digits are readable, and are the same on processors that round differently.
+    multiplier = float(f"{multiplier:.4g}")
+    while epsilon(multiplier, sampling, steps, delta) > target:
+        multiplier = float(f"{multiplier * (1 + _TOLERANCE):.4g}")
+    return multiplier
+
+
+def _event(noise_multiplier: float, sampling: Sampling, steps: int) -> Any:
+    library = _dp_accounting()
+    step = library.TruncatedSubsampledGaussianDpEvent(
+        sampling.dataset_size, sampling.rate, sampling.capacity, noise_multiplier
+    )
+    return library.SelfComposedDpEvent(step, steps)
+
+
+def _accountant(grid: float) -> Any:
+    return _dp_accounting().pld.PLDAccountant(value_discretization_interval=grid)
+
+
+def _dp_accounting() -> ModuleType:
+    try:
+        import dp_accounting
+    except ImportError:
+        dp_accounting = None
+    if not hasattr(dp_accounting, "TruncatedSubsampledGaussianDpEvent"):
+        raise ValueError(
+            "Differential privacy requires dp-accounting 0.6 or later. Install it with: "
+            "pip install 'dp-accounting>=0.6'"
+        )
+    return dp_accounting

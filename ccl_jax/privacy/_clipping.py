@@ -1,0 +1,152 @@
+"""The private gradient of one agent: clip the gradient of each example, sum, and add noise."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax import lowering
+from ccl_jax.privacy import _factors, _noise
+from ccl_jax.privacy._factors import Leaf
+from ccl_jax.privacy._mechanism import Mechanism
+
+PyTree = Any
+
+# The largest size of a microbatch's intermediate arrays. On a CPU, they should stay in the caches.
+_CPU_MICROBATCH_BYTES = 32 << 20
+_ACCELERATOR_MICROBATCH_BYTES = 512 << 20
+
+# Reduced precision could round a clipped gradient to a norm above its bound.
+_EXACT = jax.lax.Precision.HIGHEST
+
+
+def private_gradient(
+    loss_fn: Callable[[PyTree, PyTree], jax.Array], mechanism: Mechanism
+) -> Callable[[PyTree, PyTree, jax.Array, jax.Array], PyTree]:
+    """Builds the differentially private gradient of any loss, for one agent.
+
+    The result replaces `jax.grad` in a training step of your own. The guarantee of `mechanism` holds
+    if the batches and keys come from `private_batches`, and nothing else reads the examples.
+
+    Args:
+      loss_fn: `loss_fn(params, examples) -> scalar`. It is called with batches of one example.
+      mechanism: The clipping norm, the noise and the expected batch size.
+
+    Returns:
+      `gradient_fn(params, examples, mask, key) -> grads`. `examples` is a pytree with leaves
+      `[batch, ...]`, and `mask [batch]` is False for padding. `key` is one agent's `noise_key`, or a
+      JAX key, and must differ in every call. Examples whose gradient is not finite are skipped.
+
+    Example:
+      >>> def loss_fn(w, examples):
+      ...     return (examples @ w).sum()
+      >>> mechanism = ccl_jax.privacy.Mechanism(noise_multiplier=0.0, steps=1, dataset_size=2)
+      >>> gradient_fn = ccl_jax.privacy.private_gradient(loss_fn, mechanism)
+      >>> examples, mask = jnp.array([[8.0, 0.0], [0.0, 0.5]]), jnp.array([True, True])
+      >>> print(gradient_fn(jnp.zeros(2), examples, mask, jax.random.key(0)))
+      [0.5  0.25]
+    """
+
+    def example_gradient(params: PyTree, example: PyTree) -> tuple[PyTree, tuple[()]]:
+        return jax.grad(loss_fn)(params, jax.tree.map(lambda x: x[None], example)), ()
+
+    def gradient_fn(params: PyTree, examples: PyTree, mask: jax.Array, key: jax.Array) -> PyTree:
+        bounds = jnp.where(mask, mechanism.clip, 0.0)
+        return noisy_mean(example_gradient, mechanism, params, examples, bounds, key)[0]
+
+    return gradient_fn
+
+
+def noisy_mean(
+    example_gradient: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]],
+    mechanism: Mechanism,
+    params: PyTree,
+    examples: PyTree,
+    bounds: jax.Array,
+    key: jax.Array,
+) -> tuple[PyTree, PyTree]:
+    """Computes the private gradient.
+
+    Args:
+      example_gradient: `example_gradient(params, example) -> (grads, aux)`. It sees one example at a
+        time, so no model or loss can make the gradient of one example depend on another.
+      mechanism: The noise and the expected batch size.
+      params: The parameters of one agent.
+      examples: A pytree with leaves `[batch, ...]`.
+      bounds: `[batch]`, the clipping norm of each example: at most `mechanism.clip`, and 0 for padding.
+      key: The noise key.
+
+    Returns:
+      The gradient, and `aux` with leaves `[batch, ...]`, which is not private.
+    """
+    sums, aux = _clipped_sum(example_gradient, params, examples, bounds)
+    std = mechanism.noise_multiplier * mechanism.clip
+    sums = _noise.add_gaussian(sums, std, _noise.as_noise_key(key))
+    # The actual size of the batch would reveal whether an example is in it.
+    means = [total / mechanism.expected_batch_size for total in sums]
+    grads = jax.tree.unflatten(jax.tree.structure(params), means)
+    return jax.tree.map(lambda g, p: g.astype(p.dtype), grads, params), aux
+
+
+def _clipped_sum(
+    example_gradient: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]],
+    params: PyTree,
+    examples: PyTree,
+    bounds: jax.Array,
+) -> tuple[list[jax.Array], PyTree]:
+    """Returns the leaves of the sum of clipped gradients, and the auxiliary outputs."""
+    example = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), examples)
+    factored = _factors.factor(example_gradient, params, example)
+
+    def sum_of(examples: PyTree, bounds: jax.Array) -> tuple[list[jax.Array], PyTree]:
+        leaves, aux = jax.vmap(factored.fn, in_axes=(None, 0))(params, examples)
+        return _clip_and_sum(jax.tree.map(_widen, leaves), bounds), aux
+
+    on_cpu = lowering.platform() == "cpu"
+    limit = _CPU_MICROBATCH_BYTES if on_cpu else _ACCELERATOR_MICROBATCH_BYTES
+    size = len(bounds)
+    count = -(-size // max(1, limit // max(1, factored.intermediate_bytes)))
+    if count <= 1:
+        return sum_of(examples, bounds)
+
+    def add(totals: list[jax.Array], microbatch: PyTree) -> tuple[list[jax.Array], PyTree]:
+        sums, aux = sum_of(*microbatch)
+        return jax.tree.map(jnp.add, totals, sums), aux
+
+    # The last microbatch is filled with examples whose bound is 0.
+    positions = jnp.arange(count * -(-size // count)).reshape(count, -1)
+    rows = jnp.minimum(positions, size - 1)
+    microbatches = jax.tree.map(lambda x: jnp.asarray(x)[rows], examples)
+    zeros = [_widen(jnp.zeros_like(leaf)) for leaf in jax.tree.leaves(params)]
+    sums, aux = jax.lax.scan(
+        add, zeros, (microbatches, jnp.where(positions < size, bounds[rows], 0))
+    )
+    return sums, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:])[:size], aux)
+
+
+def _widen(x: jax.Array) -> jax.Array:
+    return x if x.dtype == jnp.float64 else x.astype(jnp.float32)
+
+
+def _clip_and_sum(leaves: list[Leaf], bounds: jax.Array) -> list[jax.Array]:
+    """Sums gradients with arrays `[batch, ...]`, after scaling each to at most its bound."""
+    norms = jnp.sqrt(sum(_squared_norms(leaf) for leaf in leaves))
+    bounds = bounds.astype(norms.dtype)
+    # A NaN in the sum would reveal the example that caused it, whatever the noise.
+    used = jnp.isfinite(norms) & (bounds > 0)
+    scales = jnp.where(used, bounds / jnp.maximum(norms, bounds), 0.0)
+
+    def weighted_sum(leaf: Leaf) -> jax.Array:
+        flat = [jnp.where(used[:, None], x.reshape(len(x), -1), 0.0) for x in leaf]
+        if len(leaf) == 1:
+            return jnp.matmul(scales, flat[0], precision=_EXACT).reshape(leaf[0].shape[1:])
+        rows, columns = flat
+        return jnp.einsum("br,bc->rc", rows, scales[:, None] * columns, precision=_EXACT)
+
+    return [weighted_sum(leaf) for leaf in leaves]
+
+
+def _squared_norms(leaf: Leaf) -> jax.Array:
+    squares = [jnp.square(x).reshape(len(x), -1).sum(axis=1) for x in leaf]
+    return squares[0] if len(leaf) == 1 else squares[0] * squares[1]

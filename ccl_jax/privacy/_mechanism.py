@@ -1,0 +1,174 @@
+"""The parameters of DP-SGD, and the guarantee that follows from them."""
+
+import dataclasses
+import functools
+import math
+import numbers
+from typing import Any
+
+from ccl_jax import ranges
+from ccl_jax.privacy import _accounting
+from ccl_jax.privacy._settings import DELTA, EPSILON
+
+# Batches have a fixed shape, which a Poisson sample exceeds with at most this probability. The sample
+# is then truncated, and the accountant includes that (Ganesh, arXiv:2508.15089).
+_TRUNCATION_PROBABILITY = 1e-6
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Mechanism:
+    """How every agent samples, clips and adds noise. `calibrate` builds one for a privacy budget.
+
+    An agent's gradient is `(sum of clipped gradients + noise) / expected_batch_size`. All agents use
+    the same numbers, so an agent with fewer examples has proportionally less weight.
+
+    Attributes:
+      noise_multiplier: The standard deviation of the noise, in units of `clip`.
+      steps: The number of training steps that the guarantee covers.
+      dataset_size: The number of examples of the largest agent. It is treated as public.
+      sampling_rate: The probability that an example is in a batch; 1 for full batches.
+      clip: The largest l2 norm of one example's gradient.
+      delta: The delta of the guarantee.
+      secret: Whether batches and noise come from the operating system's randomness. If False, they
+        come from a seed, which makes a simulation reproducible but not private.
+
+    Raises:
+      ValueError: If a value is out of range.
+
+    Example:
+      >>> mechanism = ccl_jax.privacy.Mechanism(
+      ...     noise_multiplier=1.0, steps=1000, dataset_size=50_000, sampling_rate=0.01
+      ... )
+      >>> round(mechanism.epsilon(), 2), mechanism.expected_batch_size
+      (1.83, 500.0)
+    """
+
+    noise_multiplier: float
+    steps: int
+    dataset_size: int
+    sampling_rate: float = 1.0
+    clip: float = 1.0
+    delta: float = 1e-5
+    secret: bool = True
+
+    def __post_init__(self) -> None:
+        ranges.check_range("noise_multiplier", self.noise_multiplier, ranges.NOT_NEGATIVE)
+        ranges.check_range("sampling_rate", self.sampling_rate, ranges.UP_TO_1)
+        ranges.check_range("clip", self.clip, ranges.POSITIVE)
+        ranges.check_range("delta", self.delta, DELTA)
+        for name in ("steps", "dataset_size"):
+            value = getattr(self, name)
+            if not isinstance(value, numbers.Integral) or value < 1:
+                raise ValueError(f"{name} is {value!r}; it must be a whole number, at least 1")
+
+    @property
+    def expected_batch_size(self) -> float:
+        """The mean number of examples in a batch of the largest agent."""
+        return float(self.sampling_rate * self.dataset_size)
+
+    @functools.cached_property
+    def padded_batch_size(self) -> int:
+        """The length of every batch, including its padding."""
+        if self.sampling_rate == 1:
+            return int(self.dataset_size)
+        from scipy import stats
+
+        largest = stats.binom.isf(_TRUNCATION_PROBABILITY, self.dataset_size, self.sampling_rate)
+        return min(int(largest) + 1, int(self.dataset_size))
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of steps in which an example is sampled once on average."""
+        return epoch_length(self.sampling_rate)
+
+    def epsilon(self, steps: int | None = None) -> float:
+        """Returns the epsilon that is spent after a number of steps, by default after all."""
+        steps = self.steps if steps is None else steps
+        return _accounting.epsilon(self.noise_multiplier, self._sampling, int(steps), self.delta)
+
+    def summary(self) -> dict[str, Any]:
+        """Returns the guarantee and its parameters as plain values."""
+        return {
+            "epsilon": self.epsilon(),
+            **dataclasses.asdict(self),
+            "expected_batch_size": self.expected_batch_size,
+            "padded_batch_size": self.padded_batch_size,
+        }
+
+    def describe(self) -> str:
+        """Returns the guarantee as one sentence."""
+        # Rounding must not understate epsilon.
+        epsilon = self.epsilon()
+        epsilon = math.ceil(1000 * epsilon) / 1000 if math.isfinite(epsilon) else epsilon
+        batches = (
+            "full batches" if self.sampling_rate == 1 else f"sampling rate {self.sampling_rate:.3g}"
+        )
+        guarantee = (
+            f"epsilon {epsilon:g} and delta {self.delta:g} for each training image ({self.steps:,} "
+            f"steps, {batches}, noise multiplier {self.noise_multiplier:g})"
+        )
+        if self.secret:
+            return f"Training is differentially private with {guarantee}."
+        return (
+            f"Simulating differential privacy with {guarantee}; the simulation itself is not private, "
+            "because its noise is derived from the seed."
+        )
+
+    @property
+    def _sampling(self) -> _accounting.Sampling:
+        return _accounting.Sampling(self.sampling_rate, self.dataset_size, self.padded_batch_size)
+
+
+def epoch_length(sampling_rate: float) -> int:
+    """Returns the number of steps in which an example is sampled once on average."""
+    # The rate is often a quotient, whose rounding error must not add a step.
+    return math.ceil(round(1 / sampling_rate, 6))
+
+
+def calibrate(
+    epsilon: float,
+    *,
+    steps: int,
+    dataset_size: int,
+    sampling_rate: float = 1.0,
+    clip: float = 1.0,
+    delta: float = 1e-5,
+    secret: bool = True,
+) -> Mechanism:
+    """Finds the least noise with which training is (epsilon, delta)-differentially private.
+
+    The guarantee holds for each example of each agent. It requires the package dp-accounting.
+
+    Args:
+      epsilon: The privacy budget of the whole run, 0.01 to 100.
+      steps: The number of training steps.
+      dataset_size: The number of examples of the largest agent.
+      sampling_rate: The probability that an example is in a batch; 1 for full batches.
+      clip: The largest l2 norm of one example's gradient.
+      delta: The delta of the guarantee. Choose it below 1 / the number of examples.
+      secret: Whether batches and noise come from the operating system's randomness. Pass False for a
+        simulation that is reproducible from a seed, and therefore not private.
+
+    Returns:
+      A `Mechanism`, for `make_train_step`, `private_batches` and `private_gradient`.
+
+    Raises:
+      ValueError: If an argument is out of range, or dp-accounting is not installed.
+
+    Example:
+      >>> mechanism = ccl_jax.privacy.calibrate(3.0, steps=100, dataset_size=200)
+      >>> mechanism.noise_multiplier, round(mechanism.epsilon(), 2)
+      (13.91, 3.0)
+    """
+    ranges.check_range("epsilon", epsilon, EPSILON)
+    noiseless = Mechanism(
+        noise_multiplier=0.0,
+        steps=steps,
+        dataset_size=dataset_size,
+        sampling_rate=sampling_rate,
+        clip=clip,
+        delta=delta,
+        secret=secret,
+    )
+    multiplier = _accounting.noise_multiplier(epsilon, noiseless._sampling, int(steps), delta)
+    return dataclasses.replace(noiseless, noise_multiplier=multiplier)

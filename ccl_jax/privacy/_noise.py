@@ -1,0 +1,51 @@
+"""Gaussian noise from a 128-bit key."""
+
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.scipy.special import ndtri
+
+PyTree = Any
+
+KEY_WORDS = 4
+"""The length of a noise key, in uint32."""
+
+
+def as_noise_key(key: jax.Array | np.ndarray) -> jax.Array:
+    """Returns a `[KEY_WORDS]` uint32 key unchanged, and expands a JAX key to that form."""
+    if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) or key.shape == (2,):
+        return jax.random.bits(jnp.asarray(key), (KEY_WORDS,), jnp.uint32)
+    if key.shape != (KEY_WORDS,) or key.dtype != np.uint32:
+        raise ValueError(
+            f"The noise key is {key.dtype}{list(key.shape)}. Pass one agent's `noise_key`, which is "
+            f"uint32[{KEY_WORDS}], or a jax.random.key."
+        )
+    return jnp.asarray(key)
+
+
+def add_gaussian(tree: PyTree, std: float, key: jax.Array) -> PyTree:
+    """Adds independent Gaussian noise to every number of a tree."""
+    leaves, structure = jax.tree.flatten(tree)
+    ends = np.cumsum([math.prod(leaf.shape) for leaf in leaves])
+    parts = jnp.split(std * _standard_normal(key, int(ends[-1])), ends[:-1].tolist())
+    noisy = [
+        leaf + part.reshape(leaf.shape).astype(leaf.dtype)
+        for leaf, part in zip(leaves, parts, strict=True)
+    ]
+    return jax.tree.unflatten(structure, noisy)
+
+
+def _standard_normal(key: jax.Array, size: int) -> jax.Array:
+    # A Threefry key has only 64 bits, which a neighbour could search through. The XOR of two streams
+    # reveals nothing about either key alone.
+    keys = jax.random.wrap_key_data(key.reshape(2, 2), impl="threefry2x32")
+    first, second = jax.vmap(lambda key: jax.random.bits(key, (size,), jnp.uint32))(keys)
+    bits = first ^ second
+    # jax.random.normal uses 23 bits, which cuts off the tails at 5.3 standard deviations. All 32 bits
+    # reach 6.3, beyond which a Gaussian has a mass of 2e-10.
+    tail_probability = ((bits >> 1).astype(jnp.float32) + 0.5) * 2.0**-32
+    quantile = ndtri(tail_probability)
+    return jnp.where(bits & 1 == 1, quantile, -quantile)

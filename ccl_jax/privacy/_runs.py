@@ -1,0 +1,96 @@
+"""The mechanism of a run of the trainer."""
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from ccl_jax.data.partition import Partition
+from ccl_jax.privacy._mechanism import Mechanism, calibrate, epoch_length
+
+if TYPE_CHECKING:
+    from ccl_jax.runs.config import Config
+    from ccl_jax.runs.preparation import Run
+
+
+def for_run(config: "Config", partition: Partition, secret: bool = False) -> Mechanism | None:
+    """Calibrates the mechanism of a run; returns None for a run without a privacy budget."""
+    if config.dp_epsilon is None:
+        return None
+    steps = config.epochs * steps_per_epoch(config, partition)
+    if steps >= 2**31:
+        raise ValueError(
+            f"The run would have {steps:,} steps, but the limit is {2**31 - 1:,}. Lower --epochs or "
+            "raise --dp_sample_rate."
+        )
+    return calibrate(
+        config.dp_epsilon,
+        steps=steps,
+        dataset_size=int(partition.sizes.max()),
+        sampling_rate=_sampling_rate(config, partition),
+        clip=config.dp_clip,
+        delta=config.dp_delta,
+        secret=secret,
+    )
+
+
+def steps_per_epoch(config: "Config", partition: Partition) -> int:
+    """Returns the length of a private run's epochs, without calibrating its noise."""
+    return epoch_length(_sampling_rate(config, partition))
+
+
+def _sampling_rate(config: "Config", partition: Partition) -> float:
+    return config.dp_sample_rate or min(1.0, config.batch_size / int(partition.sizes.max()))
+
+
+def with_secret(run: "Run") -> "Run":
+    """Makes a run with `dp_epsilon` private, by drawing its batches and noise from a secret source.
+
+    By default, they are derived from the run's seed, so anyone who knows the seed can remove the noise.
+    The returned run draws them from the operating system and stores them nowhere. It is not
+    reproducible, and each time it is trained, it spends the whole budget again.
+
+    Args:
+      run: The result of `prepare`.
+
+    Returns:
+      The run to pass to `execute`. A run without `dp_epsilon` is returned unchanged.
+
+    Raises:
+      ValueError: If the run resumes one whose noise was derived from the seed.
+
+    Example:
+      >>> config = ccl_jax.Config(agents=4, epochs=10, dp_epsilon=3, dp_sample_rate=1)
+      >>> run = ccl_jax.privacy.with_secret(ccl_jax.prepare(config))
+      >>> print(run.privacy.describe())
+      Training is differentially private with epsilon ... and delta 1e-05 for each training image ...
+    """
+    if run.privacy is None:
+        return run
+    has_begun = run.config.resume and (run.directory.path / "config.json").exists()
+    if has_begun and "privacy" not in run.directory.made_with():
+        raise ValueError(
+            f"{run.directory.path} began as a simulation, whose noise is derived from the seed, so it "
+            "cannot be made private. Start a new run."
+        )
+    mechanism = dataclasses.replace(run.privacy, secret=True)
+    return dataclasses.replace(
+        run,
+        data=dataclasses.replace(run.data, privacy=mechanism),
+        objective=dataclasses.replace(run.objective, privacy=mechanism),
+        checksums=run.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
+        # A copy would otherwise compute the features of a frozen backbone again.
+        shared_seen=vars(run).get("seen", run.shared_seen),
+    )
+
+
+def notes(mechanism: Mechanism | None) -> list[str]:
+    """Returns the guarantee of a run and any warnings about it, one line each."""
+    if mechanism is None:
+        return []
+    lines = [mechanism.describe()]
+    if mechanism.delta * mechanism.dataset_size >= 1:
+        lines.append(
+            f"delta is {mechanism.delta:g}, which permits publishing some of an agent's "
+            f"{mechanism.dataset_size:,} images. Use a --dp_delta well below "
+            f"{1 / mechanism.dataset_size:.1g}."
+        )
+    return lines

@@ -1,0 +1,146 @@
+"""The randomness of private training: Poisson batches, and a noise key for each agent and step."""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax.data.feeds import PADDING, Feed
+from ccl_jax.data.partition import Partition
+from ccl_jax.losses import Batch
+from ccl_jax.privacy._mechanism import Mechanism
+from ccl_jax.privacy._noise import KEY_WORDS
+from ccl_jax.randomness import Stream, generator
+
+PyTree = Any
+Agents = slice | Sequence[int]
+
+
+class PrivateBatch(NamedTuple):
+    """One batch for every agent, with the keys of the noise that protects it.
+
+    Attributes:
+      inputs: An array or a pytree with leaves `[agents, batch, ...]`.
+      labels: `[agents, batch]` integer class indices.
+      mask: `[agents, batch]` bool, False for padding.
+      noise_key: `[agents, 4]` uint32. Anyone who knows it can remove the noise, so never store it.
+
+    Example:
+      >>> mechanism = ccl_jax.privacy.calibrate(3.0, steps=10, dataset_size=3)
+      >>> x, y, shards = np.zeros((5, 2)), np.zeros(5, int), [[0, 1], [2, 3, 4]]
+      >>> batch = next(ccl_jax.private_batches(x, y, shards, mechanism))
+      >>> batch.inputs.shape, batch.mask.sum(axis=1).tolist(), batch.noise_key.shape
+      ((2, 3, 2), [2, 3], (2, 4))
+    """
+
+    inputs: PyTree
+    labels: Any
+    mask: Any
+    noise_key: Any
+
+    @property
+    def images(self) -> PyTree:
+        """The inputs, by the name that the trainer's step uses."""
+        return self.inputs
+
+
+class Sampler:
+    """Draws the batches and noise keys of a mechanism; `seed` is unused if the mechanism is secret.
+
+    Attributes:
+      steps: The number of steps of an epoch.
+      batch_size: The length of a batch, including its padding.
+    """
+
+    def __init__(self, mechanism: Mechanism, partition: Partition, seed: int) -> None:
+        if (largest := int(partition.sizes.max())) > mechanism.dataset_size:
+            raise ValueError(
+                f"An agent has {largest} examples, but the mechanism is for at most "
+                f"{mechanism.dataset_size}. Calibrate it with dataset_size={largest}."
+            )
+        self._mechanism, self._partition, self._seed = mechanism, partition, seed
+        self.steps, self.batch_size = mechanism.steps_per_epoch, mechanism.padded_batch_size
+
+    def indices(self, epoch: int, agents: Agents) -> np.ndarray:
+        """Returns `[steps, agents, batch]` int32 positions in the training set, or `PADDING`."""
+        tables = []
+        for agent in self._numbers(agents):
+            # Every agent samples from the same number of records, some of which may be padding. So
+            # each runs exactly the mechanism that the accountant analyses.
+            records = np.full(self._mechanism.dataset_size, PADDING, np.int32)
+            shard = self._partition.indices[agent]
+            records[: len(shard)] = shard
+            random_bytes = self._source(Stream.BATCHES, epoch, agent)
+            tables.append([self._sample(records, random_bytes) for _ in range(self.steps)])
+        return np.array(tables).swapaxes(0, 1)
+
+    def noise_keys(self, epoch: int, agents: Agents) -> np.ndarray:
+        """Returns `[steps, agents, KEY_WORDS]` uint32."""
+        size = 4 * self.steps * KEY_WORDS
+        drawn = [self._source(Stream.NOISE, epoch, agent)(size) for agent in self._numbers(agents)]
+        keys = [np.frombuffer(data, np.uint32).reshape(self.steps, KEY_WORDS) for data in drawn]
+        return np.stack(keys, axis=1)
+
+    def _sample(self, records: np.ndarray, random_bytes: Callable[[int], bytes]) -> np.ndarray:
+        def uniform(size: int) -> np.ndarray:
+            return np.frombuffer(random_bytes(8 * size), np.uint64)
+
+        if (rate := self._mechanism.sampling_rate) < 1:
+            records = records[uniform(len(records)) < np.uint64(int(rate * 2**64))]
+        batch = np.full(max(len(records), self.batch_size), PADDING, np.int32)
+        batch[: len(records)] = records
+        # Augmentation and dropout depend on the public seed and on the position in the batch. In
+        # random positions, an example does not influence the positions of the others. The shuffle
+        # also makes a truncated batch a uniformly random subset, as the accountant assumes.
+        return batch[np.argsort(uniform(len(batch)))[: self.batch_size]]
+
+    def _source(self, stream: Stream, epoch: int, agent: int) -> Callable[[int], bytes]:
+        if self._mechanism.secret:
+            return os.urandom
+        return generator(stream, self._seed, epoch, agent).bytes
+
+    def _numbers(self, agents: Agents) -> list[int]:
+        numbers = np.arange(self._partition.agents)
+        return numbers[agents if isinstance(agents, slice) else list(agents)].tolist()
+
+
+class _Item(NamedTuple):
+    """An item of a `PrivateFeed`: the item of the wrapped feed, and `[agents, KEY_WORDS]` keys."""
+
+    data: PyTree
+    noise_key: Any
+
+
+class PrivateFeed:
+    """Adds noise keys to the items of a feed whose batches come from the same `Sampler`."""
+
+    def __init__(self, feed: Feed, sampler: Sampler) -> None:
+        self._feed, self._sampler = feed, sampler
+        self.agents, self.steps, self.constants = feed.agents, feed.steps, feed.constants
+        self.here, self.unreadable = feed.here, feed.unreadable
+        self.item: PyTree = _Item(
+            feed.item, jax.ShapeDtypeStruct((self.agents, KEY_WORDS), np.uint32)
+        )
+
+    def epoch(self, epoch: int, start: int = 0) -> Iterator[PyTree]:
+        """Yields the items of an epoch; see `Feed.epoch`. Secret items differ in every call."""
+        keys = self._sampler.noise_keys(epoch, self.here)[start:]
+        for data, key in zip(self._feed.epoch(epoch, start), keys, strict=True):
+            yield _Item(data, key)
+
+    def fetch(self, constants: PyTree, item: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
+        """Returns the wrapped feed's batch; see `Feed.fetch`."""
+        return self._feed.fetch(constants, item.data)
+
+
+def with_noise_key(batch: Batch, item: PyTree) -> Any:
+    """Adds the noise key of a private feed's item to its batch; returns other batches unchanged."""
+    return PrivateBatch(*batch, item.noise_key) if isinstance(item, _Item) else batch
+
+
+def without_data(item: PyTree) -> PyTree:
+    """Returns an item of a private `OnHost` feed whose step is only noise, and spends no budget."""
+    images, labels, mask = item.data
+    return _Item(tuple(np.zeros_like(x) for x in (images, labels, mask)), item.noise_key)

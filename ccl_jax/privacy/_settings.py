@@ -1,0 +1,114 @@
+"""The privacy settings of a run, and the combinations that the guarantee cannot cover."""
+
+import dataclasses
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from ccl_jax import losses, ranges
+from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.settings import in_group
+
+if TYPE_CHECKING:
+    from ccl_jax.runs.config import Config
+
+setting = in_group("Differential privacy")
+
+# Beyond this range, the accountant needs gigabytes of memory, and the guarantee has no practical use.
+EPSILON = ranges.Range("0.01 to 100", lambda x: 0.01 <= x <= 100)
+DELTA = ranges.Range("at least 1e-12 and below 1", lambda x: 1e-12 <= x < 1)
+
+BATCH_NORM = (
+    "Batch norm cannot be used with differential privacy, because its statistics combine the examples "
+    "of a batch and are stored without noise. Use another normalisation, such as --norm=group."
+)
+
+# The needs of feature losses that agents send to their neighbours without noise.
+_SENT_NEEDS = {"class_sums", "neighbor_prototypes"}
+
+
+@dataclasses.dataclass(frozen=True)
+class PrivacySettings:
+    """The privacy budget of a run, and how it is spent."""
+
+    _: dataclasses.KW_ONLY
+    dp_epsilon: float | None = setting(
+        None,
+        "privacy budget epsilon of each training image for the whole run (pip install dp-accounting); "
+        "default: no differential privacy",
+        EPSILON,
+    )
+    dp_delta: float = setting(
+        1e-5, "privacy parameter delta; choose it below 1 / the number of images", DELTA
+    )
+    dp_clip: float = setting(1.0, "largest l2 norm of the gradient of one image", ranges.POSITIVE)
+    dp_sample_rate: float | None = setting(
+        None,
+        "probability that an image is in a batch, in (0, 1]; 1 uses full batches; default: "
+        "--batch_size / the largest agent's number of images",
+        ranges.UP_TO_1,
+    )
+
+
+def check_settings(config: "Config") -> None:
+    """Raises ValueError if a run would release something that its guarantee does not cover."""
+    if config.dp_epsilon is None:
+        for field in dataclasses.fields(PrivacySettings):
+            if getattr(config, field.name) != field.default:
+                raise ValueError(
+                    f"--{field.name} has no effect without a privacy budget. Add --dp_epsilon, for "
+                    "example --dp_epsilon=3."
+                )
+        return
+    weights = {"data_variant": config.lambda_d, **dict(config.feature_losses())}
+    names = [name for name, weight in weights.items() if weight]
+    check_objective(names, config.sam_rho, config.measure_heterogeneity)
+    if config.norm == "batch":
+        raise ValueError(BATCH_NORM)
+    if config.class_weights == BALANCED:
+        raise ValueError(
+            "--class_weights=balanced cannot be used with --dp_epsilon, because it reveals the exact "
+            "number of images per class. Pass fixed weights, such as --class_weights=defective:3."
+        )
+    if config.on_divergence == "rollback":
+        raise ValueError(
+            "--on_divergence=rollback cannot be used with --dp_epsilon, because repeated steps would "
+            "exceed the privacy budget. Use --on_divergence=stop or skip."
+        )
+    if config.batch_devices > 1:
+        raise ValueError(
+            "--batch_devices cannot be used with --dp_epsilon, because each agent clips its whole "
+            "batch on one device. Remove --batch_devices."
+        )
+
+
+def check_objective(loss_names: Iterable[str], sam_rho: float, measure: bool) -> None:
+    """Raises ValueError unless the loss is a sum of terms that each depend on one example."""
+    if sam_rho:
+        raise ValueError(
+            "SAM cannot be used with differential privacy, because its ascent step uses the gradient "
+            "of the whole batch without noise. Remove --sam_rho."
+        )
+    if measure:
+        raise ValueError(
+            "--measure_heterogeneity cannot be used with differential privacy, because it sends class "
+            "sums of features without noise. Remove it."
+        )
+    for name in loss_names:
+        if reason := _why_not_private(losses.get(name)):
+            fix = "Remove it from --feature_loss."
+            if name == "data_variant":
+                fix = "Pass --lambda_d=0; the model-variant loss (--lambda_m) is supported."
+            raise ValueError(
+                f"The {name.replace('_', '-')} loss cannot be used with differential privacy, because "
+                f"{reason}. {fix}"
+            )
+
+
+def _why_not_private(loss: losses.FeatureLoss) -> str | None:
+    if _SENT_NEEDS.intersection((*loss.needs, *(loss.apart or ()))):
+        return "it sends class sums of features without noise"
+    if loss.memory is not None:
+        return "its memory carries examples over to later steps"
+    if loss.name == "decorrelation":
+        return "it combines the examples of a batch"
+    return None
