@@ -20,6 +20,7 @@ Every leaf of the state is a scalar or leads with the agents axis. All talking g
 
 import dataclasses
 import inspect
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -29,7 +30,7 @@ import optax
 
 from ccl_jax import signatures, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import _phases, contracts
+from ccl_jax.algorithms import _phases, contracts, graph_checks
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.names import check_free, look_up_own
 from ccl_jax.network import Message, Round
@@ -178,7 +179,10 @@ GOSSIP = Capabilities()
 # Recursions over steps, published for one graph that is used in every step.
 EVERY_STEP = Capabilities(
     rarely=False,
-    lossless="requires a static graph, but dropped messages make it time-varying",
+    lossless=(
+        "requires a static graph, but dropped messages make it time-varying. Remove --drop and "
+        "--offline"
+    ),
     adds_up=True,
 )
 # Trackers, whose sum over all agents is that of what they track.
@@ -229,9 +233,18 @@ class Method:
         Raises:
           ValueError: It does not; the message says why and what to take instead.
         """
-        try:
+
+        def check_all(graph: Topology) -> None:
             for check in self.checks:
-                check(topology, self.hyperparameters | self.fixed | hyperparameters)
+                check(graph, self.hyperparameters | self.fixed | hyperparameters)
+
+        try:
+            check_all(topology)
+        except graph_checks._UnsuitableGraph as error:
+            # A graph that passes the failed check may still fail another check of this method.
+            accepted = graph_checks._accepted_graphs(check_all, topology.agents, self.stochastic)
+            graphs = " or ".join(itertools.islice(accepted, 2))
+            raise ValueError(f"{self.name}: {error.recommending(graphs)}") from error
         except ValueError as error:
             raise ValueError(f"{self.name}: {error}") from error
 

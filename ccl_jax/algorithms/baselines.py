@@ -13,7 +13,10 @@ import optax
 from ccl_jax import trees
 from ccl_jax.algorithms import base, dsgd, graph_checks
 
-EXACT = "computes exact averages over all agents, which do not support dropped messages"
+EXACT = (
+    "computes exact averages over all agents, which do not support dropped messages. Remove "
+    "--drop and --offline"
+)
 
 
 class LocalState(NamedTuple):

@@ -138,7 +138,7 @@ def _check_faults(
     if graph_checks.doubly_stochastic in method.checks and not np.allclose(
         weights, weights.transpose(0, 2, 1)
     ):
-        _refuse(method, "tolerates faults only with symmetric weights. Use another graph")
+        _refuse(method, "tolerates faults only with symmetric weights. Use a graph such as ring")
 
 
 def _refuse(method: base.Method, why: str) -> None:

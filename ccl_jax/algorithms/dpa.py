@@ -87,11 +87,13 @@ def check_stable(topology: Topology, hyperparameters: dict[str, Any]) -> None:
         smallest = 1 - gamma + gamma * smallest
     lowest = -(2 - f) / (2 - f + 2 * f * beta)
     if smallest <= lowest + 1e-6:
+        # At a gossip rate of gamma, no eigenvalue is below 1 - 2 gamma.
+        rate = 0.8 if lowest + 1e-6 < -0.6 else 0.5
         raise ValueError(
             f"with momentum {beta:g} and ema_factor {f:g}, the smallest eigenvalue of the mixing "
             f"matrix must be above {lowest:.3f}, but for {topology.name} with {topology.agents} "
             f"agents it is {smallest:.3f}. Use a smaller ema_factor, lazy weights or "
-            "--gossip_rate=0.8."
+            f"--gossip_rate={rate}."
         )
 
 

@@ -1,8 +1,52 @@
 """What methods need of the graph: checks that several share, each of which refuses what does not fit."""
 
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from ccl_jax.graphs.topology import Topology
+from ccl_jax.graphs import named
+from ccl_jax.graphs.topology import Stochastic, Topology
+
+# The graphs that an error may recommend, with their weights, in order of preference.
+_RECOMMENDED = {
+    "ring": ("ring", "uniform"),
+    "torus": ("torus", "uniform"),
+    "chain": ("chain", "uniform"),
+    "star": ("star", "uniform"),
+    "ring with --weights=lazy": ("ring", "lazy"),
+}
+
+
+class _UnsuitableGraph(ValueError):
+    """A graph lacks a property that a method needs.
+
+    Args:
+      problem: The first sentence of the message.
+      graphs: Graphs that have the property.
+      other_fix: A fix that keeps the graph, if there is one.
+    """
+
+    def __init__(self, problem: str, graphs: str = "", other_fix: str = "") -> None:
+        super().__init__(problem, graphs, other_fix)
+
+    def __str__(self) -> str:
+        return self.recommending(self.args[1])
+
+    def recommending(self, graphs: str) -> str:
+        """The message, with these graphs as the fix."""
+        problem, _, other_fix = self.args
+        fixes = filter(None, (other_fix, graphs, "another algorithm"))
+        return f"{problem} Use {', or '.join(fixes)}."
+
+
+def _accepted_graphs(
+    check: Callable[[Topology], None], agents: int, stochastic: Stochastic
+) -> Iterator[str]:
+    """Yields the recommended graphs that exist for this number of agents and pass `check`."""
+    for label, (name, weights) in _RECOMMENDED.items():
+        with contextlib.suppress(ValueError):
+            check(named.make(name, agents, weights=weights, stochastic=stochastic))
+            yield label
 
 
 def static(topology: Topology, hyperparameters: dict[str, Any]) -> None:
@@ -17,8 +61,8 @@ def undirected(topology: Topology, hyperparameters: dict[str, Any]) -> None:
 
 def doubly_stochastic(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses matrices whose columns do not sum to 1."""
-    advice = "--weights=metropolis or a regular graph such as ring"
-    _need(topology.doubly_stochastic, topology, "a doubly stochastic mixing matrix", advice)
+    what = "a doubly stochastic mixing matrix"
+    _need(topology.doubly_stochastic, topology, what, "ring", other_fix="--weights=metropolis")
 
 
 def tree(topology: Topology, hyperparameters: dict[str, Any]) -> None:
@@ -35,12 +79,13 @@ def star(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     _need(topology.agents < 3 or degrees == hub, topology, "a star", "star")
 
 
-def _need(fits: bool, topology: Topology, what: str, instead: str) -> None:
+def _need(fits: bool, topology: Topology, what: str, instead: str, other_fix: str = "") -> None:
     if not fits:
-        raise ValueError(
+        problem = (
             f"the algorithm needs {what}, which {topology.name} with {topology.agents} agents does "
-            f"not provide. Use {instead}, or another algorithm."
+            "not provide."
         )
+        raise _UnsuitableGraph(problem, instead, other_fix)
 
 
 # What methods register, in words and as checks.

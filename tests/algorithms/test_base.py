@@ -192,3 +192,23 @@ def test_models_that_were_sent_are_not_sent_again_where_the_method_returns_none(
     heard, sent = talk(Network(graphs.make("ring", 4)), step, np.ones((4, 3), np.float32))
     assert heard.shape == (4, 2, 3)
     assert sent.tolist() == [2 * 12] * 4  # 3 numbers to 2 neighbours
+
+
+@pytest.mark.parametrize("graph", ["random-matching", "exponential", "star"])
+def test_every_graph_that_a_refusal_recommends_is_accepted(graph):
+    recommended = {}
+    for name, method in algorithms.REGISTRY.items():
+        try:
+            method.check(graphs.make(graph, 8, stochastic=method.stochastic))
+        except ValueError as error:
+            advice = str(error).partition("does not provide. Use ")[2]
+            recommended[name] = re.findall(
+                r"(ring|torus|chain|star)( with --weights=lazy)?", advice
+            )
+    for name, choices in recommended.items():
+        for other, lazy in choices:
+            algorithms.get(name).check(graphs.make(other, 8, weights="lazy" if lazy else "uniform"))
+    assert recommended["d2"] == [("ring", " with --weights=lazy")]
+    if graph != "star":
+        assert recommended["relaysgd"] == [("chain", ""), ("star", "")]
+        assert recommended["fedavg"] == [("star", "")]

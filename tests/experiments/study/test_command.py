@@ -6,7 +6,7 @@ import os
 import re
 import signal
 import threading
-import time
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -340,21 +340,23 @@ def test_goes_on_after_an_interruption(whole, write, tmp_path, capsys, monkeypat
 
 
 def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
-    write, tmp_path, capsys, made
+    write, tmp_path, capsys, made, monkeypatch
 ):
     file, seen = tmp_path / "mine-digits" / "runs.jsonl", []
+    timer = mock.Mock()  # The time runs out in the third run, however slow the machine is.
+    monkeypatch.setattr(command, "threading", mock.Mock(Timer=timer))
 
     def slow(config):
         seen.append(len(records.read(file)) if file.exists() else 0)
         if len(seen) == 3:
-            signal.pause()
+            seconds, time_is_up, arguments = timer.call_args.args
+            assert seconds == 1800 and timer.return_value.start.called
+            time_is_up(*arguments)
         return fake_record(config)
 
     made.record = slow
     argv = ["study", f"--study={write(SMALL)}", f"--results={tmp_path}"]
-    began = time.monotonic()
-    assert command.main([*argv, f"--hours={2 / 3600}"]) == 143
-    assert time.monotonic() - began < 30
+    assert command.main([*argv, "--hours=0.5"]) == 143
     assert seen == [0, 1, 2] and len(records.read(file)) == 3
     assert "Run the same command to continue." in capsys.readouterr().err
     assert command.main([*argv, "--hours=1"]) == 0
