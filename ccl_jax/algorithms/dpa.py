@@ -110,7 +110,7 @@ _GRAPH: dict[str, Any] = {"graph": "static, smallest eigenvalue > -0.41", "check
 )
 @base.register(
     "dpa",
-    summary="slow average of iterates that have quasi-global momentum",
+    summary="primal averaging: quasi-global momentum and a moving average of the iterates",
     reference=_REFERENCE,
     capabilities=base.Capabilities(rarely=False),
     t_x=None,

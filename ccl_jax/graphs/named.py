@@ -402,7 +402,8 @@ def _checked(made: Any, key: str, agents: int) -> np.ndarray:
         is_ = f"{made.dtype}{list(made.shape)}" if array else type(made).__name__
         raise ValueError(
             f"The builder of topology {key} returns {is_}; it must return a matrix [{agents}, "
-            f"{agents}], or one per round, that counts the edges from j to i."
+            f"{agents}], or one per round, whose entry (i, j) is the number of edges from agent j "
+            "to agent i."
         )
     if GRAPHS[key].weighs:
         return built

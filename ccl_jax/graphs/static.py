@@ -133,7 +133,7 @@ def hypercube(agents: int) -> np.ndarray:
         raise ValueError(
             f"hypercube needs a power of two as number of agents, got {agents}; use "
             f"{2 ** (agents.bit_length() - 1)} or {2 ** agents.bit_length()} agents, or another "
-            "graph such as torus"
+            "graph such as ring"
         )
     counts = np.zeros((agents, agents), np.int64)
     for k in range(agents.bit_length() - 1):
@@ -232,6 +232,6 @@ def _exactly(name: str, counts: np.ndarray, agents: int) -> np.ndarray:
     if len(counts) != agents:
         raise ValueError(
             f"{name} needs exactly {len(counts)} agents, got {agents}; use {len(counts)} agents or "
-            "another graph such as ring or torus"
+            "another graph such as ring"
         )
     return counts

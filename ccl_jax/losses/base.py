@@ -207,7 +207,8 @@ def register(
     for argument, names in {"needs": needs, "apart": apart or ()}.items():
         if isinstance(names, str):
             raise ValueError(
-                f"{argument} of feature loss {name} is the string {names!r}; write ({names!r},)"
+                f"{argument} of feature loss {name} is the string {names!r}. Pass a tuple: "
+                f"({names!r},)"
             )
         if not isinstance(names, (tuple, list)) or not all(isinstance(x, str) for x in names):
             raise ValueError(

@@ -192,7 +192,7 @@ def test_what_builds_a_method(run):
         (
             "needs='class_sums',",
             "0.0",
-            "needs of feature loss own-l is the string 'class_sums'; write (",
+            "needs of feature loss own-l is the string 'class_sums'. Pass a tuple: (",
         ),
         ("", "heard['class_sums']", "mine.py, line 7, in own: KeyError: 'class_sums'"),
         ("memory=lambda own: 'a',", "0.0, 0", "memory of feature loss own-l contains str"),
