@@ -48,7 +48,7 @@ from tests.support.studies import SMALL
         (
             '"plain" = { algorithm = "dsgdm-n" }',
             '"plain" = { algorithm = "d2", local_steps = 3 }',
-            "plain, seed 0: local_steps is 3, and d2 needs an exchange in every step",
+            "plain, seed 0: local_steps is 3, but d2 needs an exchange in every step",
         ),
         ("seeds = [0, 1]", 'seeds = [0]\nreference = "plan"', "did you mean 'plain'"),
         (
