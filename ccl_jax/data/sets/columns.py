@@ -237,10 +237,11 @@ def _pixels(path: pathlib.Path, table: pa.Table, places: Sequence[int]) -> np.nd
         )
         raise ValueError(f"{path} has {len(places)} pixel columns, {why}")
     # As pixel2 comes before pixel10, or 1x2 before 1x10, wherever the columns stand.
-    numbers = {k: tuple(map(int, re.findall(r"\d+", table.column_names[k]))) for k in places}
+    names = table.column_names  # pyarrow builds this list in every call.
+    numbers = {k: tuple(map(int, re.findall(r"\d+", names[k]))) for k in places}
     if len(set(numbers.values())) == len(places):
         places = sorted(places, key=numbers.__getitem__)
-    if empty := [table.column_names[k] for k in places if table.column(k).null_count]:
+    if empty := [names[k] for k in places if table.column(k).null_count]:
         raise ValueError(
             f"{path}: the pixel column {empty[0]} has empty cells. Fill them in, or remove these "
             "rows."
