@@ -17,7 +17,12 @@ _HELP = {
     "for other backbones, 32 for training from scratch",
     "lr": "peak learning rate; default: chosen for --model and --train",
     "weight_decay": "weight decay; default: 0.1 for a linear classifier, otherwise the method's own",
-    "epochs": "number of epochs; default: enough for 400 steps, and at least 10",
+    "epochs": "number of epochs; default: enough for 400 steps, and at least 10; for a private linear "
+    "classifier, 50 to 400 steps, depending on the budget and the number of images",
+    "dp_clip": "largest l2 norm of the gradient of one image; default: 10 for a linear classifier, "
+    "otherwise 1",
+    "dp_sample_rate": "probability that an image is in a batch, in (0, 1]; default: 1 (full batches) "
+    "for a linear classifier without --batch_size, otherwise --batch_size / the largest site's images",
 }
 
 

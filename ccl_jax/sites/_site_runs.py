@@ -4,16 +4,16 @@
 on the same split.
 """
 
+import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from ccl_jax import algorithms, sites
+from ccl_jax import algorithms, privacy, sites
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import own_images, preparation
+from ccl_jax.runs import own_images, preparation, run_data
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.settings import AUTO
@@ -36,6 +36,11 @@ _IMAGE_SIZE = 112
 # A linear classifier on hundreds of features overfits a small site without it.
 _LINEAR_WEIGHT_DECAY = 0.1
 
+# The defaults of a private linear classifier, which were chosen on the solar cells (docs/privacy.md).
+_PRIVATE_CLIP = 10.0
+_PRIVATE_STEPS_PER_SIGNAL = 0.45
+_FEWEST_PRIVATE_STEPS = 50
+
 # The settings that are chosen unless they are given. A resumed run keeps its own.
 _CHOSEN = (
     "model",
@@ -46,6 +51,7 @@ _CHOSEN = (
     "epochs",
     "batch_size",
     "eval_every",
+    *("dp_epsilon", "dp_delta", "dp_clip", "dp_sample_rate"),
 )
 
 
@@ -75,6 +81,10 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
     config = choose(config, lr=finetuning.learning_rate(config.train))
     if config.train == finetuning.HEAD and _has_weight_decay(config):
         config = choose(config, weight_decay=_LINEAR_WEIGHT_DECAY)
+    if _is_private_linear(config):
+        config = choose(config, dp_clip=_PRIVATE_CLIP)
+        if "batch_size" not in given:
+            config = choose(config, dp_sample_rate=1.0)
     return config
 
 
@@ -96,10 +106,33 @@ def _has_weight_decay(config: Config) -> bool:
     return "weight_decay" in method.hyperparameters
 
 
-def default_epochs(partition: Partition, batch_size: int) -> int:
+def _is_private_linear(config: Config) -> bool:
+    return config.dp_epsilon is not None and config.train == finetuning.HEAD
+
+
+def default_epochs(config: Config, data: run_data.Data) -> int:
     """Returns the number of epochs of a run for which none is given."""
-    steps = feeds.steps_per_epoch(partition, batch_size)
+    if config.dp_epsilon is None:
+        steps = feeds.steps_per_epoch(data.partition, data.batch_size)
+    else:
+        steps = privacy.steps_per_epoch(config.replace(batch_size=data.batch_size), data.partition)
+    if _is_private_linear(config):
+        return -(-_private_steps(config, data) // steps)
     return max(own_images.FEWEST_EPOCHS, -(-own_images.STEPS // steps))
+
+
+def _private_steps(config: Config, data: run_data.Data) -> int:
+    """Returns the number of steps of a private linear classifier, from public numbers only.
+
+    At a fixed budget, the noise in the final model grows in proportion to the number of steps. So
+    that number is proportional to the signal-to-noise ratio of the agents' mean gradient.
+    """
+    assert config.dp_epsilon is not None
+    one_step = privacy.calibrate(config.dp_epsilon, steps=1, dataset_size=1, delta=config.dp_delta)
+    sizes = data.partition.sizes
+    signal = int(sizes.max()) * math.sqrt(len(sizes)) / one_step.noise_multiplier
+    steps = round(_PRIVATE_STEPS_PER_SIGNAL * signal)
+    return min(max(steps, _FEWEST_PRIVATE_STEPS), own_images.STEPS)
 
 
 def build(
@@ -118,7 +151,7 @@ def build(
     with hosts.together():
         data = sites.share(config, own, known)
         if choose_epochs and not config.resume:
-            config = config.replace(epochs=default_epochs(data.partition, data.batch_size))
+            config = config.replace(epochs=default_epochs(config, data))
         if config.eval_every == AUTO:
             config = config.replace(eval_every=sites.epochs_between_evaluations(data))
         return preparation.build(config, plan=sites.make_plan(known), data=data)

@@ -10,7 +10,7 @@ from experiments import commands, csv_files
 from experiments.site_report import _results
 from experiments.site_report._images import Duplicate, Images
 from experiments.site_report._predictions import NO_PREDICTION, Predictions
-from experiments.site_report._results import Comparison, Scores, SiteRow
+from experiments.site_report._results import Comparison, PrivacyCost, Scores, SiteRow
 
 Record = dict[str, object]
 
@@ -41,6 +41,23 @@ def _comparison(prefix: str, comparison: Comparison) -> Record:
         "verdict": comparison.verdict,
     }
     return {f"{prefix}_{name}": value for name, value in values.items()}
+
+
+def write_privacy(file: Path, epsilon: float, costs: Mapping[str, PrivacyCost]) -> None:
+    """Writes the cost of differential privacy on the sites' own and on other sites' images."""
+    records: list[Record] = [
+        {
+            "test_images": name,
+            "epsilon": epsilon,
+            "without_privacy": _percent(cost.plain),
+            "with_privacy": _percent(cost.private),
+            "difference": _percent(cost.difference.mean),
+            "difference_low": _percent(cost.difference.low),
+            "difference_high": _percent(cost.difference.high),
+        }
+        for name, cost in costs.items()
+    ]
+    _write(file, records)
 
 
 def write_classes(file: Path, scores: Mapping[str, Scores]) -> None:
@@ -80,6 +97,8 @@ def write_predictions(
             "left_out": predictions.left_out,
             "pooled": predictions.pooled,
         }
+    if (predictions.without_privacy != NO_PREDICTION).any():
+        columns["without_privacy"] = _results.at_own_site(images, predictions.without_privacy)
     names = {NO_PREDICTION: "", **dict(enumerate(images.class_names))}
     copies = {image: images.files[copy] for image, copy in duplicates}
     tested = images.tested

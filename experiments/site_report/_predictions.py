@@ -25,12 +25,15 @@ class Predictions(NamedTuple):
       together: `[sites, n]` by each site's model after training with the other sites.
       pooled: `[n]` by one model that is trained on the images of all sites in one place.
       left_out: `[n]` by the consensus model of the other sites, trained without the image's site.
+      without_privacy: `[sites, n]` like `together`, without differential privacy; only in a report
+        with a privacy budget, which applies to `together` and `left_out`.
     """
 
     alone: np.ndarray
     together: np.ndarray
     pooled: np.ndarray
     left_out: np.ndarray
+    without_privacy: np.ndarray
 
 
 def stack(by_seed: Sequence[Predictions]) -> Predictions:
@@ -38,10 +41,11 @@ def stack(by_seed: Sequence[Predictions]) -> Predictions:
     return Predictions(*map(np.stack, zip(*by_seed, strict=True)))
 
 
-def count_models(images: Images) -> int:
+def count_models(images: Images, is_private: bool) -> int:
     """Returns how many models `Predictor.run` trains or loads."""
     sites, folds = len(images.site_names), len(images.fold_numbers)
-    return folds if sites == 1 else folds * (sites + 2) + sites
+    comparisons = 0 if sites == 1 else folds * (sites + 1) + sites
+    return folds * (2 if is_private else 1) + comparisons
 
 
 class Predictor:
@@ -70,18 +74,22 @@ class Predictor:
         """Returns the predictions for all test images."""
         images = self._images
         sites, size = len(images.site_names), len(images.labels)
-        alone, together = np.full((2, sites, size), NO_PREDICTION)
+        alone, together, without_privacy = np.full((3, sites, size), NO_PREDICTION)
         pooled, left_out = np.full((2, size), NO_PREDICTION)
         predict = self._trainer.predict
         for fold in images.fold_numbers:
             shards, test = images.training_shards(fold), np.flatnonzero(images.folds == fold)
             together[:, test] = predict(self._models(f"together-fold-{fold}", shards), test)
+            if self._trainer.is_private:
+                models = self._models(f"without-privacy-fold-{fold}", shards, plain=True)
+                without_privacy[:, test] = predict(models, test)
             if sites == 1:
                 continue
             for site, shard in enumerate(shards):
-                models = self._models(f"alone-site-{site}-fold-{fold}", [shard])
+                # A site that trains alone sends nothing, so it needs no noise.
+                models = self._models(f"alone-site-{site}-fold-{fold}", [shard], plain=True)
                 alone[site, test] = predict(models, test)[0]
-            models = self._models(f"pooled-fold-{fold}", [np.concatenate(shards)])
+            models = self._models(f"pooled-fold-{fold}", [np.concatenate(shards)], plain=True)
             pooled[test] = predict(models, test)[0]
         for site in range(sites):
             if shards := images.shards_without(site):
@@ -89,15 +97,15 @@ class Predictor:
                 consensus = jax.tree.map(lambda leaf: leaf.mean(axis=0, keepdims=True), models)
                 test = np.flatnonzero(images.tested & (images.sites == site))
                 left_out[test] = predict(consensus, test)[0]
-        return Predictions(alone, together, pooled, left_out)
+        return Predictions(alone, together, pooled, left_out, without_privacy)
 
-    def _models(self, name: str, shards: Sequence[np.ndarray]) -> Variables:
+    def _models(self, name: str, shards: Sequence[np.ndarray], *, plain: bool = False) -> Variables:
         file = self._folder / f"{name}.npz"
         if file.exists():
             with np.load(file) as arrays:
                 variables = traverse_util.unflatten_dict(dict(arrays), sep="/")
         else:
-            variables = self._trainer.train(shards, self._seed)
+            variables = self._trainer.train(shards, self._seed, plain=plain)
             self.save(name, variables)
         self._advance(1)
         return variables

@@ -75,6 +75,14 @@ class Scores(NamedTuple):
     classes: list[ClassRow]
 
 
+class PrivacyCost(NamedTuple):
+    """The accuracies of training together without and with differential privacy."""
+
+    plain: float
+    private: float
+    difference: Difference
+
+
 def at_own_site(images: Images, predictions: np.ndarray) -> np.ndarray:
     """Selects from `[seeds, sites, n]` the prediction of each image's own site, `[seeds, n]`."""
     return predictions[:, images.sites, np.arange(len(images.sites))]
@@ -94,14 +102,8 @@ def _site_row(name: str, sites: np.ndarray, images: Images, predictions: Predict
     is_own = images.sites[None] == sites[:, None]
 
     def compare(pairs: np.ndarray) -> Comparison:
-        """Compares on the pairs of a site's model and a test image that `[sites, n]` marks."""
-        row, image = np.nonzero(pairs & images.tested)
-        alone = predictions.alone[:, sites[row], image] == images.labels[image]
-        together = predictions.together[:, sites[row], image] == images.labels[image]
-        # An image that several models classify still counts once.
-        groups = image if images.groups is None else images.groups[image]
-        difference = _intervals.paired_difference(together, alone, groups)
-        return Comparison(float(alone.mean()), float(together.mean()), difference)
+        alone, together = predictions.alone[:, sites], predictions.together[:, sites]
+        return Comparison(*_compare(images, alone, together, pairs))
 
     tested = is_own.any(axis=0) & images.tested
     return SiteRow(
@@ -112,6 +114,32 @@ def _site_row(name: str, sites: np.ndarray, images: Images, predictions: Predict
         left_out=_accuracy(predictions.left_out[:, tested], images.labels[tested]),
         pooled=_accuracy(predictions.pooled[:, tested], images.labels[tested]),
     )
+
+
+def privacy_costs(images: Images, predictions: Predictions) -> dict[str, PrivacyCost]:
+    """Returns the cost over all sites on "own" images and, with several sites, on "other" images."""
+    is_own = images.sites[None] == np.arange(len(images.site_names))[:, None]
+    plain, private = predictions.without_privacy, predictions.together
+    return {
+        name: PrivacyCost(*_compare(images, plain, private, pairs))
+        for name, pairs in {"own": is_own, "other": ~is_own}.items()
+        if pairs.any()
+    }
+
+
+def _compare(
+    images: Images, first: np.ndarray, second: np.ndarray, pairs: np.ndarray
+) -> tuple[float, float, Difference]:
+    """Returns the accuracies of two predictions `[seeds, sites, n]`, and the second minus the first.
+
+    `pairs [sites, n]` marks which site's model is tested on which image.
+    """
+    site, image = np.nonzero(pairs & images.tested)
+    before, after = (each[:, site, image] == images.labels[image] for each in (first, second))
+    # An image that several models classify still counts once.
+    groups = image if images.groups is None else images.groups[image]
+    difference = _intervals.paired_difference(after, before, groups)
+    return float(before.mean()), float(after.mean()), difference
 
 
 def _accuracy(predicted: np.ndarray, labels: np.ndarray) -> float:

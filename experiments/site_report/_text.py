@@ -3,16 +3,24 @@
 import collections
 import math
 import re
+import shlex
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from ccl_jax.privacy import Mechanism
 from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.summary import text_table
 from experiments.site_report._images import Duplicate, Images
-from experiments.site_report._results import BETTER_ALONE, BETTER_TOGETHER, Scores, SiteRow
+from experiments.site_report._results import (
+    BETTER_ALONE,
+    BETTER_TOGETHER,
+    PrivacyCost,
+    Scores,
+    SiteRow,
+)
 
 _WIDTH = 100
 # With more classes, a table with a column for each is too wide.
@@ -75,6 +83,11 @@ def method(config: Config, images: Images, seeds: int) -> str:
         sentences.append(f"Class weights: {config.class_weights}.")
     if len(images.site_names) > 1:
         sentences.append(f"Together: {config.label}, topology {config.topology}.")
+    if config.dp_epsilon is not None:
+        subject = "Training together is" if len(images.site_names) > 1 else "Training is"
+        sentences.append(
+            f"{subject} simulated with differential privacy, epsilon {config.dp_epsilon:g}."
+        )
     sentences.append(f"Test images: {test_images(images)}.")
     if seeds > 1:
         sentences.append(f"Accuracies are means over {seeds} seeds.")
@@ -149,6 +162,23 @@ def class_table(alone: Scores, together: Scores) -> str:
     return f"{balanced}\n\n{text_table(header, rows)}"
 
 
+def privacy(mechanism: Mechanism, costs: Mapping[str, PrivacyCost]) -> str:
+    """Returns the privacy guarantee, and a table of its cost in accuracy."""
+    guarantee, titles = mechanism.describe(), {"own": "test images"}
+    if "other" in costs:
+        titles = {"own": "the site's own test images", "other": "other sites' test images"}
+        guarantee += (
+            " At real sites (experiments.site) the noise is secret, and the guarantee holds against all "
+            "other sites together. Training alone and in one place uses no noise."
+        )
+    header = ("accuracy (%) on", "without privacy", "with privacy", "difference [95% CI]")
+    rows = [
+        [titles[name], percent(cost.plain), percent(cost.private), points(cost.difference)]
+        for name, cost in costs.items()
+    ]
+    return f"{paragraph(guarantee)}\n\n{text_table(header, rows)}"
+
+
 def single_site(scores: Scores) -> str:
     """Returns the results for images without sites."""
     rows = [
@@ -200,9 +230,11 @@ def advice(config: Config, scores: Scores) -> list[str]:
     worst = min(rare, key=lambda row: row.recall, default=None)
     if config.class_weights or worst is None or worst.recall > scores.accuracy - _RECALL_GAP:
         return []
+    # Balanced weights would reveal the numbers of images.
+    weights = "balanced" if config.dp_epsilon is None else shlex.quote(f"{worst.name}:2")
     return [
         f"The recall of the class {worst.name!r} is only {percent(worst.recall)}%. "
-        "--class_weights=balanced raises the recall of rare classes, at some cost in precision."
+        f"--class_weights={weights} raises the recall of rare classes, at some cost in precision."
     ]
 
 

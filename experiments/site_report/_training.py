@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms, sites
+from ccl_jax import algorithms, privacy, sites
 from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
@@ -78,13 +78,20 @@ class SubsetTrainer:
         )
         return run.with_seen(self._seen._replace(dataset=dataset))
 
-    def train(self, shards: Sequence[np.ndarray], seed: int) -> Variables:
+    @property
+    def is_private(self) -> bool:
+        """Whether the run has a privacy budget."""
+        return self._run.privacy is not None
+
+    def train(self, shards: Sequence[np.ndarray], seed: int, *, plain: bool = False) -> Variables:
         """Trains one agent on each shard of image indices, as `experiments.site` would.
+
+        With `plain`, the privacy settings of the run are ignored.
 
         Raises:
           Diverged: A parameter is not finite at the end.
         """
-        run = self._prepare(*self._settings_and_data(shards, seed))
+        run = self._prepare(*self._settings_and_data(shards, seed, plain))
         config, program = run.config, self._program(run)
         # A linear classifier starts at zero. Other fine-tuning starts from a fit to the training data.
         fitted_start = (
@@ -120,9 +127,11 @@ class SubsetTrainer:
         return stored.reshape(len(indices), -1, *self._features.image_shape)[:, 0]
 
     def _settings_and_data(
-        self, shards: Sequence[np.ndarray], seed: int
+        self, shards: Sequence[np.ndarray], seed: int, plain: bool
     ) -> tuple[Config, run_data.Data]:
         config = self._run.config.replace(agents=len(shards), seed=seed)
+        if plain:
+            config = config.replace(**vars(privacy.PrivacySettings()))
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [
@@ -133,11 +142,9 @@ class SubsetTrainer:
         requested = min(config.batch_size, *map(len, shards)) if "batch_size" in self._given else 0
         batch_size, _ = run_data.choose_batch_size(requested, partition)
         config = config.replace(batch_size=batch_size)
-        if "epochs" not in self._given:
-            config = config.replace(epochs=_site_runs.default_epochs(partition, batch_size))
         nowhere = np.zeros(len(self._images.labels), int)
         report = run_data.describe(partition, self._dataset, nowhere, nowhere)
-        return config, dataclasses.replace(
+        data = dataclasses.replace(
             self._run.data,
             dataset=self._dataset,
             partition=partition,
@@ -146,6 +153,9 @@ class SubsetTrainer:
             # The class weights are computed from these shards, not from all sites.
             sites=dataclasses.replace(self._sites, class_totals=None),
         )
+        if "epochs" not in self._given:
+            config = config.replace(epochs=_site_runs.default_epochs(config, data))
+        return config, data
 
     def _prepare(self, config: Config, data: run_data.Data) -> Run:
         """Builds a run that shares the model and the features with all others."""
@@ -157,7 +167,7 @@ class SubsetTrainer:
 
     def _program(self, run: Run) -> _Program:
         config = run.config
-        key: tuple[Hashable, ...] = (config.agents, config.batch_size, config.seed)
+        key: tuple[Hashable, ...] = (config.agents, config.batch_size, config.seed, run.privacy)
         if _has_schedules(config):
             key += (run.steps, config.epochs)
         if key not in self._programs:

@@ -7,7 +7,8 @@ without sites, in folders DIR/<class>/, the command trains one classifier and re
 
 By default, it trains a linear classifier on a pretrained backbone and tests every image once by
 cross-validation. It prints the tables, and writes them as CSV files with a figure and the trained
-models. docs/site_report.md explains the results.
+models. With --dp_epsilon=3, sites train together with differential privacy, and the report shows its
+cost in accuracy. docs/site_report.md explains the results.
 """
 
 import dataclasses
@@ -21,7 +22,7 @@ from pathlib import Path
 import jax
 from absl import flags
 
-from ccl_jax import launcher, plots
+from ccl_jax import launcher, plots, privacy
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
@@ -53,6 +54,7 @@ SETTINGS = (
     *("algorithm", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
     *("lambda_m", "lambda_d", "distance", "feature_loss", "lambda_warmup_epochs"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
+    *("dp_epsilon", "dp_delta", "dp_clip", "dp_sample_rate"),
     *("lr", "schedule", "warmup_epochs", "batch_size", "epochs", "seed", "seeds"),
     *("workdir", "resume", "compile_cache", "progress", "quiet", "figures"),
 )
@@ -119,7 +121,7 @@ def report(settings: dict[str, object], cross_validate: bool | None = None) -> N
             predictions = _predict(run, images, seeds, settings.keys(), workdir.path)
         except KeyboardInterrupt:  # Every finished model is saved.
             raise Stopped(signal.SIGINT) from None
-    _write_report(run.config, images, predictions, seeds, workdir.path)
+    _write_report(run, images, predictions, seeds, workdir.path)
 
 
 def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ...]]:
@@ -152,7 +154,8 @@ def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | Non
 def _tell_inputs(run: Run, images: Images, workdir: Path) -> None:
     """Prints what was read, so that a wrong folder is noticed before training."""
     for note in trainer.notes(run):
-        hosts.note(f"note: {note}")
+        if note not in privacy.notes(run.privacy):  # The first model's run prints these.
+            hosts.note(f"note: {note}")
     if not run.config.quiet:
         hosts.note(f"{_text.inventory(images)}\nWriting the report to {workdir}")
 
@@ -161,7 +164,7 @@ def _predict(
     run: Run, images: Images, seeds: Sequence[int], given: Collection[str], workdir: Path
 ) -> Predictions:
     subsets = SubsetTrainer(run, images, given)
-    total = len(seeds) * _predictions.count_models(images)
+    total = len(seeds) * _predictions.count_models(images, subsets.is_private)
     shown = _shows_progress(run.config)
     if shown:
         print(f"Models to train: {total}", file=sys.stderr)
@@ -189,9 +192,9 @@ def _train_deployable(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
 
 
 def _write_report(
-    config: Config, images: Images, predictions: Predictions, seeds: Sequence[int], workdir: Path
+    run: Run, images: Images, predictions: Predictions, seeds: Sequence[int], workdir: Path
 ) -> None:
-    duplicates = images.duplicates()
+    config, duplicates = run.config, images.duplicates()
     together = _results.scores(images, predictions.together)
     method = _text.method(config, images, len(seeds))
     _csv.write_predictions(workdir / "predictions.csv", images, predictions, seeds, duplicates)
@@ -209,6 +212,10 @@ def _write_report(
         parts = [method, _text.site_table(rows), _text.class_table(alone, together)]
         parts.append("\n".join(map(_text.paragraph, _text.conclusion(rows))))
         draw = functools.partial(_figure.sites, rows)
+    if run.privacy is not None:
+        costs = _results.privacy_costs(images, predictions)
+        _csv.write_privacy(workdir / "privacy.csv", round(run.privacy.epsilon(), 4), costs)
+        parts.append(_text.privacy(run.privacy, costs))
     parts += [_text.paragraph(f"warning: {line}") for line in _text.leakage(images, duplicates)]
     parts += map(_text.paragraph, _text.advice(config, together))
     text = "\n\n".join(parts)
@@ -222,7 +229,7 @@ def _write_report(
 
 
 def _tell_files(workdir: Path, config: Config) -> None:
-    names = ("report.png", "sites.csv", "classes.csv", "predictions.csv")
+    names = ("report.png", "sites.csv", "classes.csv", "privacy.csv", "predictions.csv")
     print(f"Files in {workdir}: {', '.join(name for name in names if (workdir / name).exists())}")
     if not config.quiet:
         command = [
