@@ -5,6 +5,7 @@ import csv
 import io
 import json
 import shutil
+import types
 
 import jax
 import numpy as np
@@ -12,12 +13,15 @@ import pytest
 from PIL import Image
 from sklearn import metrics
 
+from ccl_jax.data.partition import Partition
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
 from ccl_jax.runs import _progress
 from ccl_jax.runs.loading import load_run
 from ccl_jax.sites import _site_images, _site_runs
+from ccl_jax.training import ridge
 from experiments import cli, predict, site, solar
+from experiments.privacy_checks import _study
 from experiments.site_report import _images, _results, _text, _training, command
 from tests.support import digits_of_sites, site_photos
 
@@ -241,6 +245,92 @@ def test_defaults(given, expected):
         config.lr,
         config.weight_decay,
     ) == expected
+
+
+def test_private_defaults():
+    pytest.importorskip("dp_accounting")
+
+    def chosen(sizes, **given):
+        config = _site_runs.with_defaults(site.USUAL.replace(**given), given)
+        shards = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
+        data = types.SimpleNamespace(partition=Partition("sites", tuple(shards)), batch_size=20)
+        return config.dp_clip, config.dp_sample_rate, _site_runs.default_epochs(config, data)
+
+    # One Gaussian mechanism with epsilon 3 has a noise multiplier of 1.391.
+    steps = round(0.45 * 200 * np.sqrt(9) / 1.391)
+    assert chosen([200] + [50] * 8, dp_epsilon=3) == (10, 1, steps)
+    assert chosen([200] + [50] * 8, dp_epsilon=3, batch_size=20) == (10, None, -(-steps // 10))
+    assert chosen([20, 20], dp_epsilon=3, dp_clip=2) == (2, 1, 50)
+    assert chosen([9000, 20], dp_epsilon=3) == (10, 1, 400)
+    assert chosen([200, 20], dp_epsilon=3, model="resnet8") == (1, None, 40)
+
+
+@pytest.mark.slow
+def test_a_private_report_compares_with_the_plain_report(root, printed, tmp_path, capsys):
+    pytest.importorskip("dp_accounting")
+    assert report(root, root / "data", tmp_path / "private", "--dp_epsilon=0.05") == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "epsilon 0.05 and delta 1e-05" in output and "is not private" in output
+    plain, private = (
+        read_csv(path / "sites.csv")[-1] for path in (root / "report", tmp_path / "private")
+    )
+    for name in ("own_images_alone", "other_sites_images_alone", "own_images_pooled"):
+        assert private[name] == plain[name]
+    costs = read_csv(tmp_path / "private/privacy.csv")
+    for cost, name in zip(
+        costs, ("own_images_together", "other_sites_images_together"), strict=True
+    ):
+        assert (cost["without_privacy"], cost["with_privacy"]) == (plain[name], private[name])
+        assert float(cost["difference_high"]) < 0  # At this epsilon, the noise dominates.
+        assert f"{float(plain[name]):.1f} {float(private[name]):.1f}" in output
+
+    # The report's own loop adds the same noise as the trainer.
+    models = tmp_path / "private/models/seed-0"
+    resumed = ["report", f"--workdir={tmp_path / 'private'}", "--resume"]
+    stored = dict(np.load(models / "together-fold-0.npz"))
+    settings = json.loads((tmp_path / "private/flags.json").read_text())
+    del settings["cross_validate"]
+    run, names = command._prepare(command._DEFAULTS.replace(**settings), settings)
+    images = command._collect_images(run, names, None)
+    again = _training.SubsetTrainer(run, images, settings).train(images.training_shards(0), 0)
+    kernel = stored["params/head/kernel"]
+    np.testing.assert_allclose(again["params"]["head"]["kernel"], kernel, atol=1e-4 * kernel.max())
+    assert command.main(resumed) == 0
+    assert read_csv(tmp_path / "private/privacy.csv") == costs
+    assert command.main([*resumed, "--epochs=61"]) == 2
+    assert "privacy budget" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_private_fine_tuning_without_sites_has_no_ridge_start(root, tmp_path, capsys, monkeypatch):
+    pytest.importorskip("dp_accounting")
+    file, fit = tmp_path / "private/together/summary.json", ridge.fit
+
+    def fit_after_the_private_run(*args):  # The model without privacy does use it.
+        assert file.exists()
+        return fit(*args)
+
+    monkeypatch.setattr(ridge, "fit", fit_after_the_private_run)
+    flags = ["--dp_epsilon=8", "--train=last:1", "--epochs=2", "--augment=flip-turn"]
+    assert report(root, root / "data/east", tmp_path / "private", *flags) == 0
+    assert "without privacy" in capsys.readouterr().out
+    summary = json.loads(file.read_text())
+    assert summary["bytes_sent_per_agent"] == 0 and summary["privacy"]["sampling_rate"] < 1
+
+
+@pytest.mark.slow
+def test_the_privacy_study_agrees_with_the_report(root, printed):
+    pytest.importorskip("dp_accounting")
+    settings = {"data_dir": str(root / "data"), "model": f"hub:{root / 'network'}"}
+    settings |= {"lr": 0.05, "epochs": 60, "weight_decay": 0.001, "compile_cache": "none"}
+    rows = [row.split() for row in _study.report(settings, [0]).splitlines()[2:-1]]
+    expected = read_csv(root / "report/sites.csv")[-1]
+    for row, name in zip(rows, ("alone", "together"), strict=False):
+        columns = (f"own_images_{name}", f"other_sites_images_{name}")
+        assert [float(x) for x in row[-2:]] == pytest.approx(
+            [float(expected[k]) for k in columns], abs=0.06
+        )
+    assert [row[2] for row in rows[2:]] == ["8", "3", "1"]
 
 
 def test_solar_is_the_report(root, monkeypatch):

@@ -1,0 +1,1 @@
+"""Measurements of differentially private training; see docs/privacy.md."""
