@@ -130,11 +130,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # Most of the time goes into compiling, and much of it into programs compiled before. A folder
-    # for each worker of pytest-xdist: jax does not lock them.
-    worker = os.environ.get("PYTEST_XDIST_WORKER", "main")
+    # Most of the time goes into compiling, and much of it into programs compiled before. All workers
+    # share one cache. JAX does not lock it, but it compiles again if it reads an unfinished entry.
     for name, value in (
-        ("jax_compilation_cache_dir", str(config.cache.mkdir(f"jax-{worker}"))),
+        ("jax_compilation_cache_dir", str(config.cache.mkdir("jax"))),
         ("jax_persistent_cache_min_compile_time_secs", 0),
         ("jax_persistent_cache_min_entry_size_bytes", -1),
     ):

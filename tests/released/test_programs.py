@@ -5,8 +5,6 @@ Where today's pages show the same, their own tests run it.
 
 import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ import pytest
 from tests import test_examples
 from tests.experiments import test_notebooks
 from tests.experiments.test_notebooks import cifar  # noqa: F401 (a fixture)
+from tests.support import forks
 from tests.test_examples import BLOCK, registries  # noqa: F401 (a fixture)
 
 HERE = Path(__file__).parent
@@ -119,7 +118,7 @@ assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", stored("*/*.py"), ids=named)
-def test_notebooks_run(file, cifar, tmp_path):  # noqa: F811
+def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     cells = file.read_text().rstrip("\n").split("\n\n# %%\n")
     today = test_notebooks.read(file.stem).cells
     if cells == [cell.source for cell in today if cell.cell_type == "code"]:
@@ -129,11 +128,10 @@ def test_notebooks_run(file, cifar, tmp_path):  # noqa: F811
     code = re.sub(r"^( *)%pip .*$", r"\1pass", "\n".join([*cells, checks]), flags=re.MULTILINE)
     (tmp_path / "notebook.py").write_text(code)
     folder = cifar if file.stem == "cifar10_tpu" else tmp_path
-    ended = subprocess.run(
-        [sys.executable, tmp_path / "notebook.py"],
-        cwd=folder,
-        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(HERE.parents[1]), *sys.path])},
-        capture_output=True,
-        text=True,
+    process = forks.context(pytestconfig.cache.mkdir("jax-forks")).Process(
+        target=forks.run_script,
+        args=(tmp_path / "notebook.py", folder, os.environ["JAX_COMPILATION_CACHE_DIR"]),
     )
-    assert ended.returncode == 0, ended.stderr[-2000:]
+    process.start()
+    process.join()
+    assert process.exitcode == 0, (tmp_path / "notebook.log").read_text()[-2000:]
