@@ -173,8 +173,8 @@ def from_neighbors(
         )
     if neighbors.size and neighbors.dtype.kind not in "iu":
         raise ValueError(
-            f"{name}: the neighbour table is {neighbors.dtype}; it must hold whole numbers, the agents "
-            "that each agent receives from"
+            f"{name}: the neighbour table is {neighbors.dtype}; it must contain integer agent "
+            "indices"
         )
     rounds, agents, degree = neighbors.shape
     strangers = neighbors[(neighbors < -1) | (neighbors >= agents)]

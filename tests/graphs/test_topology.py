@@ -269,7 +269,7 @@ def test_connected_agrees_with_networkx():
             lambda: topology.from_neighbors("g", [[1], [0, 1]]),
             "g: the neighbour table is not an array",
         ),
-        (lambda: topology.from_neighbors("g", [[1.0], [0.6]]), "float64; .* whole numbers"),
+        (lambda: topology.from_neighbors("g", [[1.0], [0.6]]), "float64; .* integer agent indices"),
         (lambda: topology.from_neighbors("g", [[2**32 + 1], [0]]), "names agent 4294967297"),
         (
             lambda: topology.from_neighbors("g", [[1, 2], [0, 2], [0, 1]], np.ones((2, 3), bool)),
