@@ -240,13 +240,14 @@ def accuracy_curves(
     for index, (name, rows) in enumerate(runs.items()):
         rows = [row for row in rows if row.get("local_accuracy_mean") is not None]
         label = text(name) + ("" if rows else " (no evaluation)")
-        steps = [row["step"] for row in rows]
-        percent = lambda metric, rows=rows: [100 * row[metric] for row in rows]
         for axes, metric in ((local, "local_accuracy"), (consensus, "consensus_accuracy")):
+            mean = "local_accuracy_mean" if axes is local else metric
+            known = [row for row in rows if mean in row]  # A real site has one consensus model.
+            percent = lambda metric, known=known: [100 * row[metric] for row in known]
             ends = f"{metric}_min", f"{metric}_max"
-            band = (percent(ends[0]), percent(ends[1])) if rows and ends[0] in rows[0] else None
-            values = percent("local_accuracy_mean" if axes is local else metric)
-            curve(axes, steps, values, index, band, len(runs), label)
+            band = (percent(ends[0]), percent(ends[1])) if known and ends[0] in known[0] else None
+            steps = [row["step"] for row in known]
+            curve(axes, steps, percent(mean), index, band, len(runs), label)
     local.set_title("agents' own models (mean; band: min to max)")
     consensus.set_title("consensus model")
     local.set_ylabel("test accuracy (%)")

@@ -38,8 +38,10 @@ def compare(
 ) -> None:
     """DSGDm-N, QG-DSGDm-N and CCL, on the same split; one that diverges does not end the others."""
     plain = {"lambda_m": 0.0, "lambda_d": 0.0, "feature_loss": ()}
+    # The data-variant loss cannot be made private.
+    weights = {"lambda_m": 0.1, "lambda_d": 0.0 if config.dp_epsilon else 0.1}
     # The losses that were given, if any.
-    ccl = {} if given & set(plain) else {"lambda_m": 0.1, "lambda_d": 0.1}
+    ccl = {} if given & set(plain) else weights
     contestants = {
         "dsgdm-n": config.replace(algorithm="dsgdm-n", **plain),
         "qg-dsgdm-n": config.replace(algorithm="qg-dsgdm-n", **plain),

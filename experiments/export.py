@@ -160,7 +160,7 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "format": form,
         "run": str(run.directory.absolute()),
         "step": run.step,
-        "metrics": run.row,
+        "metrics": {} if run.config.dp_epsilon else run.row,  # Training losses are not private.
         "label": run.config.label,
         "agents": run.config.agents,
         "ccl_jax": ccl_jax.__version__,

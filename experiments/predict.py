@@ -217,7 +217,11 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
         dataset = sites.load(config, run.dataset.class_names)
     images = shown.test_set(dataset, run.dataset, config.max_unreadable)
     images.description = describe_test_images(config)
-    if sites.agents_in(run.directory) is not None and config.agents > 1 and not config.coordinator:
+    if (
+        sites.agents_in(run.directory) is not None
+        and config.agents > 1
+        and config.process_id is None
+    ):
         images.description = "test images of all sites"
     return images
 

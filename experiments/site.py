@@ -1,12 +1,13 @@
 """Trains a model together with other sites, without sharing any images.
 
-Start this command at every site, with the same settings and its own --process_id and --data_dir:
+Create a key at each site with experiments.site_key, and combine the entries into one site file. Then
+start this command at every site, with the same settings and its own --name and --data_dir:
 
-    python -m experiments.site --data_dir=OWN_IMAGES --coordinator=HOST:PORT --num_processes=3 \\
-        --process_id=1 --workdir=OWN_RUN
+    python -m experiments.site --sites=sites.toml --name=berlin --data_dir=OWN_IMAGES
 
---simulate trains the same run on one machine, from folders DIR/<site>/<class>/ or a label file with
-a site column:
+Add --check to test the connections and settings without training. After an interruption, the same
+command continues the run. --simulate trains the same run on one machine, from folders
+DIR/<site>/<class>/ or a label file with a site column:
 
     python -m experiments.site --simulate=DIR
 
@@ -18,31 +19,28 @@ experiments.site_report tells whether training together pays off, with the same 
 docs/sites.md has an example, and lists what other sites can learn.
 """
 
-import contextlib
 import dataclasses
 import ipaddress
 import socket
 import sys
-import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import jax
-from absl import flags
-
 from ccl_jax import sites
+from ccl_jax.compat import joined_sites
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.devices import certificates, hosts, parallel, watch
+from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
 from ccl_jax.runs import _resume, console, preparation, signals, sweep, trainer
-from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import seeds_table
-from ccl_jax.sites import _site_images, _site_runs
-from ccl_jax.training.divergence import Diverged
-from experiments import _saved_flags, _site_flags, cli, commands
+from ccl_jax.sites import _absences, _joining, _site_images, _site_runs, _training
+from ccl_jax.sites._joining import Connection
+from ccl_jax.sites._transport import authority, identity
+from experiments import _connection_flags, _saved_flags, _site_flags, cli, commands
 
 # Settings where no flag is given.
 USUAL = _site_runs.DEFAULTS
@@ -64,59 +62,59 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
     values = commands.FlagValues().define_texts(
         simulate="folder with one subfolder per site; trains all sites in this process",
-        certificates="folder with cert.pem, key.pem and ca.pem; sites then need a certificate to join",
         flagfile="read flags from this file",
     )
-    text = "allow a coordinator with a public address, although traffic is not encrypted"
-    flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
+    _connection_flags.define(values)
     _site_flags.define_settings(values, SETTINGS)
+    _connection_flags.explain_coordinator(values)
 
     def body() -> None:
-        given = cli.given_settings(values, SETTINGS)
-        config = dataclasses.replace(USUAL, **given)
-        if values.simulate is not None and (config.coordinator or config.data_dir):
-            raise ValueError(
-                "--simulate cannot be combined with --coordinator or --data_dir. Remove them."
-            )
-        is_simulation = values.simulate is not None
-        if is_simulation:
-            given["data_dir"] = values.simulate
-        if config.resume and config.workdir:
-            saved, was_simulation = _saved_settings(Path(config.workdir))
-            given = saved | given
-            is_simulation |= was_simulation and config.coordinator is None
-        config = dataclasses.replace(USUAL, **given)
-        if is_simulation:
-            _simulate(config, given.keys())
-            return
-        if config.seeds > 1:
-            raise ValueError(
-                "--seeds requires --simulate. At real sites, start one run per --seed."
-            )
-        if config.coordinator is None:
-            if config.resume:
-                raise ValueError(
-                    "--coordinator is required to resume a site. Pass it again, with --num_processes, "
-                    "--process_id and any --certificates; the other settings are saved."
-                )
-            raise ValueError(
-                "--coordinator is required. Pass the address of process 0 as --coordinator=HOST:PORT "
-                "at every site, or pass --simulate=DIR to train on one machine."
-            )
-        if not values.unencrypted:
-            check_private(config.coordinator)
-        config, free = _with_defaults(config, given.keys()), _CHOSEN - given.keys()
-        join(config, free, values.certificates and certificates.read(Path(values.certificates)))
+        _run(cli.given_settings(values, SETTINGS), _connection_flags.given(values), values.simulate)
 
     return commands.run(body, values, argv, __doc__)
 
 
-def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
-    """Returns the settings with which to resume, as flags, and whether they are of a simulation.
+def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None) -> None:
+    """Chooses between a simulation and a real site; `connecting` has the flags that connect sites."""
+    is_simulation = simulate is not None
+    if is_simulation and given.keys() & {"coordinator", "data_dir"}:
+        raise ValueError(
+            "--simulate cannot be combined with --coordinator or --data_dir. Remove them."
+        )
+    if is_simulation:
+        given["data_dir"] = simulate
+    elif "sites" in connecting:
+        given |= _connection_flags.run_directory(given, connecting)
+    if given.get("resume") and given.get("workdir"):
+        workdir = Path(given["workdir"])
+        saved, was_simulation = _saved_settings(workdir)
+        is_simulation |= was_simulation and "coordinator" not in given and "sites" not in connecting
+        given, connecting = _connection_flags.with_saved(workdir, saved | given, connecting)
+    file = _connection_flags.read_site_file(given, connecting)
+    if file is not None and file.topology is not None:
+        given["topology"] = file.topology
+    config = dataclasses.replace(USUAL, **given)
+    if is_simulation and not connecting.get("check"):
+        _simulate(config, given.keys(), file and [entry.name for entry in file.entries])
+    elif config.seeds > 1:
+        raise ValueError("--seeds requires --simulate. At real sites, start one run per --seed.")
+    elif file is not None:
+        connection = _connection_flags.connection(file, config, connecting)
+        action = _check if connecting.get("check") else _train_with_site_file
+        action(_with_defaults(config, given.keys()), connection, "epochs" not in given)
+    else:
+        _connection_flags.require_coordinator(config)
+        if not connecting.get("unencrypted") and not connecting.get("certificates"):
+            check_private(config.coordinator or "")
+        folder = connecting.get("certificates")
+        certificates = authority.read(Path(folder)) if folder else None
+        _join(
+            _with_defaults(config, given.keys()), _CHOSEN - given.keys(), certificates, connecting
+        )
 
-    The connection between real sites is not restored: the run does not record its certificates, and
-    must not continue without them.
-    """
+
+def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
+    """Returns the settings with which to resume, as flags, and whether they are of a simulation."""
     if saved := _saved_flags.load(workdir):
         return saved, True
     directory = RunDirectory(workdir)
@@ -124,7 +122,7 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
         return {}, False
     stored = _resume.stored_settings(workdir)
     settings = {name: stored[name] for name in SETTINGS if name in stored and name != "agents"}
-    was_simulation = directory.settings().get("coordinator") is None
+    was_simulation = directory.settings().get("process_id") is None
     if agents := directory.own_agents():  # The stored setting counts the agents of all sites.
         sites_here = len(directory.read_json("partition.json")["domains"]) if was_simulation else 1
         settings["agents"] = len(agents) // sites_here
@@ -148,10 +146,10 @@ def _with_defaults(config: Config, given: Collection[str]) -> Config:
     return chosen
 
 
-def _simulate(config: Config, given: Collection[str]) -> None:
-    """Trains all sites in this process, once for each seed."""
+def _simulate(config: Config, given: Collection[str], names: Sequence[str] | None) -> None:
+    """Trains all sites in this process, once for each seed; `names` are those of a site file."""
     if config.seeds == 1:
-        _simulate_seed(config, given)
+        _simulate_seed(config, given, names)
         return
     workdir = Path(config.workdir or preparation.new_workdir(config))
     if not config.resume:
@@ -162,20 +160,110 @@ def _simulate(config: Config, given: Collection[str]) -> None:
         for place, run in sweep.by_seed(config).items():
             started = (workdir / place / "config.json").exists()
             run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
-            summaries.append(_simulate_seed(run, given, suggest_commands=False))
+            summaries.append(_simulate_seed(run, given, names, suggest_commands=False))
     hosts.tell(seeds_table([summaries]))
     hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
     hosts.tell(f"run directory: {workdir}")
 
 
 def _simulate_seed(
-    config: Config, given: Collection[str], suggest_commands: bool = True
+    config: Config,
+    given: Collection[str],
+    expected_names: Sequence[str] | None,
+    suggest_commands: bool = True,
 ) -> dict[str, Any]:
     config = _with_defaults(config, given)
     images = _site_images.read_several(config)
+    if expected_names is not None and len(expected_names) != len(images):
+        raise ValueError(
+            f"The site file lists {len(expected_names)} sites, but {config.data_dir} contains "
+            f"{len(images)}. Pass a folder with one subfolder per site, named as in the site file."
+        )
     names = [f"site {number} ({name})" for number, name in enumerate(images)]
     own = list(images.values())
-    return _train(config, own, names, "epochs" not in given, suggest_commands)
+    return _train_here(config, own, names, "epochs" not in given, suggest_commands)
+
+
+def _train_here(
+    config: Config,
+    own: Sequence[Dataset],
+    names: Sequence[str],
+    choose_epochs: bool,
+    suggest_commands: bool = True,
+) -> dict[str, Any]:
+    """Simulates sites whose images have been read, prints the results, and returns the summary."""
+    known = sites.agree(config, own, names)
+    run = _site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
+    # Skipping and rolling back apply to all agents at once, which only the trainer's step can do.
+    execute = (
+        _training.simulate if config.on_divergence == Config.on_divergence else trainer.execute
+    )
+    return _execute(run, own, lambda: execute(run), suggest_commands)
+
+
+def _train_with_site_file(config: Config, connection: Connection, choose_epochs: bool) -> None:
+    (dataset,) = sites.read(config, [_data_dir(config)])
+    _train_connected(config, dataset, connection, choose_epochs)
+
+
+def _train_connected(
+    config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
+) -> None:
+    with _joining.prepared(config, dataset, connection, choose_epochs) as training:
+        _execute(training.run, [dataset], training.execute)
+
+
+def _execute(
+    run: Run,
+    own: Sequence[Dataset],
+    execute: Callable[[], dict[str, Any]],
+    suggest_commands: bool = True,
+) -> dict[str, Any]:
+    """Calls `execute`, and prints the sites' classes before and their results after it."""
+    known = run.data.sites
+    assert isinstance(known, sites.Sites)
+    for note in _site_images.overlap_notes(own, [known.all[site].name for site in known.here]):
+        hosts.note(f"warning: {note}")
+    if not run.config.quiet:
+        hosts.note(sites.classes(known))
+    with signals.resumable(console.resume_command(run.directory.path)):
+        summary = execute()
+    hosts.tell(sites.results(summary, known))
+    if "measured_bytes" in summary:
+        hosts.tell(_describe_traffic(summary["measured_bytes"]))
+        hosts.tell(_absences.describe(summary))
+    if suggest_commands:
+        sweep.tell_next(run.config, run.directory)
+    return summary
+
+
+def _describe_traffic(measured: Mapping[str, Mapping[str, int]]) -> str:
+    parts = [
+        f"{counts['sent'] / 1e6:,.2f} MB to and {counts['received'] / 1e6:,.2f} MB from {name}"
+        for name, counts in measured.items()
+    ]
+    return f"Measured traffic, without TLS and TCP headers: {'; '.join(parts) or 'none'}."
+
+
+def _check(config: Config, connection: Connection, choose_epochs: bool) -> None:
+    """Prints the state of each connection; raises ValueError if there is a problem."""
+    dataset = sites.read(config, [Path(config.data_dir)])[0] if config.data_dir else None
+    problems = _joining.check(config, dataset, connection, with_epochs=not choose_epochs)
+    for entry in connection.entries:
+        if entry.name in problems:
+            state = "FAILED" if problems[entry.name] else "ok"
+            fingerprint = identity.fingerprint(entry.certificate)
+            hosts.tell(f"{state:6}  {entry.name}  {entry.address or 'dials out'}  {fingerprint}")
+    if failures := dict.fromkeys(filter(None, problems.values())):
+        raise ValueError(" ".join(failures))
+    images = "" if dataset else " Pass --data_dir to also check the images."
+    hosts.tell(f"All neighbours are reachable and have the same settings.{images}")
+
+
+def _data_dir(config: Config) -> Path:
+    if config.data_dir is None:
+        raise ValueError("--data_dir is required. Pass the folder with this site's images.")
+    return Path(config.data_dir)
 
 
 def is_private(address: str) -> bool:
@@ -184,7 +272,7 @@ def is_private(address: str) -> bool:
 
 
 def check_private(coordinator: str) -> None:
-    """Raises ValueError if HOST:PORT is on a public network, where others see the traffic."""
+    """Raises ValueError if HOST:PORT is on a public network, where strangers could join."""
     host = coordinator.rpartition(":")[0].strip("[]")
     try:
         found = [str(entry[4][0]) for entry in socket.getaddrinfo(host, None)]
@@ -192,16 +280,28 @@ def check_private(coordinator: str) -> None:
         return  # Who joins it says so.
     if public := [address for address in found if not is_private(address)]:
         raise ValueError(
-            f"The coordinator {host} has the public address {public[0]}, but traffic between sites is "
-            "not encrypted. Connect the sites through a private network (see docs/sites.md), or pass "
-            "--unencrypted."
+            f"The coordinator {host} has the public address {public[0]}, but without certificates "
+            "anyone who reaches it can join. Use --sites (see docs/sites.md), pass --certificates, or "
+            "accept the risk with --unencrypted."
         )
 
 
-def join(config: Config, free: set[str], secured_by: certificates.Certificates | None) -> None:
-    """Trains the agents of this site, with those of the others; else as `train`."""
-    if config.data_dir is None:
-        raise ValueError("--data_dir is required. Pass the folder with this site's images.")
+def join(config: Config, free: set[str], secured_by: authority.Certificates | None) -> None:
+    """Finds the other sites through `config.coordinator`, and trains this site's agents with theirs.
+
+    `config.agents` are those of one site; `free` has the names of settings that were not given.
+    """
+    folder = {"certificates": str(secured_by.cert.parent)} if secured_by else {}
+    _join(config, free, secured_by, folder)
+
+
+def _join(
+    config: Config,
+    free: set[str],
+    certificates: authority.Certificates | None,
+    connecting: Mapping[str, Any],
+) -> None:
+    _data_dir(config)
     coordinator = config.coordinator or ""
     host, address = coordinator.rpartition(":")[0], hosts.own_address(coordinator)
     local = (address or "").startswith("127.") and host not in ("localhost", "127.0.0.1")
@@ -210,75 +310,33 @@ def join(config: Config, free: set[str], secured_by: certificates.Certificates |
             f"{host} resolves to {address} on this machine, which other machines cannot reach. Pass "
             "this machine's network address as --coordinator at every site."
         )
-    hosts.join(
-        config.coordinator,
-        config.num_processes,
-        config.process_id,
-        timeout_seconds=config.join_seconds,
-        sites=True,
-        secured_by=secured_by,
-    )
-    parallel.request_cpu_devices(config.agents)
-    with _watched(address or "127.0.0.1") as name:
-        train(config, [Path(config.data_dir)], [name], free)
-
-
-@contextlib.contextmanager
-def _watched(address: str) -> Iterator[str]:
-    """Ends this process when another site is gone; gives the name of this one, at `address`."""
-    me = jax.process_index()
-    own = watch.Watch(me, address)
-    told = hosts.exchange([address, own.port])
-    names = [f"site {k} ({where})" for k, (where, _) in enumerate(told)]
-    own.begin(names, *told[0])
-    try:
-        yield names[me]
-    except (Stopped, Diverged):  # In which all end alike.
-        own.end()
-        raise
-    except (jax.errors.JaxRuntimeError, ValueError) as error:
-        if "gloo" in str(error).lower():
-            # The connection to a site is lost, and the watch is about to say to which.
-            time.sleep(watch.SILENT_SECONDS + 2 * watch.OWN_WORDS_SECONDS)
-        raise
-    own.end()
+    config = _as_begun(config, free)
+    connection, dataset = _joining.from_coordinator(config, certificates)
+    if certificates is None:
+        hosts.note(
+            "warning: The connections are encrypted, but the other sites have not proved their "
+            "identity. Use --sites unless you trust everyone on this network."
+        )
+    connection = _connection_flags.with_options(connection, config, connecting)
+    _train_connected(config, dataset, connection, "epochs" in free)
 
 
 def train(config: Config, places: Sequence[Path], names: Sequence[str], free: set[str]) -> None:
-    """Trains the agents of the sites that are here; these have images in `places`, and names.
-
-    `config.agents` are those of one site; `free` has the names of settings that were not given.
-    """
-    with hosts.together():
-        if config.resume and config.workdir:
-            directory = RunDirectory(config.workdir)
-            directory.settings()  # Raises where there is none.
-            config = preparation.as_begun(config, directory, sorted(free))
-        own = sites.read(config, places)
-    _train(config, own, names, "epochs" in free)
+    """Trains the sites whose images are in `places`, in this process; the rest is as for `join`."""
+    if (joined := joined_sites.connection) is not None:
+        join(config.replace(**joined.settings, data_dir=str(places[0])), free, joined.certificates)
+        return
+    config = _as_begun(config, free)
+    _train_here(config, sites.read(config, places), names, "epochs" in free)
 
 
-def _train(
-    config: Config,
-    own: Sequence[Dataset],
-    names: Sequence[str],
-    choose_epochs: bool,
-    suggest_commands: bool = True,
-) -> dict[str, Any]:
-    """Trains on images that have been read, prints the results, and returns the summary."""
-    run = _site_runs.build(config, own, names, choose_epochs)
-    for note in _site_images.overlap_notes(own, names):
-        print(f"warning: {note}", file=sys.stderr)  # At every site, not only at the first.
-    known = run.data.sites
-    assert isinstance(known, sites.Sites)
-    if not run.config.quiet:
-        hosts.note(sites.classes(known))
-    with signals.resumable(console.resume_command(run.directory.path)):
-        summary = trainer.execute(run)
-    hosts.tell(sites.results(summary, known))
-    if suggest_commands:
-        sweep.tell_next(run.config, run.directory)
-    return summary
+def _as_begun(config: Config, free: set[str]) -> Config:
+    """A resumed run keeps the values that were chosen for the settings in `free`."""
+    if not (config.resume and config.workdir):
+        return config
+    directory = RunDirectory(config.workdir)
+    directory.settings()  # Raises where there is none.
+    return preparation.as_begun(config, directory, sorted(free))
 
 
 if __name__ == "__main__":

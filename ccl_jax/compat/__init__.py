@@ -23,7 +23,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.compat import old_forms
+from ccl_jax._deprecation import TRANSLATORS
+from ccl_jax.compat import joined_sites, old_forms
 from ccl_jax.compat.old_forms import warn
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import StepMetrics, TrainState
@@ -97,6 +98,11 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.runs.paths": ("ccl_jax.settings", "ccl_jax.runs.checkpoints"),
     "ccl_jax.runs.pictures": ("ccl_jax.plots",),
     "ccl_jax.runs.plots": ("ccl_jax.plots",),
+    "ccl_jax.devices.certificates": (
+        "ccl_jax.sites._transport.authority",
+        "ccl_jax.compat.joined_sites",
+    ),
+    "ccl_jax.devices.watch": ("ccl_jax.compat.watch",),
     "ccl_jax.runs.programs": ("ccl_jax.devices.environment",),
     "ccl_jax.runs.reporter": ("ccl_jax.runs.console",),
     "ccl_jax.runs.runner": (
@@ -165,6 +171,7 @@ def _moved(old: str, new: str, names: str) -> dict[str, str]:
 
 # Names that have moved out of a module that is there, or have another name.
 NAMES: dict[str, str] = {
+    "ccl_jax.devices.hosts.are_sites": "ccl_jax.compat.joined_sites.are_sites",
     "ccl_jax.algorithms.lookup": "ccl_jax.algorithms.base.get",
     "ccl_jax.algorithms.base.lookup": "ccl_jax.algorithms.base.get",
     **{
@@ -439,6 +446,7 @@ def install() -> None:
         if home.startswith("ccl_jax") and home not in MODULES:
             setattr(sys.modules[home], "__getattr__", names(home))  # noqa: B010
     old_forms.install()
+    TRANSLATORS.update(join_sites=joined_sites.join)
     for name in ("model_variant", "data_variant"):
         setattr(StepMetrics, name, property(functools.partial(_loss, name)))
     setattr(TrainState, "network", property(lambda state: state.memory))  # noqa: B010

@@ -4,7 +4,6 @@ Every process runs the same program on its own part of the agents (`ccl_jax.devi
 have to agree on, such as when to stop, they tell each other here. With one process all of it is free.
 
 The first process writes files, and the others read them: the run directory must be one that all see.
-Where each process is a site with data of its own (`ccl_jax.sites`), each writes its own.
 """
 
 import contextlib
@@ -28,16 +27,15 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxlib import _jax
 
-from ccl_jax.devices import certificates, environment, gpus, watch
+from ccl_jax._deprecation import accepts_old_form
+from ccl_jax.devices import environment, gpus
 
 PyTree = Any
 
 _PROXIES = ("grpc_proxy", "https_proxy", "http_proxy")
 
-# Whether processes are sites; `join` decides it once.
-_sites = False
 
-
+@accepts_old_form("join_sites")
 def join(
     coordinator: str | None = None,
     num_processes: int | None = None,
@@ -45,8 +43,6 @@ def join(
     *,
     find: bool = False,
     timeout_seconds: int = 300,
-    sites: bool = False,
-    secured_by: certificates.Certificates | None = None,
 ) -> bool:
     """Joins the other processes, before JAX has started; with neither coordinator nor `find`, nothing.
 
@@ -58,8 +54,6 @@ def join(
       process_id: Which one this is, 0 to num_processes - 1.
       find: Let JAX find all three, as it can on Slurm, Open MPI, Kubernetes and Cloud TPU.
       timeout_seconds: How long to wait until all are there.
-      sites: Whether each process has data and a run directory of its own, which no other one reads.
-      secured_by: Certificates with which a site and the coordinator prove who they are.
 
     Returns:
       Whether this is one of several processes that have found each other (or of one that was asked to).
@@ -81,9 +75,7 @@ def join(
     if not find:
         if given == (None, None, None):
             return False
-        _check(coordinator, num_processes, process_id)
-    global _sites
-    _sites = sites
+        check_flags(coordinator, num_processes, process_id)
     if jax.distributed.is_initialized():
         return True
     if process_id == 0:
@@ -98,15 +90,11 @@ def join(
     clock.daemon = True
     clock.start()
     try:
-        if sites and process_id:
-            certificates.meet(coordinator, secured_by)
-            given = (f"127.0.0.1:{watch.relay(coordinator)}", num_processes, process_id)
         with _own_signals():
             jax.distributed.initialize(
                 *given,
                 local_device_ids=device_ids,
                 initialization_timeout=timeout_seconds + 60,
-                **(secured_by.for_jax() if secured_by else {}),
             )
     except Exception as error:
         raise _explained(error, where, find) from None
@@ -155,14 +143,9 @@ def count() -> int:
     return jax.process_count() if jax.distributed.is_initialized() else 1
 
 
-def are_sites() -> bool:
-    """Whether there are several processes, each with data and a run directory of its own."""
-    return _sites
-
-
 def is_first() -> bool:
     """Whether this process is one that writes and prints; starts JAX if others were joined."""
-    return _sites or count() == 1 or jax.process_index() == 0
+    return count() == 1 or jax.process_index() == 0
 
 
 def tell(text: str) -> None:
@@ -310,8 +293,7 @@ def together() -> Iterator[None]:
     if failure is not None:
         raise failure
     if len(failed):
-        who = f"site {failed[0]}" if _sites else "another process"
-        raise ValueError(f"{who} has failed. See its error message for the cause.")
+        raise ValueError("another process has failed. See its error message for the cause.")
 
 
 def leave(code: int) -> None:
@@ -429,7 +411,8 @@ def _give_up(where: str, seconds: int) -> None:
     os._exit(1)
 
 
-def _check(coordinator: str | None, num_processes: int | None, process_id: int | None) -> None:
+def check_flags(coordinator: str | None, num_processes: int | None, process_id: int | None) -> None:
+    """Raises ValueError unless all three values are given and valid."""
     names = {
         "coordinator": coordinator,
         "num_processes": num_processes,

@@ -286,16 +286,8 @@ class Plan:
         """
         if hosts.count() == 1:
             return items
-        spread, blocks = self._over_agents(axis), self.agents_here(self.blocks)
-        assert blocks is not None
-
-        def place(x: np.ndarray) -> jax.Array:
-            # Sites may have different numbers of agents, from which JAX cannot tell that of all.
-            agents = x.shape[axis] * self.blocks // len(blocks)
-            whole = (*x.shape[:axis], agents, *x.shape[axis + 1 :])
-            return jax.make_array_from_process_local_data(spread, x, whole)
-
-        return jax.tree.map(place, items)
+        spread = self._over_agents(axis)
+        return jax.tree.map(lambda x: jax.make_array_from_process_local_data(spread, x), items)
 
     def _over_agents(self, axis: int) -> NamedSharding:
         return NamedSharding(self.mesh, PartitionSpec(*[None] * axis, AXIS))

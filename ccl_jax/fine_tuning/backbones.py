@@ -13,7 +13,6 @@ from flax import linen as nn
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
-from ccl_jax.devices import hosts
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Model, Pixels
@@ -160,11 +159,10 @@ def start(config: Config, seen: Seen, data: Data) -> PyTree | None:
         of = lambda images: evaluation.features_and_logits(model, info, variables, images)[0]
         features = np.stack([np.asarray(of(view)) for view in views.swapaxes(0, 1)], axis=1)
     features = features[held]
-    kernel, bias = ridge.fit(
+    kernel, bias = data.location.fit_classifier(
         features.reshape(-1, features.shape[-1]),
         np.repeat(dataset.train_labels[held], features.shape[1]),
         dataset.num_classes,
-        (lambda x: hosts.gather(x).sum(axis=0)) if hosts.are_sites() else (lambda x: x),
     )
     return model.start | {finetuning.HEAD: {"kernel": kernel, "bias": bias}}
 

@@ -63,6 +63,11 @@ def _offsets(text: str) -> tuple[int, ...]:
     return tuple(int(offset) for offset in text.split(","))
 
 
+def _edges(text: str) -> list[tuple[int, int]]:
+    pairs = [edge.split("-") for edge in text.split(",")]
+    return [(int(first), int(second)) for first, second in pairs]
+
+
 def _size(text: str) -> tuple[int, int]:
     rows, columns = text.split("x")
     return int(rows), int(columns)
@@ -119,6 +124,8 @@ _ENTRIES = (
     Graph("petersen", "the Petersen graph: cubic, 10 agents", static.petersen, agents=10),
     Graph("networkx:GENERATOR[:ARGUMENT...]", "a (seeded) graph of a networkx generator",
           static.generated, _generator, "networkx:random_regular_graph:3"),
+    Graph("edges:I-J,I-J,...", "the listed pairs of agents, numbered from 0",
+          static.from_edges, _fields(edges=_edges), "edges:0-1,1-2,2-3"),
     Graph("file:PATH", "an edge list, adjacency list or matrix, GML, GraphML, Pajek, graph6",
           static.from_file, lambda text: {"path": text}),
     Graph("directed-file:PATH", "directed: the first agent of each line sends to the others",

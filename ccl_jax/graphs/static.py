@@ -207,6 +207,19 @@ def generated(
         ) from error
 
 
+def from_edges(agents: int, edges: Sequence[tuple[int, int]]) -> np.ndarray:
+    """Returns the `[agents, agents]` edge counts of an undirected graph with these pairs of agents."""
+    counts = np.zeros((agents, agents), np.int32)
+    for first, second in edges:
+        if first == second or max(first, second) >= agents:
+            raise ValueError(
+                f"The edge {first}-{second} is invalid. Use two different agents from 0 to "
+                f"{agents - 1}."
+            )
+        counts[first, second] = counts[second, first] = 1
+    return counts
+
+
 def from_file(agents: int, path: str, directed: bool = False) -> np.ndarray:
     """Reads a graph from a file, in any of the forms of `ccl_jax.graphs.files`.
 

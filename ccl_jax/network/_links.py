@@ -70,7 +70,7 @@ class Links:
 
     def mix(self, tree: PyTree) -> PyTree:
         """Computes `sum_j W[i, j] x_j` for every agent i and every leaf x."""
-        return self.weighted_sums(self.tables, tree, self.block.collect(tree))
+        return self.weighted_sums(self.tables, self.block.own(tree), self.block.collect(tree))
 
     def mean(self, tree: PyTree) -> PyTree:
         """Gives every agent the exact mean over all agents."""

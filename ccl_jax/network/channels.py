@@ -193,16 +193,31 @@ class Compressed:
     def send(
         self, values: PyTree, memory: PyTree, moment: Moment, alike: bool = True
     ) -> tuple[PyTree, PyTree]:
-        known = memory[0]
+        known = self.reference(values, memory[0], moment, alike)
+        difference, before = self.difference(values, known, memory[1], moment, alike)
+        received, copy = self.receive(known, difference, moment)
+        return received, (copy, before)
+
+    def reference(self, values: PyTree, copy: PyTree, moment: Moment, alike: bool) -> PyTree:
+        """Returns the copy to which the difference refers."""
         if alike and not self.from_zero:
             # The common start, which nobody has to be told.
-            known = trees.where(moment.first, values, known)
-        values, before = self.before.send(values, memory[1], moment, alike)
-        news = self.compressor(jax.tree.map(jnp.subtract, values, known), lead=1)
-        received = jax.tree.map(jnp.add, known, news)
+            return trees.where(moment.first, values, copy)
+        return copy
+
+    def difference(
+        self, values: PyTree, known: PyTree, memory: PyTree, moment: Moment, alike: bool
+    ) -> tuple[PyTree, PyTree]:
+        """The sender's part: returns the compressed difference, and the new memory of `before`."""
+        values, memory = self.before.send(values, memory, moment, alike)
+        return self.compressor(jax.tree.map(jnp.subtract, values, known), lead=1), memory
+
+    def receive(self, known: PyTree, difference: PyTree, moment: Moment) -> tuple[PyTree, PyTree]:
+        """The receiver's part: returns the received values, and the new copy."""
+        received = jax.tree.map(jnp.add, known, difference)
         if self.from_zero:
             received = trees.where(moment.first, known, received)
-        return received, (trees.where(moment.active, received, known), before)
+        return received, trees.where(moment.active, received, known)
 
     def average(
         self, weighted: PyTree, own: PyTree, known: PyTree, own_weights: jax.Array

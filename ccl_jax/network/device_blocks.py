@@ -105,6 +105,10 @@ class Block:
         self.valid = jnp.asarray(schedule.valid)[here]
         self.place = jnp.asarray(schedule.place)[here]
 
+    def own(self, tree: PyTree) -> PyTree:
+        """The rows of the agents here, of values as receivers know them. Only a site holds others."""
+        return tree
+
     def collect(self, tree: PyTree) -> PyTree:
         """`[block, ...]` here -> `[buffer, ...]` with the rows that agents here need, leaf by leaf.
 

@@ -34,9 +34,8 @@ import optax
 from ccl_jax import trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.network._links import Links, graph_rows
-from ccl_jax.network.channels import Channel, Moment
-from ccl_jax.network.device_blocks import Block
-from ccl_jax.network.faults import Delivery
+from ccl_jax.network.channels import Channel, Feedback, Moment
+from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
 from ccl_jax.network.setup import Setup
@@ -76,14 +75,15 @@ class Round:
         memory: Memory = Memory(),  # noqa: B008
     ) -> None:
         self._network = network
-        self._block = Block(network.schedule)
+        self._block = network.block()
         self.step = step = jnp.asarray(step, jnp.int32)
         self.ids = self._block.ids
         self.active = network.talks(step)
         first = step == 0 if memory.fresh is None else memory.fresh
         agents = network.topology.agents
         chains = memory.faults or network.faults.start(len(self.ids), agents)
-        self.conditions, self._chains = network.faults.draw(step, first, self.ids, agents, chains)
+        conditions, self._chains = network.faults.draw(step, first, self.ids, agents, chains)
+        self.conditions = self._restrict(conditions)
         self._first_hop = step // network.local_steps * network.gossip_steps
         self._links, self._delivery = self._graph(0)
         self.incoming, self.outgoing = self._links.tables.incoming, self._links.tables.outgoing
@@ -158,7 +158,10 @@ class Round:
         """
         channels = self._network.channels
         channel = channels.usual if compress else channels.exact if noise else channels.untouched
-        known = self._through(channel, name, tree, alike)
+        memory = self._memory_of(channel, name, tree)
+        known, memory = self._broadcast(channel, name, tree, memory, alike, hop=0)
+        if not self._measuring:
+            self._new[name] = memory
         size = channel.message_bytes(tree)
         sent, lost = self._delivery.messages()
         if self.exact is not None and not self._measuring:
@@ -200,7 +203,7 @@ class Round:
             size = all_reduce_bytes(message_bytes(message.own, lead=1), self.agents)
             self._pay(size, jnp.where(when, 1, jnp.zeros_like(self.ids)))
             self._reduced.append(message)
-        return trees.where(when, self._links.mean(message.own), gossiped)
+        return trees.where(when, self._mean(message.own, when), gossiped)
 
     @accepts_old_form("bare_arrays", message=Message)
     def approach(self, message: Message, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
@@ -280,13 +283,17 @@ class Round:
         channels = self._network.channels
         compress = compress and message_bytes is None
         channel = channels.replies if compress else channels.exact_replies
-        tree = self._through(channel, name, tree)
+        if not self._measuring:
+            memory = self._memory_of(channel, name, tree)
+            tree, self._new[name] = channel.send(tree, memory, self._moment_of(name), True)
         size = channel.message_bytes(tree, 2) if message_bytes is None else message_bytes
         self._network.sizes[name] = size
         asking = self._delivery.sends_unasked if unasked else self.incoming.mask
         sent = asking.sum(axis=1, dtype=jnp.int32)
         reached = self._delivery.replies_reach.sum(axis=1, dtype=jnp.int32)
         self._pay(size, sent, sent - reached)
+        is_compressed = isinstance(channel, Feedback) or message_bytes is not None
+        tree = self._return(name, tree, is_compressed and not self._measuring)
         return self._links.reply(tree, self._delivery.replies_arrive)
 
     def average(
@@ -310,7 +317,7 @@ class Round:
         self._network.sizes["mean of all agents"] = size
         when = self.active & jnp.asarray(when)
         self._pay(size, jnp.where(when, messages, 0))
-        return trees.where(when, self._links.mean(tree), tree)
+        return trees.where(when, self._mean(tree, when), tree)
 
     def measuring(self) -> Self:
         """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
@@ -349,18 +356,14 @@ class Round:
         def hop(k, carry):
             tree, memory, messages, lost = carry
             links, delivery = self._graph(k)
-            known = tree
-            if not self._measuring:
-                when = self._moment_of(message.name, k)
-                known, memory = message.channel.send(tree, memory, when, alike=False)
+            known, memory = self._broadcast(message.channel, message.name, tree, memory, False, k)
             sent, gone = delivery.messages()
             mixed = _channel_average(links, tree, known, message.channel)
             return mixed, memory, messages + sent, lost + gone
 
         nothing = jnp.zeros_like(self.ids)
         carry = (mixed, self._new.get(message.name), nothing, nothing)
-        # A loop of the program: many gossip steps are compiled as quickly as two.
-        mixed, memory, messages, lost = jax.lax.fori_loop(1, more + 1, hop, carry)
+        mixed, memory, messages, lost = self._repeat(1, more + 1, hop, carry)
         if not self._measuring:
             self._new[message.name] = memory
         self._mixed[message.name] = mixed
@@ -389,10 +392,36 @@ class Round:
         )
         return links, delivery
 
-    def _through(self, channel: Channel, name: str, tree: PyTree, alike: bool = True) -> PyTree:
-        """What receivers know of `tree`; the channel's memory of that name is renewed."""
+    # The next five methods are the points at which values move. The round of a site overrides them.
+
+    def _restrict(self, conditions: Conditions | Perfect) -> Conditions | Perfect:
+        """Adds real failures to the simulated ones."""
+        return conditions
+
+    def _broadcast(
+        self, channel: Channel, name: str, tree: PyTree, memory: PyTree, alike: bool, hop: Any
+    ) -> tuple[PyTree, PyTree]:
+        """Returns the values as receivers know them, and the channel's new memory."""
         if self._measuring:
-            return tree
+            return tree, memory
+        return channel.send(tree, memory, self._moment_of(name, hop), alike)
+
+    def _return(self, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+        """Makes replies available to `Links.reply`."""
+        return tree
+
+    def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
+        """Returns the mean over all agents. The result is not used unless `when` is True."""
+        return self._links.mean(tree)
+
+    def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
+        """Runs further gossip steps, in a loop that compiles as quickly as one step."""
+        return jax.lax.fori_loop(start, stop, body, carry)
+
+    def _memory_of(self, channel: Channel, name: str, tree: PyTree) -> PyTree:
+        """Checks the name of a new message, and returns the channel's memory for it."""
+        if self._measuring:
+            return ()
         if name in self._new:
             raise ValueError(
                 f"{name!r} has already been sent in this step. Each message needs its own name."
@@ -405,8 +434,7 @@ class Round:
                 f"{', '.join(map(repr, before))}. Message names must be the same in every step, "
                 "because channels store their state by name."
             )
-        known, self._new[name] = channel.send(tree, memory, self._moment_of(name), alike)
-        return known
+        return memory
 
     def _moment_of(self, name: str, hop: jax.Array | int = 0) -> Moment:
         """The moment of the hop-th message of a name, with its keys."""
@@ -433,4 +461,4 @@ class Round:
 
 def _channel_average(links: Links, own: PyTree, known: PyTree, channel: Channel) -> PyTree:
     """One gossip step, which mixes each agent's exact value with its neighbours' values as received."""
-    return channel.average(links.mix(known), own, known, links.tables.own_weights)
+    return channel.average(links.mix(known), own, links.block.own(known), links.tables.own_weights)

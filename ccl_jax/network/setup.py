@@ -101,6 +101,10 @@ class Setup(TalkSettings):
         self.sites = sites
         self.schedule = device_blocks.make_schedule(topology, devices, sites)
 
+    def block(self) -> device_blocks.Block:
+        """The agents that the calling step computes."""
+        return device_blocks.Block(self.schedule)
+
     def whole(self) -> Self:
         """The same on one device; enough to learn shapes from."""
         other = copy.copy(self)

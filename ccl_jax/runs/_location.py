@@ -14,7 +14,7 @@ from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
-from ccl_jax.training import evaluation
+from ccl_jax.training import evaluation, ridge
 
 PyTree = Any
 
@@ -30,9 +30,11 @@ class DataLocation:
     shares_models: ClassVar[bool] = True
     class_totals: np.ndarray | None = None
 
-    def checkpoint_policy(self, config: Config, plan: Plan) -> tuple[int, np.ndarray | None]:
-        """Returns how many checkpoints to keep, and whose states they hold (None for all agents)."""
-        return config.keep, None
+    def fit_classifier(
+        self, features: np.ndarray, labels: np.ndarray, num_classes: int
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the `ridge` classifier of all agents, given the samples in this process in order."""
+        return ridge.fit(features, labels, num_classes)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan

@@ -32,7 +32,7 @@ from ccl_jax.training.progress import Progress, Row
 if TYPE_CHECKING:
     import orbax.checkpoint as ocp
 
-# The state at a site. Of several processes orbax lets the first one alone write arrays of the host.
+# The state of only some agents, as a real site saves it.
 _OF_SITE = "state.npz"
 
 
@@ -121,9 +121,9 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         A state in which a parameter is not finite is no place to go on from and is not saved. Several
         processes must all call it. An OSError, as of a full disk, is that of the save before.
         """
-        with hosts.together():  # No site is more than one checkpoint ahead of another.
+        with hosts.together():
             self.wait()
-        state = hosts.whole(state) if self._agents is None else hosts.own_part(state)
+        state = hosts.whole(state)
         arrays = {name: np.array(x) for name, x in _by_name(state).items()}
         finite = all(np.isfinite(x).all() for n, x in arrays.items() if n.startswith(".params"))
         if finite and hosts.is_first():
@@ -134,21 +134,6 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         self.wait()
         with hosts.together():
             if hosts.is_first():
-                shutil.rmtree(self.path / str(step))
-
-    def keep_common(self) -> None:
-        """Of sites, which must all call it: drops what is newer than the last that all have."""
-        if self._agents is None:
-            return
-        there = hosts.exchange([step for step in self.steps() if self._damage(step) is None])
-        common = set.intersection(*map(set, there))
-        if not common and any(there):
-            raise ValueError(
-                f"The sites have no checkpoint in common (steps by site: {there}). Restore the missing "
-                "run directory, or start again with a new --workdir at every site."
-            )
-        for step in self._complete() if common else ():
-            if step > max(common):
                 shutil.rmtree(self.path / str(step))
 
     def restore(self, like: TrainState) -> tuple[TrainState, Progress] | None:
@@ -239,10 +224,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         try:
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
-            if self._agents is None:
-                save_tree(partial / "state", arrays)
-            else:
-                np.savez(partial / _OF_SITE, **arrays)
+            self._write_state(partial, arrays)
             (partial / "progress.json").write_text(json.dumps(progress.to_json()))
             (partial / "checksums.json").write_text(json.dumps(_checksums(partial)))
             # Older checkpoints are removed next: a power failure must not take this one, too.
@@ -262,6 +244,12 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         kept = [step for step in steps if step not in self._damaged][-self._keep :]
         for step in set(steps) - {*kept, self.best()}:
             shutil.rmtree(self.path / str(step), ignore_errors=True)
+
+    def _write_state(self, folder: Path, arrays: dict[str, np.ndarray]) -> None:
+        if self._agents is None:
+            save_tree(folder / "state", arrays)
+        else:
+            np.savez(folder / _OF_SITE, **arrays)
 
     def _damage(self, step: int) -> str | None:
         """What is wrong with a checkpoint; None if nothing is."""

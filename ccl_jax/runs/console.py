@@ -200,6 +200,11 @@ class Reporter:
             steps = f"step {step:,} of {self._run.steps:,}"
             self._bar.write(f"{steps}{self._said}; {times}{hint}", file=sys.stderr)
 
+    def skip_to(self, progress: Progress) -> None:
+        """Continues at a later step, as a site does when it rejoins."""
+        self._start, self._began = progress, time.monotonic()
+        self._bar.update(progress.step - self._bar.n)
+
     def _seconds_left(self, step: int, step_seconds: float) -> float:
         """Estimates the time of the remaining steps and evaluations."""
         evaluation_seconds = self._evaluation_seconds
@@ -221,6 +226,7 @@ class Reporter:
         shown = {"loss": f"{row['cross_entropy']:.3f}"}
         if "local_accuracy_mean" in row:
             shown["local"] = f"{100 * row['local_accuracy_mean']:.1f}%"
+        if "consensus_accuracy" in row:  # A real site has it only at the end.
             shown["consensus"] = f"{100 * row['consensus_accuracy']:.1f}%"
         self._bar.set_postfix(shown)
         self._said = "".join(f", {name} {value}" for name, value in shown.items())
@@ -267,7 +273,7 @@ def opening(run: Run, parameters: int) -> str:
 
 
 def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
-    """The commands that one is likely to want when a run has ended; one that was merged does not go on.
+    """The commands that one is likely to want when a run has ended; merged and private runs are final.
 
     `run` is the one to predict with and to export, if the directory is that of several.
     """
@@ -280,7 +286,7 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
         tool("predict", *chosen),
         tool("export", *chosen, f"--format={form}"),
         tool("compare", str(directory), *others),
-        *([] if config.final_merge else [again]),
+        *([] if config.final_merge or config.dp_epsilon else [again]),
     ]
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
 

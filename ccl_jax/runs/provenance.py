@@ -80,9 +80,6 @@ _OF_A_PROCESS = (
     *("tensorboard", "track", "track_project", "track_group"),
 )
 
-# The same for sites, whose images lie in other forms.
-_OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
-
 
 def made_with() -> dict[str, Any]:
     """What results are made with: versions, device, settings of JAX, command line and git commit."""
@@ -164,8 +161,6 @@ def checksums(
 def agree(config: Config, checksums: dict[str, dict[str, str]]) -> None:
     """Makes sure that all processes are about to train the same run; a ValueError if they are not."""
     data = checksums["data"]
-    if hosts.are_sites():  # Images are their own.
-        data = {"graph": data["graph"]}
     model = _named_for_messages(checksums.get("pretrained", {}))
     hosts.agree(shared_settings(config) | data | model | checksums["own_code"])
 
@@ -183,13 +178,12 @@ def _named_for_messages(identity: Mapping[str, str]) -> dict[str, str]:
 
 
 def shared_settings(config: Config) -> dict[str, Any]:
-    """The settings that must be equal in several processes; without those of a site's own data.
+    """The settings that must be equal in several processes.
 
     Of a pretrained model only the source is included, because each process may have the checkpoint at
     another path. `shared_model` describes its content.
     """
-    own = _OF_A_PROCESS + (_OF_A_SITE if hosts.are_sites() else ())
-    shared = {name: value for name, value in vars(config).items() if name not in own}
+    shared = {name: value for name, value in vars(config).items() if name not in _OF_A_PROCESS}
     return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 

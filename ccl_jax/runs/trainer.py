@@ -254,7 +254,7 @@ def read_result(config: Config) -> dict[str, Any] | None:
             "write it again."
         ) from None
     ended = summary is not None and summary["epochs"] == config.epochs
-    # A site may have been lost after others had written theirs, and a file may be seen late.
+    # A shared file system may show the file to some of the processes later than to others.
     if not all(hosts.exchange(ended)):
         return None
     hosts.note(f"{config.workdir} has already finished; this is its result.")
@@ -293,8 +293,7 @@ def _train(run: Run, stop: Callable[[], int]) -> TrainResult:
 def _open_checkpoints(run: Run) -> Checkpoints:
     if not run.is_saved:
         return _unsaved.NoCheckpoints()
-    keep, agents = run.data.location.checkpoint_policy(run.config, run.plan)
-    return Checkpoints(run.directory.checkpoints, keep, agents=agents)
+    return Checkpoints(run.directory.checkpoints, run.config.keep)
 
 
 def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainResult:
@@ -371,7 +370,6 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
     """The newest checkpoint that is whole, or the start where there is none yet."""
     with hosts.together():
         saved.wait()
-    saved.keep_common()
     state, progress = first_state(run), Progress()
     # Agents may have fitted the first classifier together.
     if sent := run.start_bytes:

@@ -3,25 +3,24 @@
 Each site is a process with one agent or more; a simulation has all sites in one process. Both go
 through this file: what sites have to know of each other is one value, `Sites`, and the training step
 sees batches of its agents alone.
+
+`_training` trains the sites in a process, with the step of `_step`. A real site is connected by
+`_joining`, over the links of `_transport`, and `_neighbors` handles failures.
 """
 
 import dataclasses
 import hashlib
-import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
-from jax.sharding import NamedSharding, PartitionSpec
 
 from ccl_jax import randomness
 from ccl_jax.data import feeds, partition
 from ccl_jax.data._class_weights import BALANCED
-from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins, StreamedDataset
+from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
@@ -33,8 +32,14 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import _site_classes, _site_images
-from ccl_jax.training import evaluation, metrics
+from ccl_jax.sites._evaluation import Evaluator
+from ccl_jax.sites._exchange import Exchange
+from ccl_jax.sites._transport.frames import has_fields
+from ccl_jax.training import evaluation, ridge
 from ccl_jax.version import __version__
+
+# Settings that describe how a site stores its own images.
+_OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
 
 PyTree = Any
 
@@ -58,11 +63,14 @@ class Sites(DataLocation):
       here: The numbers of those whose images this process has.
       class_totals: `[classes]` training images of all sites. None unless balanced class weights need
         them, because sites otherwise keep these numbers to themselves.
+      exchange: Moves messages between the sites while they train. Without it, sums and means are over
+        the sites in this process.
     """
 
     all: tuple[Site, ...]
     here: tuple[int, ...]
     class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
+    exchange: Exchange | None = dataclasses.field(default=None, compare=False)
 
     shares_models: ClassVar[bool] = False
 
@@ -77,15 +85,35 @@ class Sites(DataLocation):
         """`[agents]` the site of each agent."""
         return np.repeat(np.arange(len(self.all)), [site.agents for site in self.all])
 
-    def checkpoint_policy(self, config: Config, plan: Plan) -> tuple[int, np.ndarray | None]:
-        """A real site saves its own agents. It keeps two checkpoints, as it may be one ahead."""
-        if not hosts.are_sites():
-            return super().checkpoint_policy(config, plan)
-        return max(2, config.keep), plan.agents_here(config.agents)
+    @property
+    def agents_here(self) -> np.ndarray:
+        """The agents of the sites in this process."""
+        return np.flatnonzero(np.isin(self.of_agents, self.here))
+
+    def by_site(self, tree: PyTree) -> dict[int, PyTree]:
+        """Splits leaves `[agents here, ...]` into NumPy leaves for each site in this process."""
+        tree, site_of_row = jax.device_get(tree), self.of_agents[self.agents_here]
+        return {k: jax.tree.map(lambda x, k=k: x[site_of_row == k], tree) for k in self.here}
+
+    def fit_classifier(
+        self, features: np.ndarray, labels: np.ndarray, num_classes: int
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Each site computes sums over its own samples, and only their totals are shared."""
+        if (exchange := self.exchange) is None:
+            return super().fit_classifier(features, labels, num_classes)
+        images = np.array([self.all[site].images for site in self.here])
+        ends = np.cumsum(images)[:-1] * (len(labels) // images.sum())  # There may be several views.
+        shards = list(zip(np.split(features, ends), np.split(labels, ends), strict=True))
+
+        def total(parts: Sequence[np.ndarray]) -> np.ndarray:
+            by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
+            return exchange.total("initial classifier", by_site)[0]
+
+        return ridge.fit_shards(shards, num_classes, total)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
-    ) -> "Evaluator":
+    ) -> Evaluator:
         """Each model is evaluated at its own site."""
         assert isinstance(dataset, Dataset)
         return Evaluator(model, dataset, self, plan)
@@ -114,7 +142,7 @@ def agents_in(directory: Path) -> list[int] | None:
 
 def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
     """The images of which a run directory of sites tells, with the classes of all sites."""
-    if config.coordinator:
+    if config.process_id is not None:
         own = read(config, [Path(config.data_dir or "")])
     elif config.agents == 1:  # The report on images without sites.
         own = list(_site_images.read_folder(config).values())
@@ -129,20 +157,51 @@ def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
 
 
 def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites:
-    """Tells all sites of each other, and makes sure that they are about to train the same.
+    """Checks that the sites of a simulation are about to train the same model, and describes them.
 
-    The sites of this process have these images and names, and each of them so many agents as `config`.
+    The sites have these images and names, and each has `config.agents` agents.
     """
-    told = []
-    for name, dataset in zip(names, own, strict=True):
-        images, tests = len(dataset.train_labels), len(dataset.test_labels)
-        site = Site(name, dataset.class_names, images, tests, config.agents)
-        told.append([site, must_agree(config, dataset)])
-    every = [each for process in hosts.exchange(told) for each in process]
-    sites = tuple(Site(name, tuple(classes), *rest) for (name, classes, *rest), _ in every)
-    hosts.check_equal({site.name: common for site, (_, common) in zip(sites, every, strict=True)})
-    _site_classes.check_spellings({site.name: site.classes for site in sites})
-    known = Sites(sites, (jax.process_index(),) if hosts.are_sites() else tuple(range(len(own))))
+    pairs = zip(names, own, strict=True)
+    hosts.check_equal({name: must_agree(config, dataset) for name, dataset in pairs})
+    facts = [facts_of(config, dataset) for dataset in own]
+    return from_facts(config, names, facts, here=range(len(own)))
+
+
+def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
+    """Returns everything that a site tells all other sites about its images."""
+    counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
+    return {
+        "classes": list(dataset.class_names),
+        "images": len(dataset.train_labels),
+        "tests": len(dataset.test_labels),
+        "agents": config.agents,
+        "class_counts": counts.tolist() if config.class_weights == BALANCED else [],
+    }
+
+
+def is_valid_facts(facts: Any) -> bool:
+    """Whether a value from another site could be a result of `facts_of`."""
+    types = {"classes": list, "images": int, "tests": int, "agents": int, "class_counts": list}
+    return (
+        has_fields(facts, types)
+        and all(type(name) is str for name in facts["classes"])
+        and 0 < facts["agents"] <= facts["images"] < 2**31
+        and 0 <= facts["tests"] < 2**31
+        and len(facts["class_counts"]) in (0, len(facts["classes"]))
+        and all(type(count) is int and 0 <= count < 2**31 for count in facts["class_counts"])
+    )
+
+
+def from_facts(
+    config: Config, names: Sequence[str], facts: Sequence[Mapping[str, Any]], here: Sequence[int]
+) -> Sites:
+    """Returns the sites with these names and `facts_of`, after checking that their classes fit."""
+    every = tuple(
+        Site(name, tuple(own["classes"]), own["images"], own["tests"], own["agents"])
+        for name, own in zip(names, facts, strict=True)
+    )
+    _site_classes.check_spellings({site.name: site.classes for site in every})
+    known = Sites(every, tuple(here))
     if len(known.class_names) < 2:
         raise ValueError(
             f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
@@ -150,41 +209,45 @@ def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites
         )
     if config.class_weights != BALANCED:
         return known
-    labels = _join(own, known.class_names).train_labels
-    counts = np.bincount(labels, minlength=len(known.class_names)).tolist()
-    return dataclasses.replace(known, class_totals=np.sum(hosts.exchange(counts), axis=0))
+    totals = dict.fromkeys(known.class_names, 0)
+    for own in facts:
+        for name, count in zip(own["classes"], own["class_counts"], strict=False):
+            totals[name] += count
+    return dataclasses.replace(known, class_totals=np.array(list(totals.values())))
 
 
-def make_plan(sites: Sites) -> Plan | None:
-    """Where agents are: on devices of their own site. None in a simulation, where they are anywhere."""
-    if not hosts.are_sites():
-        return None
-    numbers = [site.agents for site in sites.all]
-    devices = [[d for d in jax.devices() if d.process_index == k] for k in range(len(numbers))]
-    # Every device has as many agents as any other.
-    common = math.gcd(*numbers)
-    for size in (size for size in range(1, common + 1) if common % size == 0):
-        among = [own[: n // size] for n, own in zip(numbers, devices, strict=True)]
-        if size * sum(map(len, among)) == sum(numbers):
-            return Plan(sum(numbers) // size, among=[device for own in among for device in own])
-    raise ValueError(
-        f"The sites have {numbers} agents on {list(map(len, devices))} devices, which cannot be "
-        "divided evenly. Pass the same --agents at every site."
-    )
+class _PlanOfSites(Plan):
+    """One device, which computes the agents of the sites in this process, one site at a time."""
+
+    def __init__(self, agents: np.ndarray) -> None:
+        super().__init__()
+        self._agents = agents
+
+    def agents_here(self, agents: int) -> np.ndarray:
+        return self._agents
 
 
-def must_agree(config: Config, dataset: Dataset) -> dict[str, Any]:
-    """What must be equal at all sites, by what messages call it."""
-    height, width, channels = dataset.image_shape
+def make_plan(sites: Sites) -> Plan:
+    """Returns the placement of the agents of the sites in this process."""
+    return _PlanOfSites(sites.agents_here)
+
+
+def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
+    """What must be equal at all sites, by what messages call it; of images only if they are given."""
     package = Path(__file__).parents[1]
     code = b"".join(file.read_bytes() for file in sorted(package.rglob("*.py")))
-    shared = provenance.shared_settings(config)
-    return {name: value for name, value in shared.items() if name != "agents"} | {
-        "image size": f"{height} x {width} with {channels} channels",
-        "normalisation": [list(dataset.mean), list(dataset.std), dataset.scale],
+    settings = provenance.shared_settings(config)
+    shared = {
+        name: value for name, value in settings.items() if name not in ("agents", *_OF_A_SITE)
+    }
+    if dataset is not None:
+        height, width, channels = dataset.image_shape
+        shared["image size"] = f"{height} x {width} with {channels} channels"
+        shared["normalisation"] = [list(dataset.mean), list(dataset.std), dataset.scale]
+    return shared | {
         "code": f"ccl_jax {__version__} ({hashlib.sha256(code).hexdigest()[:8]})",
         "JAX": jax.__version__,
-        **provenance.shared_model(config, dataset.num_classes),
+        **provenance.shared_model(config, 2 if dataset is None else dataset.num_classes),
         **provenance.extension_checksums(config),
     }
 
@@ -205,7 +268,7 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     every = partition.Partition("sites", tuple(held))
     batch_size, notes = run_data.choose_batch_size(config.batch_size, every)
     dataset = _join(own, sites.class_names)
-    agents = np.flatnonzero(np.isin(sites.of_agents, sites.here))
+    agents = sites.agents_here
     known = partition.Partition("sites", tuple(held[agent] for agent in agents))
     domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
     report = run_data.describe(known, dataset, domains, np.zeros(len(domains), bool))
@@ -268,67 +331,6 @@ def epochs_between_evaluations(data: run_data.Data) -> int:
     return evaluation.interval(3 * steps * data.batch_size, most)
 
 
-class Evaluator:
-    """Evaluates models where their test images are; what travels are counts, and the mean of all models.
-
-    Used as `evaluation.Evaluator`. The dataset has the test images of the sites here, one after another.
-    """
-
-    def __init__(self, model: Model, dataset: Dataset, sites: Sites, plan: Plan) -> None:
-        evaluation.forget_own(model)
-        self._model, self._dataset, self._sites = model, dataset, sites
-        everywhere = NamedSharding(plan.mesh, PartitionSpec())
-        self._mean = jax.jit(evaluation.consensus, out_shardings=everywhere)
-        ends = np.cumsum([sites.all[site].tests for site in sites.here])
-        self._tests = dict(zip(sites.here, np.split(np.arange(ends[-1]), ends[:-1]), strict=True))
-
-    def __call__(self, params: PyTree, model_state: PyTree) -> evaluation.Evaluation:
-        """How good each agent's model is at its own site, and the mean of all models on average.
-
-        Among the metrics are the accuracies at each site.
-        """
-        models = {"params": params, **model_state}
-        mean = jax.tree.map(np.asarray, self._mean(models))
-        own, of_agents = hosts.own_part(models), self._sites.of_agents
-        # Of each agent's model, and then of the mean one at each site: what `_show` gives, and the
-        # squared distance to the mean.
-        count = len(of_agents)
-        found = np.zeros((count + len(self._sites.all), 4 + len(metrics.REGISTRY)))
-        for k, agent in enumerate(np.flatnonzero(np.isin(of_agents, self._sites.here))):
-            variables = jax.tree.map(lambda x, k=k: np.asarray(x[k]), own)
-            square = lambda x, y: np.square(x - y).sum()
-            apart = jax.tree.map(square, variables["params"], mean["params"])
-            found[agent] = *self._show(variables, of_agents[agent]), sum(jax.tree.leaves(apart))
-        for site in self._sites.here:
-            found[count + site, :-1] = self._show(mean, site)
-        agents, sites = np.split(hosts.gather(found).sum(axis=0), [count])
-        accuracy, loss = map(float, sites.mean(axis=0)[:2])
-        distance = float(np.sqrt(agents[:, -1].mean()))
-        own_metrics = metrics.summary(agents[:, 3:-1], sites[:, 3:-1])
-        own_metrics["local_balanced_accuracy_mean"] = float(agents[:, 2].mean())
-        local = np.bincount(of_agents, agents[:, 0]) / np.bincount(of_agents)
-        balanced = np.bincount(of_agents, agents[:, 2]) / np.bincount(of_agents)
-        accuracies = {"local": local, "local_balanced": balanced, "consensus": sites[:, 0]}
-        for name, by_site in accuracies.items():
-            own_metrics |= {f"{name}_accuracy_site_{k}": float(x) for k, x in enumerate(by_site)}
-        return evaluation.Evaluation(
-            agents[:, 0], agents[:, 1], accuracy, loss, distance, metrics=own_metrics
-        )
-
-    def _show(self, variables: PyTree, site: int) -> tuple[float, ...]:
-        """Accuracy, loss, balanced accuracy and registered metrics on the test images of a site."""
-        info, chosen = DatasetInfo.of(self._dataset), self._tests[site]
-        images = jnp.asarray(self._dataset.test_images[chosen])
-        labels = self._dataset.test_labels[chosen]
-        found = evaluation.features_and_logits(self._model, info, variables, images)[1]
-        losses = optax.losses.softmax_cross_entropy_with_integer_labels(found, labels)
-        logits = np.asarray(found)
-        correct = logits.argmax(axis=-1) == labels
-        balanced = float(np.mean([correct[labels == label].mean() for label in np.unique(labels)]))
-        loss = float(np.asarray(losses, np.float64).sum())
-        return float(correct.mean()), loss / len(labels), balanced, *metrics.measure(logits, labels)
-
-
 def exchanged(run: Run) -> str:
     """What sites send each other, in one line, once the step of a run is compiled."""
     return _describe_exchange(run.config, run.network, run.start_bytes)
@@ -336,19 +338,15 @@ def exchanged(run: Run) -> str:
 
 def _describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
-    seen = ", ".join(["losses", "counts of correct predictions", *metrics.REGISTRY])
-    said = (
-        f"In each step, every neighbour receives: {', '.join(sizes) or 'nothing'}. All sites "
-        f"receive {seen}, and the mean of all models for evaluation."
-    )
+    text = f"In each step, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.class_weights == BALANCED:
-        said += " They received the number of images per class, for the class weights."
+        text += " All sites receive the number of images per class, for the class weights."
     if start_bytes:
-        said += (
-            " They received sums of features and the number of images per class, to initialize "
-            "the classifier."
+        text += (
+            " To initialize the classifier, the sites add up their feature sums and image counts per "
+            "class, and the covariance matrices of their features."
         )
-    return said
+    return f"{text} At the end, all sites receive the test results and the mean of all models."
 
 
 def results(summary: Mapping[str, Any], sites: Sites) -> str:
@@ -356,7 +354,7 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
 
     def percentages(ending: str, consensus: str) -> list[str]:
         names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
-        # Runs of earlier releases have no balanced accuracy.
+        # Earlier releases have no balanced accuracy, and an absent site has no result.
         return [f"{100 * summary[name]:.2f}%" if name in summary else "" for name in names]
 
     rows = [

@@ -11,7 +11,7 @@ from typing import Any
 from ccl_jax import algorithms, privacy, sites
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.devices import hosts
+from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import own_images, preparation, run_data
 from ccl_jax.runs.config import Config
@@ -138,20 +138,29 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
 def build(
     config: Config, own: Sequence[Dataset], names: Sequence[str], choose_epochs: bool
 ) -> preparation.Run:
-    """Agrees with the other sites and prepares the run.
+    """Prepares a run of sites that are all in this process, for the trainer's stacked step.
 
     Args:
       config: The settings; `agents` is the number of agents of one site.
-      own: The images of the sites in this process.
-      names: The names of these sites.
+      own: The images of the sites.
+      names: The names of the sites.
       choose_epochs: Whether to replace `config.epochs` by `default_epochs`.
     """
-    known = sites.agree(config, own, names)
+    return build_for(config, own, sites.agree(config, own, names), choose_epochs, plan=None)
+
+
+def build_for(
+    config: Config,
+    own: Sequence[Dataset],
+    known: sites.Sites,
+    choose_epochs: bool,
+    plan: Plan | None,
+) -> preparation.Run:
+    """Like `build`, for sites that have agreed; `own` has the images of those in this process."""
     config = config.replace(agents=len(known.of_agents))
-    with hosts.together():
-        data = sites.share(config, own, known)
-        if choose_epochs and not config.resume:
-            config = config.replace(epochs=default_epochs(config, data))
-        if config.eval_every == AUTO:
-            config = config.replace(eval_every=sites.epochs_between_evaluations(data))
-        return preparation.build(config, plan=sites.make_plan(known), data=data)
+    data = sites.share(config, own, known)
+    if choose_epochs and not config.resume:
+        config = config.replace(epochs=default_epochs(config, data))
+    if config.eval_every == AUTO:
+        config = config.replace(eval_every=sites.epochs_between_evaluations(data))
+    return preparation.build(config, plan=plan, data=data)

@@ -25,7 +25,7 @@ from ccl_jax.training import divergence
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.evaluation import Evaluation
 from ccl_jax.training.merge import Merge
-from ccl_jax.training.programs import Step, compile_chunks, in_chunks
+from ccl_jax.training.programs import BeginChunk, Step, compile_chunks, in_chunks
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
 
@@ -78,6 +78,7 @@ class Options:
         the next one runs: by then a divergence is noticed. Saves the time between steps where they
         are short, which on a CPU they are not.
       loss_weights: Weights of the feature losses, by name. Only for the message of `Diverged`.
+      begin_chunk: The compiled steps, if the caller has compiled them; see `compile_chunks`.
     """
 
     epochs: int
@@ -91,6 +92,7 @@ class Options:
     skip_divergence: bool = False
     chunk_steps: int = 1
     loss_weights: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    begin_chunk: BeginChunk | None = None
 
     def evaluates(self, epoch: int) -> bool:
         """Whether an epoch ends with an evaluation."""
@@ -146,9 +148,11 @@ def fit(
         data_step = skip_non_finite(data_step)
     size = min(how.chunk_steps, feed.steps)
     lengths = {size, feed.steps % size, (feed.steps - start.position) % size} - {0}
-    with compiling(describe_programs(lengths)):
-        state, constants = plan.put(state), plan.replicate(feed.constants)
-        begin_chunk = compile_chunks(data_step, lengths, state, constants, feed.item, plan)
+    begin_chunk = how.begin_chunk
+    if begin_chunk is None:
+        with compiling(describe_programs(lengths)):
+            state, constants = plan.put(state), plan.replicate(feed.constants)
+            begin_chunk = compile_chunks(data_step, lengths, state, constants, feed.item, plan)
     seconds_compile = clock.lap()
     feed.unreadable.update(start.unreadable)
     last: StepMetrics | None = None

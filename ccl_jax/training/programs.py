@@ -30,13 +30,15 @@ def make_data_step(
 
     Returns:
       `data_step(state, constants, item) -> (state, metrics)` with the constants and an item of the
-      feed. Augmentation of agent i is keyed by the step and by i.
+      feed. Augmentation of agent i is keyed by the step and by i. A feed that holds only some
+      agents has their numbers as `ids`.
     """
 
     def data_step(state, constants, item):
         images, labels, mask = feed.fetch(constants, item)
         step_key = randomness.step_key(state.key, randomness.Stream.AUGMENTATION, state.step)
-        keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(step_key, jnp.arange(feed.agents))
+        ids = feed.ids if hasattr(feed, "ids") else jnp.arange(feed.agents)
+        keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(step_key, ids)
         # Raw pixels are augmented, so that what a crop pads is black.
         images = jax.vmap(augmentation)(keys, images.astype(jnp.float32))
         images = augment.normalize(images, dataset.mean, dataset.std, dataset.scale)

@@ -6,7 +6,7 @@ which each adds its own. Penalty and scale are those with the least cross-entrop
 left out one by one, which are sums over agents, too.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -30,25 +30,48 @@ def fit(
     Returns:
       Kernel `[F, C]` and bias `[C]`, float32.
     """
-    targets = np.eye(num_classes)[labels]
-    number = total(np.array(len(labels)))
-    mean, prior = (total(x.sum(axis=0, dtype=np.float64)) / number for x in (features, targets))
-    x, y = features - mean, targets - prior
+    return fit_shards([(features, labels)], num_classes, lambda parts: total(parts[0]))
+
+
+def fit_shards(
+    shards: Sequence[tuple[np.ndarray, np.ndarray]],
+    num_classes: int,
+    total: Callable[[Sequence[np.ndarray]], np.ndarray],
+) -> tuple[np.ndarray, np.ndarray]:
+    """Like `fit`, for the features and labels of several owners, of which only sums are combined.
+
+    `total` is given one array per shard, and returns the sum over these and any other owners.
+    """
     from scipy.special import log_softmax  # Takes half a second, which other runs are spared.
 
-    values, vectors = np.linalg.eigh(total(x.T @ x))
-    x = x @ vectors
-    correlation = total(x.T @ y)
+    labels = [own for _, own in shards]
+    targets = [np.eye(num_classes)[own] for own in labels]
+    number = total([np.array(len(own)) for own in labels])
+    mean = total([features.sum(axis=0, dtype=np.float64) for features, _ in shards]) / number
+    prior = total([own.sum(axis=0) for own in targets]) / number
+    xs, ys = [features - mean for features, _ in shards], [own - prior for own in targets]
+
+    # The covariance is symmetric, and `eigh` reads only its lower triangle.
+    covariance, lower = np.zeros((len(mean), len(mean))), np.tril_indices(len(mean))
+    covariance[lower] = total([(x.T @ x)[lower] for x in xs])
+    values, vectors = np.linalg.eigh(covariance)
+    xs = [x @ vectors for x in xs]
+    correlation = total([x.T @ y for x, y in zip(xs, ys, strict=True)])
     weights = [correlation / (values + penalty)[:, None] for penalty in values[-1] * PENALTIES]
-    losses = np.zeros((len(PENALTIES), len(SCALES)))
-    for i, penalty in enumerate(values[-1] * PENALTIES):
-        # What a sample adds to its own prediction: without it, the others give this one.
-        leverage = (x**2 / (values + penalty)).sum(axis=1, keepdims=True) + 1 / number
-        left_out = prior + (x @ weights[i] - leverage * y) / (1 - leverage)
-        for j, factor in enumerate(SCALES):
-            scores = log_softmax(factor * left_out, axis=1)
-            losses[i, j] = -np.take_along_axis(scores, labels[:, None], axis=1).sum()
-    best, scale = divmod(int(total(losses).argmin()), len(SCALES))
+
+    def left_out_losses(x: np.ndarray, y: np.ndarray, own_labels: np.ndarray) -> np.ndarray:
+        losses = np.zeros((len(PENALTIES), len(SCALES)))
+        for i, penalty in enumerate(values[-1] * PENALTIES):
+            # What a sample adds to its own prediction: without it, the others give this one.
+            leverage = (x**2 / (values + penalty)).sum(axis=1, keepdims=True) + 1 / number
+            left_out = prior + (x @ weights[i] - leverage * y) / (1 - leverage)
+            for j, factor in enumerate(SCALES):
+                scores = log_softmax(factor * left_out, axis=1)
+                losses[i, j] = -np.take_along_axis(scores, own_labels[:, None], axis=1).sum()
+        return losses
+
+    losses = total(list(map(left_out_losses, xs, ys, labels)))
+    best, scale = divmod(int(losses.argmin()), len(SCALES))
     kernel = SCALES[scale] * vectors @ weights[best]
     return kernel.astype(np.float32), (SCALES[scale] * prior - mean @ kernel).astype(np.float32)
 

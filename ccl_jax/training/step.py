@@ -244,7 +244,7 @@ def make_step(
 
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
-        comm = Round(network, state.step, state.memory)
+        comm = network.round(state.step, state.memory)
         keys = _dropout_keys(state, comm)
         known = KnownModels(comm, state.params, state.model_state, gossip_batch_stats)
 

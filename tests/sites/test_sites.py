@@ -2,9 +2,7 @@
 
 import dataclasses
 import json
-import re
 import shutil
-import time
 
 import numpy as np
 import pytest
@@ -13,24 +11,8 @@ from ccl_jax import sites
 from ccl_jax.devices import hosts
 from ccl_jax.runs import run_data
 from experiments import site
-from tests.devices.test_hosts import free_port, start
 from tests.support import digits_of_sites
-from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
-
-CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
-RUNS = {
-    "ccl": ("--algorithm=qg-dsgdm-n", *CCL),
-    "dpa": ("--algorithm=dpa", *CCL),
-    "relaysgd": ("--algorithm=relaysgd", "--topology=chain", *CCL),
-    "compressed": ("--algorithm=choco-sgd", "--compression=top-k:0.3", "--gossip_rate=0.3"),
-    # Two agents each, and a classifier that is fitted by sums over sites.
-    "fine-tuned": (
-        *("--algorithm=qg-dsgdm-n", *CCL, "--agents=2", "--final_merge"),
-        # The momentum is a difference of parameters over the learning rate, so the small default rate
-        # of fine-tuning would magnify their rounding errors.
-        *("--train=last:1", "--model=hub:NETWORK", "--lr=0.05"),
-    ),
-}
+from tests.support.digits_of_sites import simulate
 
 
 @pytest.fixture(scope="module")
@@ -39,37 +21,6 @@ def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sites")
     digits_of_sites.write(folder)
     return folder
-
-
-@pytest.mark.slow
-def test_three_sites_train_as_their_simulation(data, tmp_path, pytestconfig):
-    pytest.importorskip("safetensors")  # An optional dependency.
-    network = digits_of_sites.save_network(tmp_path / "network", seed=1)
-    runs = {
-        name: [flag.replace("hub:NETWORK", network) for flag in flags]
-        for name, flags in RUNS.items()
-    }
-    joining = [f"--coordinator=127.0.0.1:{free_port()}", "--num_processes=3"]
-    processes = []
-    for number, name in enumerate("abc"):
-        own = [f"--data_dir={data / name}.npz", *COMMON, "--epochs=3"]
-        flags = {run: [*own, *runs[run], f"--workdir={tmp_path / run / name}"] for run in runs}
-        # What is resumed ends as if it had never stopped: the test below looks at the end.
-        entries = [{"site": True, "flags": flags[run]} for run in runs]
-        entries[0] |= {"terminate": 30}
-        entries.insert(1, {"site": True, "flags": [*flags["ccl"], "--resume"]})
-        (tmp_path / f"{name}.json").write_text(json.dumps(entries))
-        command = ["-m", "tests.support.hosts_main", str(tmp_path / f"{name}.json"), *joining]
-        cache = pytestconfig.cache.mkdir("jax-hosts")
-        processes.append(start(*command, f"--process_id={number}", cache=cache))
-    ends = [process.communicate(timeout=500) for process in processes]
-    for out, error in ends:
-        assert re.findall(r"exit code (\d+)", out) == ["143", *["0"] * len(runs)], error
-    for name, flags in runs.items():
-        assert simulate(data, tmp_path / "simulated" / name, *flags, "--epochs=3") == 0
-        # To fit the first classifier divides by small eigenvalues.
-        rounding = 1e-3 if name == "fine-tuned" else 1e-4
-        assert_same_run(tmp_path / "simulated" / name, tmp_path / name, "abc", rounding)
 
 
 @pytest.fixture
@@ -139,7 +90,7 @@ IMAGES = ("train_images", "test_images")
 REFUSED = {
     "alone": (
         [],
-        "--coordinator is required. Pass the address of process 0 as --coordinator=HOST:PORT",
+        "--sites is required. Pass the site file",
     ),
     "no images": (["--coordinator=127.0.0.1:1"], "Pass the folder with this site's images"),
     "partition": (["--partition=iid"], "Unknown command line flag 'partition'"),
@@ -169,27 +120,3 @@ def test_private_networks_are_known_by_their_addresses():
     private = ("127.0.0.1", "10.77.0.1", "172.16.0.9", "192.168.1.4", "100.100.2.3", "fd00::1")
     assert all(map(site.is_private, private))
     assert not site.is_private("100.128.0.1") and not site.is_private("172.32.0.1")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("lost", [0, 2])
-def test_a_site_that_is_killed_is_named_by_the_others(lost, data, tmp_path, pytestconfig):
-    """Process 0 has JAX's coordinator, whose end would end the others with a stack trace."""
-
-    joining = [f"--coordinator=127.0.0.1:{free_port()}", "--num_processes=3"]
-    common = [*COMMON, *RUNS["ccl"], "--epochs=100000", *joining]
-    own = lambda k: [f"--data_dir={data}/{'abc'[k]}.npz", f"--workdir={tmp_path}/{'abc'[k]}"]
-    main, cache = ["-m", "tests.support.digits_of_sites"], pytestconfig.cache.mkdir("jax-hosts")
-    processes = [start(*main, *common, *own(k), f"--process_id={k}", cache=cache) for k in range(3)]
-    while not list(tmp_path.glob("[abc]/checkpoints/[1-9]*")):
-        assert all(process.poll() is None for process in processes)
-        time.sleep(0.2)
-    processes[lost].kill()
-    ends = [process.communicate(timeout=60) for process in processes]
-    for k in {0, 1, 2} - {lost}:
-        assert processes[k].returncode == 1
-        (line,) = [line for line in ends[k][1].splitlines() if line.startswith("error")]
-        assert re.match(
-            rf"error: site {lost} \(127.0.0.1\) has disconnected, and training requires all", line
-        )
-        assert "stack trace" not in ends[k][1] and "Traceback" not in ends[k][1]

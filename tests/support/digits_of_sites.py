@@ -1,9 +1,12 @@
 """Runs of sites for tests: digits of some classes each, in a file for each site.
 
-`python -m tests.support.digits_of_sites FLAGS` is experiments.site with the model mlp.
+`python -m tests.support.digits_of_sites FLAGS` is experiments.site with the model mlp. With the
+additional flag --slow_while=FILE, every step takes longer by the seconds in that file while it exists.
 """
 
+import contextlib
 import sys
+import time
 from pathlib import Path
 
 import jax
@@ -15,11 +18,18 @@ from ccl_jax.models import hub
 from ccl_jax.models.vit import ViT
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._step import SiteStep
 from experiments import site
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 # Numbers of training images; sites lack classes, and one has five times the images of another.
-SITES = {"a": ((0, 1, 2), 40), "b": ((1, 2, 3), 100), "c": ((0, 3), 20)}
+SITES = {
+    "a": ((0, 1, 2), 40),
+    "b": ((1, 2, 3), 100),
+    "c": ((0, 3), 20),
+    "d": ((2, 3), 30),
+    "e": ((0, 1), 50),
+}
 TESTS = 10
 
 COMMON = ("--dataset=npz", "--model=mlp", "--noprogress", "--nofigures", "--checkpoint_every=1")
@@ -57,8 +67,8 @@ def simulate(data: Path, workdir: Path, *flags: str) -> int:
     return site.main(["site", f"--simulate={data}", *COMMON, f"--workdir={workdir}", *flags])
 
 
-def assert_same_run(simulated: Path, real: Path, names: str, rounding: float = 1e-4) -> None:
-    """Every number of the states and metrics at all sites, up to rounding."""
+def assert_same_run(simulated: Path, real: Path, names: str) -> None:
+    """The states and the test results at all sites equal those of the simulation, to the bit."""
     together, rows = Checkpoints(simulated / "checkpoints"), RunDirectory(simulated).read_metrics()
     step = together.choose("last")
     arrays = together.arrays(step)
@@ -66,20 +76,29 @@ def assert_same_run(simulated: Path, real: Path, names: str, rounding: float = 1
         own = Checkpoints(real / name / "checkpoints").arrays(step)
         assert own.keys() == arrays.keys()
         for key, value in arrays.items():
-            # The momentum of quasi-global methods is a difference of parameters over the learning rate.
-            limit = 10 * rounding if key.startswith(".algorithm") else rounding
             if value.ndim and key != ".key":
                 value = np.array_split(value, len(names))[number]
-            np.testing.assert_allclose(own[key], value, rtol=limit, atol=limit, err_msg=key)
+            np.testing.assert_array_equal(own[key], value, err_msg=key, strict=True)
         for found, wanted in zip(RunDirectory(real / name).read_metrics(), rows, strict=True):
-            assert found.keys() == wanted.keys()
-            for key in [key for key in wanted if "second" not in key and wanted[key] is not None]:
-                # One of ten test images at a site may be told apart differently.
-                limit = 0.11 if "accuracy" in key else rounding
-                np.testing.assert_allclose(
-                    found[key], wanted[key], rtol=rounding, atol=limit, err_msg=key
-                )
+            # Real sites compute the consensus model only at the end.
+            prefixes = ("local_", "consensus_") if wanted is rows[-1] else "local_"
+            compared = [key for key in wanted if key.startswith(prefixes)]
+            assert {key: found[key] for key in compared} == {key: wanted[key] for key in compared}
+
+
+def slow_down_while(file: Path) -> None:
+    step = SiteStep.__call__
+
+    def slow_step(*arguments):
+        with contextlib.suppress(OSError, ValueError):
+            time.sleep(float(file.read_text()))
+        return step(*arguments)
+
+    SiteStep.__call__ = slow_step
 
 
 if __name__ == "__main__":
+    for flag in [flag for flag in sys.argv if flag.startswith("--slow_while=")]:
+        sys.argv.remove(flag)
+        slow_down_while(Path(flag.partition("=")[2]))
     sys.exit(site.main())

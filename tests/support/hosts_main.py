@@ -1,7 +1,6 @@
 """`python -m tests.support.hosts_main RUNS FLAGS`: one process of several, for the runs in a JSON file.
 
-Each entry has `flags`, and may have `terminate`: the step at which process 1 gets a SIGTERM; and `site`,
-if each process is one.
+Each entry has `flags`, and may have `terminate`: the step at which process 1 gets a SIGTERM.
 """
 
 import json
@@ -14,7 +13,6 @@ import jax
 from tqdm import tqdm
 
 from ccl_jax.runs import console
-from experiments import site
 from tests.support import tiny_main
 
 
@@ -38,7 +36,6 @@ if __name__ == "__main__":
     for entry in json.loads(Path(sys.argv[1]).read_text()):
         hit = "terminate" in entry and "--process_id=1" in sys.argv
         console.progress_bar = terminated_at(entry["terminate"]) if hit else usual
-        main = site.main if "site" in entry else tiny_main.main
-        code = main(["main", *entry["flags"], *sys.argv[2:]])
+        code = tiny_main.main(["main", *entry["flags"], *sys.argv[2:]])
         print(f"exit code {code}", flush=True)
     sys.exit(code)

@@ -2,6 +2,8 @@
 
 JAX alone notices late, or ends a process with a stack trace. Here process 0 and each other site send
 each other a sign of life; process 0 passes on who is gone.
+
+Nothing in the package uses this module. It remains for programs that import `ccl_jax.devices.watch`.
 """
 
 import contextlib

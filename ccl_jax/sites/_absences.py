@@ -1,0 +1,123 @@
+"""Records which neighbours a site did not hear from, and combines the records of all sites."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+Ranges = list[list[int]]
+"""Pairs of a first and a last step, counted from 1."""
+
+_MAX_SHOWN_RANGES = 10
+
+
+@dataclasses.dataclass
+class Record:
+    """One site's observations.
+
+    Attributes:
+      missed: By the number of a neighbour as a string, the steps in which its messages were missing.
+      skipped: The steps about which the site knows nothing, because it rejoined after them.
+    """
+
+    missed: dict[str, Ranges] = dataclasses.field(default_factory=dict)
+    skipped: Ranges = dataclasses.field(default_factory=list)
+
+    def miss(self, neighbor: int, step: int) -> None:
+        """Records that a neighbour's messages are missing in a step."""
+        ranges = self.missed.setdefault(str(neighbor), [])
+        if ranges and ranges[-1][0] <= step <= ranges[-1][1] + 1:
+            ranges[-1][1] = max(step, ranges[-1][1])
+        else:
+            ranges.append([step, step])
+
+
+def is_valid_record(value: Any) -> bool:
+    """Whether a value from another site has the fields of a `Record`."""
+
+    def is_range(pair: Any) -> bool:
+        is_pair = isinstance(pair, list) and len(pair) == 2
+        return is_pair and all(type(step) is int and 0 < step < 2**31 for step in pair)
+
+    if not isinstance(value, dict) or value.keys() != {"missed", "skipped"}:
+        return False
+    if not isinstance(value["missed"], dict):
+        return False
+    lists = [value["skipped"], *value["missed"].values()]
+    return all(isinstance(ranges, list) and all(map(is_range, ranges)) for ranges in lists)
+
+
+def report(
+    records: Mapping[int, Record], graph: nx.Graph, names: Sequence[str], steps: int
+) -> dict[str, Any]:
+    """Returns the entries of summary.json on absent sites.
+
+    A link is down in a step if one of its ends missed the other, or if neither end knows of the step. A
+    site is absent if all of its links are down.
+
+    Args:
+      records: The records of the sites that were reachable at the end of the run.
+      graph: The sites and their links.
+      names: The names of all sites.
+      steps: The number of steps of the run.
+    """
+    unknown = Record(skipped=[[1, steps]])
+
+    def is_down(one: int, other: int) -> np.ndarray:
+        first, second = records.get(one, unknown), records.get(other, unknown)
+        missed = first.missed.get(str(other), []) + second.missed.get(str(one), [])
+        return _mask(missed, steps) | (_mask(first.skipped, steps) & _mask(second.skipped, steps))
+
+    absent = {
+        site: np.all([is_down(site, neighbor) for neighbor in graph[site]], axis=0)
+        for site in graph
+        if graph[site]
+    }
+    only_link = {
+        f"{names[one]} - {names[other]}": is_down(one, other) & ~absent[one] & ~absent[other]
+        for one, other in sorted(map(sorted, graph.edges))
+    }
+    entries = {
+        "absent_sites": {names[site]: _ranges(mask) for site, mask in absent.items() if mask.any()},
+        "broken_links": {link: _ranges(mask) for link, mask in only_link.items() if mask.any()},
+        "sites_without_result": [name for site, name in enumerate(names) if site not in records],
+    }
+    return {"complete": not any(entries.values()), **entries}
+
+
+def describe(summary: Mapping[str, Any]) -> str:
+    """Returns the lines of the final report on the attendance of the sites."""
+    if summary["complete"]:
+        return f"All sites took part in all {summary['steps']:,} steps."
+    lines = [f"INCOMPLETE RUN: not all sites took part in all {summary['steps']:,} steps."]
+    for name, ranges in summary["absent_sites"].items():
+        lines.append(f"  {name} was absent for {_describe_ranges(ranges)}.")
+    for link, ranges in summary["broken_links"].items():
+        lines.append(f"  The link {link} was down for {_describe_ranges(ranges)}.")
+    for name in summary["sites_without_result"]:
+        lines.append(
+            f"  {name} was unreachable at the end. The means and the consensus model omit it."
+        )
+    return "\n".join(lines)
+
+
+def _describe_ranges(ranges: Ranges) -> str:
+    count = sum(last - first + 1 for first, last in ranges)
+    shown = [f"{first}-{last}" if last > first else str(first) for first, last in ranges]
+    if len(shown) > _MAX_SHOWN_RANGES:
+        shown[_MAX_SHOWN_RANGES:] = ["and more; see summary.json"]
+    return f"{count:,} step{'s' * (count > 1)} ({', '.join(shown)})"
+
+
+def _mask(ranges: Ranges, steps: int) -> np.ndarray:
+    mask = np.zeros(steps, bool)
+    for first, last in ranges:
+        mask[first - 1 : last] = True
+    return mask
+
+
+def _ranges(mask: np.ndarray) -> Ranges:
+    changes = np.flatnonzero(np.diff(mask, prepend=False, append=False))
+    return [[start + 1, end] for start, end in changes.reshape(-1, 2).tolist()]

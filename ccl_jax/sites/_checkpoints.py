@@ -1,0 +1,117 @@
+"""The checkpoints of a real site, which also hold the state of its links.
+
+Next to the files of any checkpoint, there are:
+
+  site.json     the `Notes` of the site, and the key from which each log is complete
+  copies.npz    its copies of the neighbours' compressed messages, if it has any
+  log-K.frames  the messages that neighbour K may still need, as frames with 4-byte length prefixes
+
+A checkpoint without site.json was written when all sites saved at the same steps and needed no logs.
+"""
+
+import dataclasses
+import itertools
+import json
+import struct
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport.frames import Chunk, Key, Message
+
+PyTree = Any
+Log = tuple[Key, list[Message]]
+
+_LENGTH = struct.Struct("<I")
+
+
+@dataclasses.dataclass
+class Notes:
+    """The values that a site collects for its final report.
+
+    Attributes:
+      absences: The fields of its `_absences.Record`.
+      scores: The scores of its own models, by the step as a string.
+      traffic: The bytes that it has sent to and received from each neighbour, by name.
+      report: The entries of summary.json on absent sites, once the run has ended.
+    """
+
+    absences: dict[str, Any] = dataclasses.field(default_factory=dict)
+    scores: dict[str, Any] = dataclasses.field(default_factory=dict)
+    traffic: dict[str, dict[str, int]] = dataclasses.field(default_factory=dict)
+    report: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+
+class LinkState(NamedTuple):
+    """Everything in a site's checkpoint besides the training state and the progress."""
+
+    notes: Notes
+    copies: PyTree | None
+    logs: Mapping[int, Log]
+
+
+class SiteCheckpoints(Checkpoints):
+    """Checkpoints of a site's own agents.
+
+    Attributes:
+      link_state: Written with the next checkpoint.
+    """
+
+    link_state: LinkState
+
+    def steps_without_logs(self) -> list[int]:
+        """Returns the steps of all intact checkpoints if none has logs, and otherwise no steps."""
+        steps = [step for step in self.steps() if self._damage(step) is None]
+        has_logs = any((self.path / str(step) / "site.json").exists() for step in steps)
+        return [] if has_logs else steps
+
+    def read_link_state(self, step: int, copies_like: PyTree) -> LinkState:
+        """Returns the state of the links at a checkpoint; `copies_like` gives the copies' structure."""
+        folder = self.path / str(step)
+        if not (folder / "site.json").exists():
+            return LinkState(Notes(), None, {})
+        stored = json.loads((folder / "site.json").read_text())
+        copies = None
+        if (folder / "copies.npz").exists():
+            with np.load(folder / "copies.npz") as arrays:
+                leaves = [arrays[f"arr_{k}"] for k in range(len(arrays))]
+            copies = jax.tree.unflatten(jax.tree.structure(copies_like), leaves)
+        logs = {
+            int(neighbor): (Key(*start), _read_log(folder / f"log-{neighbor}.frames"))
+            for neighbor, start in stored["log_starts"].items()
+        }
+        return LinkState(Notes(**stored["notes"]), copies, logs)
+
+    def _write_state(self, folder: Path, arrays: dict[str, np.ndarray]) -> None:
+        super()._write_state(folder, arrays)
+        notes, copies, logs = self.link_state
+        starts = {neighbor: start for neighbor, (start, _) in logs.items()}
+        stored = {"notes": dataclasses.asdict(notes), "log_starts": starts}
+        (folder / "site.json").write_text(json.dumps(stored))
+        if leaves := jax.tree.leaves(copies):
+            np.savez(folder / "copies.npz", *leaves)
+        for neighbor, (_, messages) in logs.items():
+            with (folder / f"log-{neighbor}.frames").open("wb") as file:
+                for frame in itertools.chain.from_iterable(map(frames.encode_message, messages)):
+                    file.write(_LENGTH.pack(len(frame)) + frame)
+
+
+def _read_log(path: Path) -> list[Message]:
+    with path.open("rb") as file:
+        groups = itertools.groupby(_read_chunks(file), lambda chunk: (chunk.key, chunk.label))
+        return [
+            Message(key, label, b"".join(chunk.data for chunk in chunks))
+            for (key, label), chunks in groups
+        ]
+
+
+def _read_chunks(file: BinaryIO) -> Iterator[Chunk]:
+    while prefix := file.read(_LENGTH.size):
+        chunk = frames.decode(file.read(*_LENGTH.unpack(prefix)))
+        assert isinstance(chunk, Chunk)  # The checksums of the checkpoint have been verified.
+        yield chunk

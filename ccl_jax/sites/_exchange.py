@@ -1,0 +1,188 @@
+"""The exchange of messages between sites, and the collective operations that are built on it.
+
+All code above this module is written for "the sites in this process": one at a real site, and all of
+them in a simulation. The two differ only in how `Exchange.send` moves the bytes, so a simulation
+computes exactly what the real sites compute.
+"""
+
+import abc
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
+
+Edge = tuple[int, int]
+"""A site in this process, and one of its neighbours."""
+
+Outgoing = Mapping[Edge, tuple[Format, Any]]
+Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
+
+
+class Exchange(abc.ABC):
+    """Moves messages between neighbouring sites.
+
+    Attributes:
+      graph: The sites, numbered from 0, with an edge wherever two of them ever communicate.
+      here: The sites in this process.
+    """
+
+    def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
+        self.graph, self.here = graph, tuple(here)
+
+    @property
+    def edges(self) -> list[Edge]:
+        """Every site in this process with each of its neighbours."""
+        return [(site, neighbor) for site in self.here for neighbor in sorted(self.graph[site])]
+
+    def begin_step(self, step: int) -> None:  # noqa: B027 (only real sites need it)
+        """Starts a training step; `step` is the number of steps done."""
+
+    def is_connected(self, edge: Edge) -> bool:
+        """Whether an edge carries messages in the current step."""
+        return True
+
+    @abc.abstractmethod
+    def send(self, name: str, outgoing: Outgoing) -> Receive:
+        """Sends one value on each edge without waiting. All sites must send in the same order.
+
+        Args:
+          name: The name of the messages.
+          outgoing: The format and value that a site sends to each neighbour.
+
+        Returns:
+          A function that waits for the neighbours' messages of this name. It takes the format that is
+          expected on each edge, and returns the values, without the edges whose neighbour is absent.
+          These functions must be called in the order in which they were returned.
+        """
+
+    def swap(
+        self, name: str, outgoing: Outgoing, incoming: Mapping[Edge, Format]
+    ) -> dict[Edge, Any]:
+        """Sends one value on each edge, and receives one; see `send`."""
+        return self.send(name, outgoing)(incoming)
+
+    def all_gather(
+        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+    ) -> dict[int, Any]:
+        """Forwards one JSON value per site along the edges, and returns those of all reachable sites.
+
+        Args:
+          name: The name of the messages.
+          values: The value of each site in this process.
+          is_valid: Checks the structure of a value that arrives.
+        """
+        numbers = set(map(str, self.graph))
+
+        def is_valid_message(entries: Any) -> bool:
+            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
+            return is_by_site and all(map(is_valid, entries.values()))
+
+        format = Json(is_valid_message)
+        known = {site: {str(site): values[site]} for site in self.here}
+        shared: dict[Edge, set[str]] = {edge: set() for edge in self.edges}
+        # Absent sites can make the shortest path between two others as long as this.
+        for _ in range(len(self.graph) - 1):
+            outgoing = {}
+            for edge in self.edges:
+                news = {key: x for key, x in known[edge[0]].items() if key not in shared[edge]}
+                shared[edge].update(news)
+                outgoing[edge] = (format, news)
+            received = self.swap(name, outgoing, dict.fromkeys(self.edges, format))
+            for edge, news in received.items():
+                shared[edge].update(news)
+                known[edge[0]] = news | known[edge[0]]
+        result = known[self.here[0]]
+        return {int(site): result[site] for site in sorted(result, key=int)}
+
+    def total(
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+    ) -> list[np.ndarray]:
+        """Sums arrays over all reachable sites, up a spanning tree and back down.
+
+        Each edge of the tree carries the arrays once in each direction.
+
+        Args:
+          name: The name of the messages.
+          values: The arrays of each site in this process.
+          all_present: Whether no site can be absent, which saves the search for reachable sites.
+        """
+        graph = self.graph if all_present else self._connected_graph()
+        root = min(nx.node_connected_component(graph, self.here[0]))
+        parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
+        depths = nx.single_source_shortest_path_length(graph, root)
+        # Sites may disagree about who is absent, but they must agree on the number of swaps.
+        height = max(depths.values()) if all_present else len(self.graph) - 1
+        sums = {site: list(values[site]) for site in self.here}
+        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), is_optional=True)
+
+        def send_sums(edges: Sequence[Edge]) -> dict[Edge, list[np.ndarray]]:
+            outgoing = {
+                edge: (format, sums[edge[0]] if edge in edges else None) for edge in self.edges
+            }
+            received = self.swap(name, outgoing, dict.fromkeys(self.edges, format))
+            return {edge: arrays for edge, arrays in received.items() if arrays is not None}
+
+        to_children: list[Edge] = []
+        for depth in range(height, 0, -1):
+            to_parents = [(site, parents[site]) for site in self.here if depths[site] == depth]
+            for edge, arrays in send_sums(to_parents).items():
+                sums[edge[0]] = [np.add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
+                to_children.append(edge)
+        for depth in range(height):
+            received = send_sums([edge for edge in to_children if depths[edge[0]] == depth])
+            sums |= {site: arrays for (site, _), arrays in received.items()}
+        return sums[self.here[0]]
+
+    def mean(
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+    ) -> list[np.ndarray]:
+        """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
+        sums = {}
+        for site, arrays in values.items():
+            precise = [x.astype(np.promote_types(x.dtype, np.float32)) for x in arrays]
+            sums[site] = [*(x.sum(axis=0) for x in precise), np.array(len(arrays[0]), np.int32)]
+        *totals, count = self.total(name, sums, all_present=all_present)
+        pairs = zip(totals, values[self.here[0]], strict=True)
+        return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
+
+    def _connected_graph(self) -> nx.Graph:
+        """The edges that both of their ends currently use."""
+
+        def is_valid(sites: Any) -> bool:
+            return isinstance(sites, list) and all(type(site) is int for site in sites)
+
+        own = {
+            site: [other for other in self.graph[site] if self.is_connected((site, other))]
+            for site in self.here
+        }
+        neighbors = self.all_gather("connected neighbours", own, is_valid)
+        graph = self.graph.copy()
+        graph.remove_edges_from(
+            (one, other)
+            for one, other in self.graph.edges
+            if other not in neighbors.get(one, ()) or one not in neighbors.get(other, ())
+        )
+        return graph
+
+
+class InMemory(Exchange):
+    """The exchange of a simulation. Messages are encoded and decoded as they are between real sites."""
+
+    def __init__(self, graph: nx.Graph) -> None:
+        super().__init__(graph, sorted(graph))
+
+    def send(self, name: str, outgoing: Outgoing) -> Receive:
+        def receive(incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
+            received = {}
+            for (site, neighbor), expected in incoming.items():
+                format, value = outgoing[neighbor, site]
+                if isinstance(expected, Arrays):  # The training loop explains a divergence.
+                    expected = dataclasses.replace(expected, allows_non_finite=True)
+                received[site, neighbor] = expected.decode(format.encode(value))
+            return received
+
+        return receive

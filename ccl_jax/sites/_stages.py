@@ -1,0 +1,154 @@
+"""Splits a JAX function into compiled stages at the points where it communicates.
+
+A function marks such a point with `call_host`. Between two stages, ordinary Python code sends and
+receives messages. Unlike a host callback, that code may wait for hours, raise exceptions, and interleave
+the stages of several simulated sites. The stages can also be stored in JAX's compilation cache.
+
+Calls that do not depend on each other's results share a pause, so their messages travel together.
+Everything else is computed as late as possible, which sends messages early and keeps stages small.
+"""
+
+import itertools
+from collections.abc import Generator, Hashable, Sequence
+from typing import Any, NamedTuple, NoReturn
+
+import jax
+from jax.extend import core
+from jax.interpreters import ad, batching, mlir
+
+PyTree = Any
+Call = tuple[Any, list[Any]]
+"""A request, and the values of its operands."""
+
+
+def call_host(
+    request: Hashable, operands: Sequence[Any], results: Sequence[jax.ShapeDtypeStruct]
+) -> list[jax.Array]:
+    """Ends a stage: the host receives `request` and `operands`, and returns arrays like `results`."""
+    avals = tuple(jax.core.ShapedArray(x.shape, x.dtype) for x in results)
+    return _call_host.bind(*operands, request=request, avals=avals)
+
+
+class _Stage(NamedTuple):
+    """A compiled list of equations, and the calls to the host that follow it."""
+
+    compiled: Any
+    inputs: list[core.Var]
+    outputs: list[core.Var]
+    calls: list[core.JaxprEqn]
+
+
+class Staged:
+    """A function that is traced for some arguments, and compiled in stages.
+
+    Attributes:
+      requests: The requests of its calls to the host, with a list for each pause.
+    """
+
+    def __init__(self, function: Any, *arguments: PyTree) -> None:
+        closed, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+        self._jaxpr = jaxpr = closed.jaxpr
+        self._structure = jax.tree.structure(shapes)
+        self._constants = dict(zip(jaxpr.constvars, jax.device_put(closed.consts), strict=True))
+        groups = _schedule(jaxpr)
+        self._stages = [_compile(jaxpr, group, groups[k + 1 :]) for k, group in enumerate(groups)]
+        self.requests = [[x.params["request"] for x in stage.calls] for stage in self._stages[:-1]]
+
+    def run(self, *arguments: PyTree) -> Generator[list[Call], Sequence[Sequence[Any]], PyTree]:
+        """Yields the calls of each pause, is sent their results, and returns the function's result."""
+        jaxpr = self._jaxpr
+        values = self._constants | dict(zip(jaxpr.invars, jax.tree.leaves(arguments), strict=True))
+
+        def read(atoms: Sequence[Any]) -> list[Any]:
+            return [x.val if isinstance(x, core.Literal) else values[x] for x in atoms]
+
+        for stage in self._stages:
+            if stage.outputs:
+                values.update(zip(stage.outputs, stage.compiled(*read(stage.inputs)), strict=True))
+            if stage.calls:
+                answers = yield [
+                    (call.params["request"], read(call.invars)) for call in stage.calls
+                ]
+                for call, results in zip(stage.calls, answers, strict=True):
+                    values.update(zip(call.outvars, results, strict=True))
+        return jax.tree.unflatten(self._structure, read(jaxpr.outvars))
+
+
+def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
+    """Returns the equations of each stage, including the calls to the host that follow it."""
+    available_from: dict[core.Var, int] = {}
+    earliest = []
+    for equation in jaxpr.eqns:
+        stage = max((available_from.get(x, 0) for x in _variables(equation.invars)), default=0)
+        earliest.append(stage)
+        available_from |= dict.fromkeys(equation.outvars, stage + _is_call(equation))
+
+    last = max(available_from.values(), default=0)
+    needed_in: dict[core.Var, int] = {}
+    groups: list[list[core.JaxprEqn]] = [[] for _ in range(last + 1)]
+    for equation, stage in zip(reversed(jaxpr.eqns), reversed(earliest), strict=True):
+        if not _is_call(equation):
+            stage = min((needed_in.get(x, last) for x in equation.outvars), default=last)
+        for variable in _variables(equation.invars):
+            needed_in[variable] = min(stage, needed_in.get(variable, last))
+        groups[stage].append(equation)
+    return [group[::-1] for group in groups]
+
+
+def _is_call(equation: core.JaxprEqn) -> bool:
+    return equation.primitive is _call_host
+
+
+def _compile(
+    jaxpr: core.Jaxpr, group: list[core.JaxprEqn], later_groups: Sequence[list[core.JaxprEqn]]
+) -> _Stage:
+    calls = list(filter(_is_call, group))
+    equations = list(itertools.filterfalse(_is_call, group))
+    later = [*calls, *itertools.chain.from_iterable(later_groups)]
+    defined = [variable for equation in equations for variable in equation.outvars]
+    needed_later = {*_variables_read(later), *_variables(jaxpr.outvars)}
+    outputs = [variable for variable in defined if variable in needed_later]
+    inputs = list(itertools.filterfalse(set(defined).__contains__, _variables_read(equations)))
+    if not outputs:
+        return _Stage(None, [], [], calls)
+    part = jaxpr.replace(
+        constvars=[],
+        invars=inputs,
+        outvars=outputs,
+        eqns=equations,
+        effects=frozenset().union(*(equation.effects for equation in equations)),
+        debug_info=jaxpr.debug_info._replace(arg_names=None, result_paths=None),
+    )
+    avals: list[Any] = [variable.aval for variable in inputs]
+    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
+    function = core.jaxpr_as_fun(core.ClosedJaxpr(part, ()))
+
+    def stage(*arguments: jax.Array) -> list[jax.Array]:
+        return function(*arguments)
+
+    return _Stage(jax.jit(stage).lower(*shapes).compile(), inputs, outputs, calls)
+
+
+def _variables(atoms: Sequence[Any]) -> list[core.Var]:
+    return [atom for atom in atoms if not isinstance(atom, core.Literal)]
+
+
+def _variables_read(equations: Sequence[core.JaxprEqn]) -> list[core.Var]:
+    """Each variable once, in a fixed order, so that every process compiles the same program."""
+    atoms = [atom for equation in equations for atom in equation.invars]
+    return list(dict.fromkeys(_variables(atoms)))
+
+
+def _refuse_nesting(*_: Any, **__: Any) -> NoReturn:
+    raise ValueError(
+        "Sites cannot communicate inside jax.jit, jax.vmap, jax.grad or JAX control flow. Call the "
+        "methods of the Round directly in the algorithm or loss."
+    )
+
+
+_call_host = core.Primitive("call_host")
+_call_host.multiple_results = True
+_call_host.def_abstract_eval(lambda *_, request, avals: avals)
+mlir.register_lowering(_call_host, _refuse_nesting)
+batching.primitive_batchers[_call_host] = _refuse_nesting
+ad.primitive_jvps[_call_host] = _refuse_nesting

@@ -1,0 +1,17 @@
+"""Encrypted, reconnecting links between neighbouring sites, on gRPC.
+
+This package moves bytes and NumPy arrays, and knows nothing about models or training.
+
+  identity    private keys and self-signed certificates
+  site_file   the shared file with names, addresses, certificates and the graph
+  frames      the units that are sent on a connection
+  formats     the encoding and validation of message contents
+  packing     compact encodings of compressed tensors
+  link        the ordered messages between two sites, which survive lost connections
+  roster      the facts about all sites, which are forwarded along the edges
+  session     the protocol of one connection
+  node        one site's gRPC server and clients
+  diagnosis   the reason why a neighbour cannot be reached
+  rendezvous  the setup of a run that is started with --coordinator instead of a site file
+  authority   the certificates that protect the rendezvous
+"""

@@ -1,0 +1,135 @@
+"""Tests the connections of a site, and explains why one fails.
+
+gRPC reports every failure as "unavailable", so the TLS handshake is repeated here with `ssl`.
+"""
+
+import contextlib
+import socket
+import ssl
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from cryptography import x509
+
+from ccl_jax.sites._transport import authority, identity, node, site_file
+from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.site_file import Entry
+
+_TIMEOUT_SECONDS = 5
+
+# An HTTP/2 client starts with this preface and its settings. The server answers with a SETTINGS frame.
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+
+def check(site: Node, seconds: float) -> dict[str, str | None]:
+    """Waits for a handshake with every neighbour, and returns each one's problem, or None.
+
+    `site` must be open, and its process must be a check. The result also has an entry for this site.
+    """
+    process, own = site.process, site.entries[site.site]
+    names = {neighbor: link.name for neighbor, link in process.links.items()}
+    deadline = time.monotonic() + seconds
+    own_problem = _second_process(site)
+    while names.values() - process.verdicts.keys() and time.monotonic() < deadline:
+        time.sleep(0.1)
+    time.sleep(0.5)  # A refusal follows the neighbour's HELLO.
+    problems = {own.name: own_problem}
+    for neighbor, name in names.items():
+        is_answered = name in process.verdicts
+        problems[name] = process.verdicts[name] if is_answered else explain(site, neighbor)
+    return problems
+
+
+def explain(site: Node, neighbor: int) -> str:
+    """Returns the likely reason why there is no connection to a neighbour, and the remedy."""
+    own, other = site.entries[site.site], site.entries[neighbor]
+    if problem := identity.validity_problem(other.name, other.certificate):
+        return problem
+    dials = node.dials(site.entries, site.site, neighbor)
+    if other.address is not None:
+        try:
+            if problem := _handshake_problem(own, site.key, other):
+                return problem
+        except OSError as error:
+            if dials:
+                return (
+                    f"{other.name} is unreachable at {other.address} ({_reason(error)}). Check that it "
+                    "is running, and that its firewall allows this port from here."
+                )
+    if dials:
+        return (
+            f"{other.name} is reachable, but has not completed the handshake. Check that it uses the "
+            "same version of ccl_jax and the same site file."
+        )
+    return (
+        f"{other.name} has not connected to {own.address}. Check that it is running with the same "
+        "site file, and that the firewall here allows this port from there."
+    )
+
+
+@contextlib.contextmanager
+def key_file(key: bytes, certificate: x509.Certificate) -> Iterator[Path]:
+    """Writes a key and its certificate to a private temporary file, because `ssl` only reads files."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "identity.pem"
+        path.write_bytes(key + b"\n" + identity.to_pem(certificate))
+        yield path
+
+
+def _second_process(site: Node) -> str | None:
+    """Calls this site's own address. Many routers do not allow that, so no answer is no problem."""
+    own = site.entries[site.site]
+    if own.address is None:
+        return None
+    session = site.dial(own, Link(own.name), _TIMEOUT_SECONDS)
+    if session.peer_instance in (None, site.process.instance):
+        return None
+    return (
+        f"This site was started twice: another process named {own.name} answers at {own.address}. "
+        "Stop one of them, or check --name."
+    )
+
+
+def _handshake_problem(own: Entry, key: bytes, other: Entry) -> str | None:
+    """Returns what is wrong with the certificates; raises OSError if nothing answers."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The certificate is compared below, and this connection carries no data.
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    with key_file(key, own.certificate) as path:
+        context.load_cert_chain(path)
+    place = site_file.split_address(other.address or "")
+    with socket.create_connection(place, _TIMEOUT_SECONDS) as connection:
+        try:
+            stream = context.wrap_socket(connection)
+        except OSError as error:
+            return (
+                f"The program at {other.address} is not a site ({_reason(error)}). Check the address "
+                f"of {other.name} in the site file."
+            )
+        with stream:
+            presented = x509.load_der_x509_certificate(stream.getpeercert(binary_form=True) or b"")
+            if presented != other.certificate:
+                return (
+                    f"{other.address} presents the wrong certificate: its fingerprint is "
+                    f"{identity.fingerprint(presented)}, but the site file has "
+                    f"{identity.fingerprint(other.certificate)} for {other.name}. Check the address, "
+                    "and use the current site file at all sites."
+                )
+            with contextlib.suppress(OSError):
+                stream.sendall(_PREFACE)
+                if stream.recv(1):
+                    return None
+    return (
+        f"{other.name} rejects the certificate of {own.name}. Use the current site file and the same "
+        "graph at all sites."
+    )
+
+
+def _reason(error: OSError) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer within {_TIMEOUT_SECONDS} seconds"
+    return authority.reason(error)

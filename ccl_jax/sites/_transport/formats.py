@@ -1,0 +1,122 @@
+"""The formats of message contents.
+
+Both ends of a link construct the same format, so a message carries no shapes or dtypes. The receiver
+takes them from its own format, and therefore never allocates more memory than it expects.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+from ccl_jax.sites._transport import frames, packing
+from ccl_jax.sites._transport.frames import Refused
+
+Buffer = bytes | bytearray
+
+
+class Format(Protocol):
+    """Encodes a message's content, and decodes and validates it."""
+
+    @property
+    def layout(self) -> str:
+        """A description that differs between incompatible formats."""
+
+    def accepts_length(self, length: int) -> bool:
+        """Whether a message may have this many bytes."""
+
+    def encode(self, value: Any) -> bytes:
+        """Returns the bytes of a value."""
+
+    def decode(self, payload: Buffer) -> Any:
+        """Returns the value of a payload of an accepted length. Raises `Refused` if it is invalid."""
+
+
+class Spec(NamedTuple):
+    """The shape and dtype of an array."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    @classmethod
+    def of(cls, array: Any) -> "Spec":
+        """Returns the shape and dtype of an array, or of an abstract array."""
+        return cls(tuple(array.shape), np.dtype(array.dtype))
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the array in bytes."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+@dataclasses.dataclass(frozen=True)
+class Arrays:
+    """A list of arrays.
+
+    Attributes:
+      specs: Their shapes and dtypes.
+      is_compressed: Whether the arrays are outputs of a compressor, which `packing` stores compactly.
+      is_optional: Whether the value may be None, which is sent as an empty message.
+      allows_non_finite: Whether to accept infinities and NaNs. Only simulations do.
+    """
+
+    specs: tuple[Spec, ...]
+    is_compressed: bool = False
+    is_optional: bool = False
+    allows_non_finite: bool = False
+
+    @property
+    def layout(self) -> str:
+        arrays = " ".join(f"{spec.dtype.name}{list(spec.shape)}" for spec in self.specs)
+        return f"packed {arrays}" if self.is_compressed else arrays
+
+    def accepts_length(self, length: int) -> bool:
+        if length == 0 and self.is_optional:
+            return True
+        if self.is_compressed:
+            return length <= sum(packing.max_bytes(spec.nbytes) for spec in self.specs)
+        return length == sum(spec.nbytes for spec in self.specs)
+
+    def encode(self, value: Sequence[np.ndarray] | None) -> bytes:
+        if value is None:
+            return b""
+        if self.is_compressed:
+            return b"".join(packing.pack(np.ravel(array)) for array in value)
+        return b"".join(np.ravel(array).view(np.uint8).data for array in value)
+
+    def decode(self, payload: Buffer) -> list[np.ndarray] | None:
+        if not payload and self.is_optional:
+            return None
+        reader = packing.Reader(payload)
+        read = reader.unpack if self.is_compressed else reader.array
+        arrays = [read(math.prod(shape), dtype).reshape(shape) for shape, dtype in self.specs]
+        reader.check_end()
+        if not self.allows_non_finite and not all(np.isfinite(x).all() for x in arrays):
+            raise Refused("a non-finite value")
+        return arrays
+
+
+@dataclasses.dataclass(frozen=True)
+class Json:
+    """A JSON value of at most `max_bytes`, for which `is_valid` returns True."""
+
+    is_valid: Callable[[Any], bool]
+    max_bytes: int = 16 << 20
+
+    @property
+    def layout(self) -> str:
+        return "json"
+
+    def accepts_length(self, length: int) -> bool:
+        return length <= self.max_bytes
+
+    def encode(self, value: Any) -> bytes:
+        return frames.encode_json(value)
+
+    def decode(self, payload: Buffer) -> Any:
+        value = frames.decode_json(payload)
+        if not self.is_valid(value):
+            raise Refused("JSON with an unexpected structure")
+        return value

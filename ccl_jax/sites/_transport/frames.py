@@ -1,0 +1,156 @@
+"""Frames, the units that are sent on a connection, and their validation.
+
+The first byte of a frame is its kind. A control frame continues with a JSON object. A data frame
+continues with a fixed header and one chunk of a message. Nothing that a peer sends is trusted.
+"""
+
+import enum
+import json
+import struct
+import zlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+CHUNK_BYTES = 1 << 20
+
+# Kind, step, slot, checksum of the name, checksum of the shapes and dtypes, length, offset.
+_HEADER = struct.Struct("<BqiIIQQ")
+
+
+class Refused(Exception):
+    """A peer has sent something invalid. The message is a noun phrase, such as "an empty frame"."""
+
+
+class Kind(enum.IntEnum):
+    """The kinds of frames. `session` describes when each is sent."""
+
+    DATA = 0
+    HELLO = 1
+    ROSTER = 2
+    READY = 3
+    SAVED = 4
+    REFUSE = 5
+    BYE = 6
+
+
+# The fields of control frames and their types.
+_FIELDS: dict[Kind, dict[str, type]] = {
+    Kind.HELLO: {"instance": str, "uptime_ms": int, "is_check": bool, "settings": dict},
+    Kind.ROSTER: {"entries": dict, "is_final": bool},
+    Kind.READY: {"step": int, "slot": int, "run": dict},
+    Kind.SAVED: {"step": int},
+    Kind.REFUSE: {"reason": str, "is_duplicate": bool},
+    Kind.BYE: {"signal": int},
+}
+
+
+class Key(NamedTuple):
+    """The position of a message: its training step, and its number within that step."""
+
+    step: int
+    slot: int
+
+
+class Label(NamedTuple):
+    """Checksums of a message's name, and of the shapes and dtypes of its content."""
+
+    name: int
+    layout: int
+
+    @classmethod
+    def of(cls, name: str, layout: str) -> "Label":
+        """Computes the checksums."""
+        return cls(zlib.crc32(name.encode()), zlib.crc32(layout.encode()))
+
+
+class Message(NamedTuple):
+    """A complete message to one neighbour."""
+
+    key: Key
+    label: Label
+    payload: bytes
+
+
+class Chunk(NamedTuple):
+    """A part of a message, which has `length` bytes in total."""
+
+    key: Key
+    label: Label
+    length: int
+    offset: int
+    data: memoryview
+
+
+class Control(NamedTuple):
+    """A control frame, whose fields have the expected names and types."""
+
+    kind: Kind
+    fields: dict[str, Any]
+
+
+def encode_control(kind: Kind, **fields: Any) -> bytes:
+    """Returns a control frame."""
+    return bytes([kind]) + encode_json(fields)
+
+
+def encode_message(message: Message) -> Iterator[bytes]:
+    """Yields the data frames of a message; an empty message has one."""
+    payload = memoryview(message.payload)
+    for offset in range(0, max(1, len(payload)), CHUNK_BYTES):
+        header = _HEADER.pack(Kind.DATA, *message.key, *message.label, len(payload), offset)
+        yield header + payload[offset : offset + CHUNK_BYTES]
+
+
+def decode(frame: bytes) -> Chunk | Control:
+    """Decodes a frame. Raises `Refused` if it is malformed."""
+    if not frame:
+        raise Refused("an empty frame")
+    if frame[0] == Kind.DATA:
+        return _decode_chunk(frame)
+    if frame[0] not in _FIELDS:
+        raise Refused(f"a frame of the unknown kind {frame[0]}")
+    kind = Kind(frame[0])
+    fields = decode_json(frame[1:])
+    if not has_fields(fields, _FIELDS[kind]):
+        raise Refused(f"a {kind.name} frame with unexpected fields")
+    return Control(kind, fields)
+
+
+def has_fields(value: Any, types: dict[str, type]) -> bool:
+    """Whether `value` is a dictionary with exactly these keys, and values of exactly these types."""
+    return isinstance(value, dict) and {key: type(x) for key, x in value.items()} == types
+
+
+def encode_json(value: Any) -> bytes:
+    """Encodes a value without non-finite numbers."""
+    return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
+
+
+def decode_json(data: bytes | bytearray) -> Any:
+    """Decodes JSON. Raises `Refused` if it is malformed or contains a non-finite number."""
+
+    def finite(text: str) -> float:
+        if not abs(number := float(text)) < float("inf"):
+            raise Refused("a non-finite value")
+        return number
+
+    try:
+        return json.loads(data, parse_float=finite, parse_constant=finite)
+    except (ValueError, RecursionError):
+        raise Refused("malformed JSON") from None
+
+
+def printable(text: str, limit: int = 1000) -> str:
+    """Shortens a peer's text and removes control characters, so that it is safe for a terminal."""
+    return "".join(letter if letter.isprintable() else " " for letter in text[:limit])
+
+
+def _decode_chunk(frame: bytes) -> Chunk:
+    if len(frame) < _HEADER.size:
+        raise Refused("a truncated header")
+    _, step, slot, name, layout, length, offset = _HEADER.unpack_from(frame)
+    data = memoryview(frame)[_HEADER.size :]
+    is_inside = offset % CHUNK_BYTES == 0 and offset < max(1, length)
+    if not is_inside or len(data) != min(CHUNK_BYTES, length - offset):
+        raise Refused("a chunk that does not fit its message")
+    return Chunk(Key(step, slot), Label(name, layout), length, offset, data)

@@ -1,0 +1,202 @@
+"""One site's gRPC server and clients, which keep a connection to each neighbour.
+
+Each edge has one bidirectional stream of raw frames, protected by mutual TLS. There is no code path
+without TLS. Of two neighbours, the one that comes first in the site file dials, unless the other one has
+no address.
+"""
+
+import concurrent.futures
+import contextlib
+import ipaddress
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Self
+
+# gRPC would print a line for every failed handshake. `diagnosis` explains failures instead.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
+import grpc
+
+from ccl_jax.sites._transport import identity, site_file
+from ccl_jax.sites._transport.frames import Kind
+from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.session import Process, Session
+from ccl_jax.sites._transport.site_file import Entry
+
+_SERVICE, _METHOD = "ccl_jax.Sites1", "Link"
+
+_REDIAL_SECONDS = 1.0
+
+_OPTIONS = (
+    # Pings detect a dead connection within 30 seconds, and keep firewalls from closing an idle one.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 20_000),
+    ("grpc.http2.ping_timeout_ms", 20_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+    # Without this, a second process could listen on the same port.
+    ("grpc.so_reuseport", 0),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.enable_retries", 0),
+    ("grpc.service_config_disable_resolution", 1),
+    # Each attempt opens a new connection, instead of sharing the backoff of the failed one.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.ssl_target_name_override", identity.TLS_NAME),
+)
+
+
+def dials(entries: Sequence[Entry], site: int, neighbor: int) -> bool:
+    """Whether `site` opens the connection to `neighbor`."""
+    if entries[neighbor].address is None:
+        return False
+    return site < neighbor or entries[site].address is None
+
+
+class Node(contextlib.AbstractContextManager["Node"]):
+    """Listens and dials while the context is open.
+
+    Args:
+      entries: All sites.
+      site: The number of this site.
+      key: Its private key in PEM format.
+      process: Its state, with a link for each neighbour.
+      listen: The HOST:PORT to listen on. The default is the port of its address, on all interfaces.
+
+    Raises:
+      ValueError: If neither end of an edge has an address, or if the port is in use.
+    """
+
+    def __init__(
+        self,
+        entries: Sequence[Entry],
+        site: int,
+        key: bytes,
+        process: Process,
+        listen: str | None = None,
+    ) -> None:
+        self.entries, self.site, self.key, self.process = entries, site, key, process
+        self._listen = listen
+        self._server: grpc.Server | None = None
+        self._is_closing = threading.Event()
+        self._sessions: set[Session] = set()
+        self._channels: set[grpc.Channel] = set()
+        for neighbor in process.links:
+            if entries[site].address is None and entries[neighbor].address is None:
+                raise ValueError(
+                    f"The neighbours {entries[site].name} and {entries[neighbor].name} both have no "
+                    "address, so neither can connect to the other. Add an address for one of them to "
+                    "the site file, or change the graph."
+                )
+
+    def __enter__(self) -> Self:
+        if self.entries[self.site].address is not None:
+            self._server = self._serve()
+        for neighbor in self.process.links:
+            if dials(self.entries, self.site, neighbor):
+                threading.Thread(target=self._keep_dialing, args=(neighbor,), daemon=True).start()
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        self._is_closing.set()
+        sessions = list(self._sessions)
+        for session in sessions:
+            if error is not None and session in self.process.connections():
+                session.send(Kind.BYE, signal=getattr(error, "signal", 0))
+            session.end()
+        deadline = time.monotonic() + 3  # For the last control frames.
+        for session in sessions:
+            session.closed.wait(max(0.0, deadline - time.monotonic()))
+        for channel in list(self._channels):
+            channel.close()
+        if self._server is not None:
+            self._server.stop(grace=1).wait()
+
+    def dial(self, entry: Entry, link: Link, timeout_seconds: float | None = None) -> Session:
+        """Opens one connection to a site, and returns its session when it has ended or failed."""
+        credentials = grpc.ssl_channel_credentials(
+            root_certificates=identity.to_pem(entry.certificate),
+            private_key=self.key,
+            certificate_chain=identity.to_pem(self.entries[self.site].certificate),
+        )
+        session = self._new_session(link)
+        with grpc.secure_channel(f"dns:///{entry.address}", credentials, _OPTIONS) as channel:
+            self._channels.add(channel)
+            call = channel.stream_stream(f"/{_SERVICE}/{_METHOD}")
+            with contextlib.suppress(ValueError):  # The channel was closed by `__exit__`.
+                self._read(session, call(session.outgoing(), timeout=timeout_seconds))
+            self._channels.discard(channel)
+        return session
+
+    def _keep_dialing(self, neighbor: int) -> None:
+        while not self._is_closing.is_set():
+            self.dial(self.entries[neighbor], self.process.links[neighbor])
+            self._is_closing.wait(_REDIAL_SECONDS)
+
+    def _serve(self) -> grpc.Server:
+        own = self.entries[self.site]
+        # A site accepts its own certificate, so that a check can find a second process with its name.
+        trusted = [own, *(self.entries[neighbor] for neighbor in self.process.links)]
+        credentials = grpc.ssl_server_credentials(
+            [(self.key, identity.to_pem(own.certificate))],
+            root_certificates=b"".join(identity.to_pem(entry.certificate) for entry in trusted),
+            require_client_auth=True,
+        )
+        methods = {_METHOD: grpc.stream_stream_rpc_method_handler(self._accept)}
+        streams = 4 * len(trusted)  # Dead connections may linger next to new ones.
+        server = grpc.server(
+            concurrent.futures.ThreadPoolExecutor(streams),
+            [grpc.method_handlers_generic_handler(_SERVICE, methods)],
+            options=_OPTIONS,
+            maximum_concurrent_rpcs=streams,
+        )
+        address = self._listen or _listening_address(own.address or "")
+        try:
+            server.add_secure_port(address, credentials)
+        except RuntimeError:
+            raise ValueError(
+                f"{own.name} cannot listen on {address}. If this site was started twice, stop the other "
+                "process. Otherwise free the port, or pass another local address as --listen."
+            ) from None
+        server.start()
+        return server
+
+    def _accept(self, frames: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        (pem,) = context.auth_context()["x509_pem_cert"]
+        certificates = [entry.certificate for entry in self.entries]
+        caller = certificates.index(identity.from_pem(pem.decode()))
+        link = (
+            Link(self.entries[caller].name) if caller == self.site else self.process.links[caller]
+        )
+        session = self._new_session(link)
+        if not context.add_callback(session.close):
+            session.close()
+        threading.Thread(target=self._read, args=(session, frames), daemon=True).start()
+        yield from session.outgoing()
+
+    def _new_session(self, link: Link) -> Session:
+        session = Session(self.process, link)
+        self._sessions.add(session)
+        if self._is_closing.is_set():
+            session.end()
+        return session
+
+    def _read(self, session: Session, frames: Iterable[bytes]) -> None:
+        try:
+            with contextlib.suppress(grpc.RpcError):
+                for frame in frames:
+                    session.handle(frame)
+        finally:
+            session.close()
+            self._sessions.discard(session)
+
+
+def _listening_address(address: str) -> str:
+    """All interfaces, because a public address often belongs to a router; only loopback is kept."""
+    host, port = site_file.split_address(address)
+    with contextlib.suppress(ValueError):
+        if host == "localhost" or ipaddress.ip_address(host).is_loopback:
+            return address
+    return f"[::]:{port}" if socket.has_dualstack_ipv6() else f"0.0.0.0:{port}"

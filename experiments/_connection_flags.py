@@ -1,0 +1,145 @@
+"""The flags of experiments.site that connect a real site to the others."""
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from absl import flags
+
+from ccl_jax.runs.config import Config
+from ccl_jax.sites import _joining
+from ccl_jax.sites._joining import Connection
+from ccl_jax.sites._transport import site_file
+from ccl_jax.sites._transport.site_file import SiteFile
+
+_TEXTS = {
+    "sites": "site file with the names, addresses and certificates of all sites, and the graph",
+    "name": "name of this site in the site file",
+    "key": "private key of this site; default: NAME.key, next to the site file or in the current folder",
+    "listen": "local HOST:PORT to listen on; default: the port of this site's address",
+    "certificates": "with --coordinator: folder with cert.pem, key.pem and ca.pem, which authenticate "
+    "the sites",
+}
+_PATHS = ("sites", "key", "certificates")
+
+# The settings of a Config that connect sites without a site file.
+_COORDINATOR = ("coordinator", "num_processes", "process_id")
+
+
+def define(values: flags.FlagValues) -> None:
+    """Adds the flags."""
+    for name, text in _TEXTS.items():
+        flags.DEFINE_string(name, None, text, flag_values=values)
+    text = "test the connections to the neighbours and compare the settings, without training"
+    flags.DEFINE_bool("check", False, text, flag_values=values)
+    text = "seconds to wait for a disconnected neighbour before continuing without it"
+    flags.DEFINE_float("patience", _joining.PATIENCE_SECONDS, text, flag_values=values)
+    text = "with --coordinator: allow a public address without --certificates"
+    flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
+
+
+def explain_coordinator(values: flags.FlagValues) -> None:
+    """Replaces the help of settings that mean something else in a cluster."""
+    values[
+        "coordinator"
+    ].help = "HOST:PORT of site 0, through which sites without --sites find each other"
+    values["join_seconds"].help = "seconds to wait for all sites to connect to --coordinator"
+
+
+def given(values: flags.FlagValues) -> dict[str, Any]:
+    """Returns the flags that were passed."""
+    names = (*_TEXTS, "check", "patience", "unencrypted")
+    passed: dict[str, Any] = {name: values[name].value for name in names if values[name].present}
+    if math.isnan(patience := passed.get("patience", 0)) or patience < 0:
+        raise ValueError(f"--patience must be at least 0 seconds, got {patience:g}.")
+    if "listen" in passed:
+        site_file.split_address(passed["listen"])
+    return passed
+
+
+def run_directory(settings: Mapping[str, Any], connecting: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns `workdir` and `resume` for a site, so that repeating its command continues the run."""
+    if "name" not in connecting and "workdir" not in settings:
+        return {}
+    workdir = Path(settings.get("workdir") or Path("runs") / connecting["name"])
+    has_run = (workdir / "config.json").exists()
+    return {"workdir": str(workdir), "resume": has_run and settings.get("resume", True)}
+
+
+def with_saved(
+    workdir: Path, settings: Mapping[str, Any], connecting: Mapping[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Adds the saved flags of a resumed site, unless it is now connected in the other way."""
+    saved = _joining.saved_flags(workdir)
+    has_switched = "coordinator" in settings if "sites" in saved else "sites" in connecting
+    if has_switched:
+        saved = {}
+    saved_settings = {name: saved.pop(name) for name in _COORDINATOR if name in saved}
+    return saved_settings | dict(settings), saved | dict(connecting)
+
+
+def read_site_file(settings: Mapping[str, Any], connecting: Mapping[str, Any]) -> SiteFile | None:
+    """Reads the file of --sites, if there is one, and checks that the other flags fit."""
+    if "sites" not in connecting:
+        for name in sorted(connecting.keys() & {"name", "key", "listen", "check"}):
+            raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
+        return None
+    for name in sorted({*settings, *connecting} & {*_COORDINATOR, "certificates", "unencrypted"}):
+        raise ValueError(f"--{name} cannot be combined with --sites. Remove --{name}.")
+    file = site_file.read(Path(connecting["sites"]))
+    topology = file.topology or settings.get("topology", "")
+    if settings.get("topology", topology) != topology:
+        raise ValueError(
+            f"The site file specifies the graph {topology}, but this run uses {settings['topology']}. "
+            "Remove --topology, or restore the graph with which the run was started."
+        )
+    if (file.topology or "").startswith("edges:") and settings.get("agents", 1) > 1:
+        raise ValueError(
+            "The edges of a site file require one agent per site. Remove --agents, or name a topology "
+            "in the site file."
+        )
+    return file
+
+
+def connection(file: SiteFile, config: Config, connecting: Mapping[str, Any]) -> Connection:
+    """Returns the connection of the site that --name selects."""
+    if "name" not in connecting:
+        names = ", ".join(entry.name for entry in file.entries)
+        raise ValueError(f"--name is required with --sites. Pass this site's name, one of {names}.")
+    default = Path(f"{connecting['name']}.key")
+    if (beside := Path(connecting["sites"]).parent / default).exists():
+        default = beside
+    connecting = {"key": str(default), **connecting}
+    found = _joining.from_site_file(
+        file, connecting["name"], Path(connecting["key"]), config.agents
+    )
+    return with_options(found, config, connecting)
+
+
+def with_options(found: Connection, config: Config, connecting: Mapping[str, Any]) -> Connection:
+    """Adds --listen and --patience to a connection, and the flags to save for --resume."""
+    saved = {name: value for name, value in connecting.items() if name != "check"}
+    saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
+    if config.coordinator:
+        saved |= {name: getattr(config, name) for name in _COORDINATOR}
+    patience = connecting.get("patience", _joining.PATIENCE_SECONDS)
+    return dataclasses.replace(
+        found, flags=saved, listen=connecting.get("listen"), patience_seconds=patience
+    )
+
+
+def require_coordinator(config: Config) -> None:
+    """Raises ValueError for a real site that has neither --sites nor --coordinator."""
+    if config.coordinator is not None:
+        return
+    if config.resume:
+        raise ValueError(
+            "The run directory does not record how this site was connected. Pass --sites and --name "
+            "again, or --coordinator, --num_processes, --process_id and any --certificates."
+        )
+    raise ValueError(
+        "--sites is required. Pass the site file (see docs/sites.md) with --name at every site, or "
+        "pass --simulate=DIR to train on one machine."
+    )

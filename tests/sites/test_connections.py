@@ -1,0 +1,233 @@
+"""Nodes on 127.0.0.1: authentication, reconnection, and the diagnosis of failures."""
+
+import concurrent.futures
+import contextlib
+import time
+
+import grpc
+import networkx as nx
+import numpy as np
+import pytest
+
+from ccl_jax.sites._neighbors import Neighbors
+from ccl_jax.sites._transport import diagnosis, identity, session
+from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.roster import Roster
+from ccl_jax.sites._transport.session import Process
+from ccl_jax.sites._transport.site_file import Entry
+from tests.support.real_sites import Proxy, free_addresses
+
+
+class Sites:
+    """The keys and entries of the sites a, b, ... on a chain."""
+
+    def __init__(self, count=2):
+        names = "abcdefgh"[:count]
+        self.keys, certificates = zip(*(identity.create(name, 1) for name in names), strict=True)
+        self.entries = list(map(Entry, names, free_addresses(count), certificates))
+        self.graph, self.notes = nx.path_graph(count), []
+
+    def changed(self, site, **fields):
+        return [x._replace(**fields) if k == site else x for k, x in enumerate(self.entries)]
+
+    def node(self, site, entries=None, key=None, listen=None, settings=None, is_check=False):
+        links = {other: Link(self.entries[other].name) for other in self.graph[site]}
+        roster = Roster(len(self.entries), lambda entry: True)
+        process = Process(settings or {}, roster, links, self.notes.append, is_check)
+        return Node(entries or self.entries, site, key or self.keys[site], process, listen)
+
+    def neighbors(self, node, patience=60):
+        neighbors = Neighbors(node, self.graph, patience, False, self.notes.append)
+        neighbors.start({})
+        return neighbors
+
+
+def swap(neighbors, step, values):
+    """Sends an array to all neighbours, and returns theirs."""
+    format = Arrays((Spec.of(values),))
+    neighbors.begin_step(step)
+    outgoing = dict.fromkeys(neighbors.edges, (format, [values]))
+    received = neighbors.swap("x", outgoing, dict.fromkeys(neighbors.edges, format))
+    return {edge[1]: arrays[0] for edge, arrays in received.items()}
+
+
+def in_threads(*functions):
+    with concurrent.futures.ThreadPoolExecutor(len(functions)) as pool:
+        futures = [pool.submit(function) for function in functions]
+        return [future.result() for future in futures]
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_dropped_connections_lose_nothing_and_the_cable_shows_no_content():
+    sites, secret = Sites(), np.frombuffer(b"patient record 1" * 200, np.uint8)
+    with Proxy(sites.entries[1].address) as proxy:
+        entries = sites.changed(1, address=proxy.address)
+        first, second = (
+            sites.node(0, entries),
+            sites.node(1, entries, listen=sites.entries[1].address),
+        )
+
+        def talk(node):
+            neighbors = sites.neighbors(node)
+            for step in range(40):
+                if node is first and step in (10, 25):
+                    proxy.drop_connections()
+                (values,) = swap(neighbors, step, np.append(secret, np.uint8(step))).values()
+                assert values[-1] == step
+            return neighbors.record.missed
+
+        with first, second:
+            assert in_threads(lambda: talk(first), lambda: talk(second)) == [{}, {}]
+    assert len(proxy.recorded) > 80 * len(secret)
+    assert b"patient record" not in proxy.recorded
+
+
+def test_a_site_that_only_dials_out_forwards_the_roster():
+    sites = Sites(3)
+    nodes = [sites.node(site, sites.changed(1, address=None)) for site in range(3)]
+    with nodes[2], nodes[0], nodes[1]:
+        agree = [lambda n=n: sites.neighbors(n).agree(f"of {n.site}", None) for n in nodes]
+        assert in_threads(*agree) == [["of 0", "of 1", "of 2"]] * 3
+
+
+def test_neighbours_without_any_address_are_refused():
+    sites = Sites()
+    with pytest.raises(ValueError, match="a and b both have no address"):
+        sites.node(0, [entry._replace(address=None) for entry in sites.entries])
+
+
+def test_only_neighbours_with_their_certificates_are_answered():
+    sites = Sites(3)
+    server, options = sites.entries[2], [("grpc.ssl_target_name_override", identity.TLS_NAME)]
+    root = identity.to_pem(server.certificate)
+
+    def first_frame(channel):
+        with channel, contextlib.suppress(grpc.RpcError):
+            return next(channel.stream_stream("/ccl_jax.Sites1/Link")(iter([]), timeout=10))
+
+    def with_tls(key=None, certificate=None):
+        chain = certificate and identity.to_pem(certificate)
+        credentials = grpc.ssl_channel_credentials(root, key, chain)
+        return first_frame(grpc.secure_channel(server.address, credentials, options))
+
+    with sites.node(2):
+        assert b"settings" in with_tls(sites.keys[1], sites.entries[1].certificate)
+        assert first_frame(grpc.insecure_channel(server.address)) is None
+        assert with_tls() is None
+        assert with_tls(*identity.create("b", 1)) is None  # The right name with another key.
+        assert with_tls(sites.keys[0], sites.entries[0].certificate) is None  # Not a neighbour.
+
+
+def check(node, seconds=0.3):
+    with node:
+        return diagnosis.check(node, seconds)
+
+
+def test_checks_at_all_sites_pass():
+    sites = Sites()
+    checks = [lambda k=k: check(sites.node(k, is_check=True), 20) for k in range(2)]
+    assert in_threads(*checks) == [{"a": None, "b": None}] * 2
+
+
+def test_a_check_names_an_unreachable_site():
+    sites = Sites()
+    assert "b is unreachable at 127.0.0.1" in check(sites.node(0, is_check=True))["b"]
+    assert "a has not connected to 127.0.0.1" in check(sites.node(1, is_check=True))["a"]
+
+
+def test_a_check_names_a_wrong_certificate_at_both_ends():
+    sites = Sites()
+    key, certificate = identity.create("b", 1)
+    renewed = sites.changed(1, certificate=certificate)
+    with sites.node(1, renewed, key):
+        assert "presents the wrong certificate" in check(sites.node(0, is_check=True))["b"]
+    with sites.node(0):
+        problem = check(sites.node(1, renewed, key, is_check=True))["a"]
+    assert problem.startswith("a rejects the certificate of b")
+
+
+def test_an_expired_certificate_is_refused_and_named():
+    sites = Sites()
+    key, certificate = identity.create("b", -1)
+    entries = sites.changed(1, certificate=certificate)
+    with sites.node(1, entries, key):
+        assert (
+            "The certificate of b expired on" in check(sites.node(0, entries, is_check=True))["b"]
+        )
+
+
+def test_a_check_names_different_settings_and_does_not_disturb_the_other_site():
+    sites = Sites()
+    with sites.node(1, settings={"lr": 0.1, "epochs": 3}) as running:
+        problem = check(sites.node(0, settings={"lr": 0.2}, is_check=True), 20)["b"]
+        assert running.process.failure is None and not running.process.connections()
+    assert problem.startswith("This site differs from b: lr is 0.2 here and 0.1 there.")
+
+
+def test_of_two_sites_with_different_settings_the_later_one_exits():
+    sites = Sites()
+    with sites.node(1, settings={"lr": 0.1}) as earlier:
+        time.sleep(0.1)
+        with sites.node(0, settings={"lr": 0.2}) as later:
+            with pytest.raises(ValueError, match=r"differs from b: lr is 0.2 here"):
+                sites.neighbors(later).agree("entry", None)
+            wait_until(lambda: sites.notes)
+        assert earlier.process.failure is None
+    assert sites.notes[0].startswith("warning: This site differs from a")
+
+
+def test_a_site_that_is_started_twice_is_named(monkeypatch):
+    monkeypatch.setattr(session, "_DUPLICATE_SECONDS", 0)
+    sites = Sites()
+    with sites.node(1), sites.node(0) as first:
+        wait_until(first.process.connections)
+        connection = first.process.links[1].connection
+        with pytest.raises(ValueError, match=r"a cannot listen on .* started twice"):
+            check(sites.node(0, is_check=True))
+        # As if on another machine.
+        (elsewhere,) = free_addresses(1)
+        problems = check(sites.node(0, listen=elsewhere, is_check=True), 20)
+        assert all("This site was started twice" in problem for problem in problems.values())
+        with sites.node(0, listen=elsewhere) as second, pytest.raises(ValueError, match="twice"):
+            sites.neighbors(second).agree("entry", None)
+        assert first.process.links[1].connection is connection
+
+
+@pytest.mark.parametrize("tolerates_loss", [False, True])
+def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
+    sites = Sites()
+    with sites.node(0) as honest, sites.node(1) as faulty:
+        receiver, sender = sites.neighbors(honest), sites.neighbors(faulty)
+        receiver.tolerates_loss = tolerates_loss
+        nan = np.full(3, np.nan, np.float32)
+        sender.begin_step(0)
+        sender.swap("x", {(1, 0): (Arrays((Spec.of(nan),)), [nan])}, {})
+        expected = "b sent a non-finite value in 'x' at step 1"
+        if tolerates_loss:
+            assert swap(receiver, 0, np.zeros_like(nan)) == {}
+            assert expected in sites.notes[0] and receiver.record.missed == {"1": [[1, 1]]}
+        else:
+            with pytest.raises(ConnectionError, match=expected):
+                swap(receiver, 0, np.zeros_like(nan))
+        wait_until(lambda: faulty.process.failure)
+        assert "This site sent a non-finite value" in str(faulty.process.failure)
+
+
+@pytest.mark.parametrize("megabytes", [10, pytest.param(500, marks=pytest.mark.slow)])
+def test_large_messages_arrive(megabytes):
+    sites = Sites()
+    values = np.arange(megabytes * 250_000, dtype=np.int32)
+    with sites.node(0) as first, sites.node(1) as second:
+        one, other = in_threads(
+            lambda: swap(sites.neighbors(first), 0, values),
+            lambda: swap(sites.neighbors(second), 0, -values),
+        )
+    assert (one[1] == -values).all() and (other[0] == values).all()

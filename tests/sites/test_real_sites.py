@@ -1,0 +1,214 @@
+"""Real sites on 127.0.0.1: they equal the simulation, and they survive the loss of a site."""
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._neighbors import Neighbors
+from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport.session import Session
+from experiments import predict
+from tests.support import digits_of_sites, real_sites
+from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
+from tests.support.real_sites import Processes, flags_of
+
+CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
+COMPRESSED = ("--algorithm=choco-sgd", "--compression=top-k:0.3", "--gossip_rate=0.3")
+FINE_TUNED = (*CCL, "--train=last:1", "--model=hub:NETWORK")
+RUNS = {
+    "ccl": CCL,
+    "dpa": ("--algorithm=dpa", *CCL),
+    "relaysgd": ("--algorithm=relaysgd", "--topology=chain", *CCL),
+    "compressed": COMPRESSED,
+    "fine-tuned": FINE_TUNED,
+    "two agents and a merge": (*FINE_TUNED, "--agents=2", "--final_merge"),
+    "all-reduce": ("--algorithm=all-reduce", "--class_weights=balanced"),
+}
+
+
+def with_network(flags, folder):
+    if "--model=hub:NETWORK" not in flags:
+        return flags
+    network = digits_of_sites.save_network(folder / "network", seed=1)
+    return [flag.replace("hub:NETWORK", network) for flag in flags]
+
+
+def summary_of(folder):
+    return RunDirectory(folder).summary()
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("flags", RUNS.values(), ids=RUNS)
+@pytest.mark.parametrize("names", ["abcd", "abcde"])
+def test_real_sites_equal_the_simulation(names, flags, digits, tmp_path):
+    data, flags = digits(names), [*with_network(flags, tmp_path), "--epochs=2", "--eval_every=1"]
+    assert simulate(data, tmp_path / "simulated", *flags) == 0
+    real_sites.write_site_file(tmp_path, names)
+    real_sites.run_in_threads([[*COMMON, *flags, *flags_of(x, data, tmp_path)] for x in names])
+    assert_same_run(tmp_path / "simulated", tmp_path, names)
+    assert all(summary_of(tmp_path / name)["complete"] for name in names)
+
+
+@pytest.mark.slow
+def test_a_finished_run_is_extended_from_its_directories_alone(digits, tmp_path, capsys):
+    data, flags = digits("abc"), [*COMPRESSED, "--schedule=constant"]
+    real_sites.write_site_file(tmp_path, "abc", graph='edges = [["c", "a"], ["b", "a"]]')
+    first = [[*COMMON, *flags, "--epochs=1", *flags_of(x, data, tmp_path)] for x in "abc"]
+    real_sites.run_in_threads(first)
+    real_sites.run_in_threads(
+        [[f"--workdir={tmp_path / x}", "--resume", "--epochs=2"] for x in "abc"]
+    )
+    flags += ["--epochs=2", f"--sites={tmp_path / 'sites.toml'}"]
+    assert simulate(data, tmp_path / "simulated", *flags) == 0
+    assert summary_of(tmp_path / "a")["topology"].startswith("edges")
+    assert_same_run(tmp_path / "simulated", tmp_path, "abc")
+    assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0
+
+
+def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypatch):
+    """Records the frames as they are handed to gRPC, with the settings that send the most."""
+    sent, names = [], {}
+    outgoing, send = Session.outgoing, Neighbors.send
+
+    def record_frames(self):
+        for frame in outgoing(self):
+            sent.append(frames.decode(frame))
+            yield frame
+
+    def record_names(self, name, *arguments):
+        names[frames.Label.of(name, "").name] = name
+        return send(self, name, *arguments)
+
+    monkeypatch.setattr(Session, "outgoing", record_frames)
+    monkeypatch.setattr(Neighbors, "send", record_names)
+    data = digits("ab")
+    real_sites.write_site_file(tmp_path, "ab")
+    flags = [*COMMON, *with_network(FINE_TUNED, tmp_path), "--epochs=1", "--final_merge"]
+    real_sites.run_in_threads([[*flags, *flags_of(x, data, tmp_path)] for x in "ab"])
+
+    found = {names[x.label.name] if isinstance(x, frames.Chunk) else x.kind.name for x in sent}
+    page = (Path(__file__).parents[2] / "docs/sites.md").read_text()
+    section = page.partition("## What a site sends")[2].partition("\n## ")[0]
+    first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
+    only_otherwise = {"batch statistics", "mean of all agents", "rejoin", "REFUSE", "BYE"}
+    assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
+    rosters = [x.fields["entries"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
+    assert rosters[-1]["0"][1]["facts"] == {
+        "classes": ["digit 0", "digit 1", "digit 2"],
+        "images": 40,
+        "tests": 10,
+        "agents": 1,
+        "class_counts": [],
+    }
+    # Paths are not sent, and neither are training losses or gradient norms.
+    texts = [str(x.fields) for x in sent if isinstance(x, frames.Control)]
+    assert not [text for text in texts if str(tmp_path.parent) in text]
+    (report, *_) = [x for x in sent if names.get(getattr(x, "label", [0])[0]) == "final report"]
+    (content,) = frames.decode_json(bytes(report.data)).values()
+    assert content == {"absences": {"missed": {}, "skipped": []}, "scores": {}}
+
+
+def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
+    data = digits("abc")
+    real_sites.write_site_file(tmp_path, "abc")
+    flags = {
+        x: [*COMMON, *CCL, "--patience=0.5", "--epochs=16", *flags_of(x, data, tmp_path)]
+        for x in "abc"
+    }
+    hold = tmp_path / "hold"
+    with Processes(tmp_path) as sites:
+        # The other sites would finish before a new process has imported JAX.
+        sites.start("b", [*flags["b"], f"--slow_while={hold}"])
+        for name in "ac":
+            sites.start(name, flags[name])
+        sites.wait_until(lambda: sites.step("a") >= 50)
+        sites.kill("a")
+        sites.wait_until(lambda: sites.step("b") >= 150)
+        hold.write_text("0.5")
+        shutil.rmtree(tmp_path / "a")
+        sites.start("a", flags["a"])
+        sites.wait_until(lambda: "Rejoining" in sites.log("a"))
+        hold.unlink()
+        sites.wait()
+        summaries = [summary_of(tmp_path / name) for name in "abc"]
+        ((first, last),) = summaries[0]["absent_sites"]["site 0 (a)"]
+        assert 50 < first < 150 <= last < 400
+        for name, summary in zip("abc", summaries, strict=True):
+            assert not summary["complete"] and summary["sites_without_result"] == []
+            assert summary["absent_sites"] == {"site 0 (a)": [[first, last]]}
+            assert summary["local_accuracy_site_0"] >= 0.9
+            assert f"site 0 (a) was absent for {last - first + 1} steps" in sites.log(name)
+            assert "INCOMPLETE RUN" in sites.log(name) and "Traceback" not in sites.log(name)
+
+
+@pytest.mark.slow
+def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path):
+    data = digits("abcd")
+    real_sites.write_site_file(tmp_path, "abcd")
+    with Processes(tmp_path) as sites:
+        for name in "abcd":
+            flags = [*COMMON, *CCL, "--patience=0.5", "--final_merge"]
+            sites.start(name, [*flags, *flags_of(name, data, tmp_path)])
+        sites.wait_until(lambda: sites.step("a") >= 50)
+        sites.kill("a")
+        del sites.running["a"]
+        sites.wait()
+    summaries = [summary_of(tmp_path / name) for name in "bcd"]
+    for summary in summaries:
+        assert summary["sites_without_result"] == ["site 0 (a)"]
+        assert summary["absent_sites"]["site 0 (a)"][0][1] == 400
+        assert "local_accuracy_site_0" not in summary and summary["consensus_distance"] < 1e-6
+        assert summary["consensus_loss"] == summaries[0]["consensus_loss"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags", [CCL, (*COMPRESSED, "--patience=0"), ("--algorithm=dsgt", "--patience=0")], ids=str
+)
+def test_restarts_within_the_patience_or_of_waiting_methods_lose_nothing(flags, digits, tmp_path):
+    data, flags = digits("abc"), [*flags, "--epochs=24", "--checkpoint_every=3"]
+    real_sites.write_site_file(tmp_path, "abc")
+    with Processes(tmp_path) as sites:
+
+        def start(names):
+            for name in names:
+                sites.start(name, [*COMMON, *flags, *flags_of(name, data, tmp_path)])
+
+        start("abc")
+        # One site; two neighbours at once, of which one is interrupted; and all sites.
+        for step, names in ((100, "a"), (250, "bc"), (400, "abc")):
+            sites.wait_until(lambda step=step: sites.step("a") >= step)
+            if names == "bc":
+                sites.running["c"].terminate()
+                assert sites.running["c"].wait() == 143
+            for name in names:
+                sites.kill(name)
+            start(names)
+        sites.wait()
+    assert simulate(data, tmp_path / "simulated", *[x for x in flags if "patience" not in x]) == 0
+    assert_same_run(tmp_path / "simulated", tmp_path, "abc")
+    assert all(summary_of(tmp_path / name)["complete"] for name in "abc")
+
+
+@pytest.mark.slow
+def test_a_waiting_method_explains_a_lost_directory(digits, tmp_path):
+    data = digits("ab")
+    real_sites.write_site_file(tmp_path, "ab")
+    flags = {x: [*COMMON, *COMPRESSED, "--epochs=1000", *flags_of(x, data, tmp_path)] for x in "ab"}
+    with Processes(tmp_path) as sites:
+        for name in "ab":
+            sites.start(name, flags[name])
+        sites.wait_until(lambda: sites.step("a") >= 100)
+        sites.kill("a")
+        (tmp_path / "a").rename(tmp_path / "backup")
+        sites.start("a", flags["a"])
+        assert sites.running["a"].wait(100) == 1
+        assert "Restore its run directory" in sites.log("a")
+        shutil.rmtree(tmp_path / "a")
+        (tmp_path / "backup").rename(tmp_path / "a")
+        stopped_at = sites.step("b")
+        sites.start("a", flags["a"])
+        sites.wait_until(lambda: sites.step("b") > stopped_at + 50)

@@ -1,0 +1,262 @@
+"""Sites on separate hosts with delay, firewalls and cut cables. The table in docs/sites.md is from here.
+
+These tests need root and a program that creates hosts as network namespaces, with the addresses
+10.77.0.1, 10.77.0.2 and so on. Set CCL_HOSTS to its path, and run `pytest -m slow -n 0 -s` on this file.
+It is called with `up COUNT`, `down`, `run HOST COMMAND...`, `delay HOST MS`, `rate HOST MBITS`,
+`only HOST PORT PEER...`, `cut HOST`, `mend HOST` and `bytes HOST`.
+"""
+
+import contextlib
+import os
+import random
+import string
+import subprocess
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from sklearn.datasets import load_digits
+
+from ccl_jax.data import datasets, partition
+from ccl_jax.runs.directory import RunDirectory
+from tests.support import real_sites
+from tests.support.digits_of_sites import assert_same_run
+from tests.support.real_sites import Processes, flags_of
+
+HOSTS = os.environ.get("CCL_HOSTS")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HOSTS, reason="CCL_HOSTS is not set")]
+
+PORT = 9911
+CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
+DIGITS = ("--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
+FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
+
+
+def hosts(*words):
+    command = [HOSTS, *map(str, words)]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def write_sites(folder, names, images, labels, train_share=0.8):
+    """Divides a dataset among sites with a Dirichlet split."""
+    folder.mkdir()
+    split = partition.dirichlet(labels, len(names), 0.5, seed=0, min_samples=40)
+    for name, held in zip(names, split.indices, strict=True):
+        held = np.random.default_rng(0).permutation(held)
+        train, test = np.split(held, [int(train_share * len(held))])
+        np.savez(
+            folder / f"{name}.npz",
+            train_images=images[train],
+            train_labels=labels[train],
+            test_images=images[test],
+            test_labels=labels[test],
+            class_names=np.arange(10).astype(str),
+        )
+
+
+class Ring(Processes):
+    """Sites on a ring, each behind a firewall that opens one port to its two neighbours."""
+
+    def __init__(self, folder, count, round_trip_ms=0, megabits=None, dials_out=""):
+        super().__init__(folder)
+        self.folder, self.names = folder, string.ascii_lowercase[:count]
+        hosts("up", count)
+        addresses = []
+        for host, name in enumerate(self.names, 1):
+            neighbors = [(host - 2) % count + 1, host % count + 1]
+            hosts("only", host, *([] if name in dials_out else [PORT, *neighbors]))
+            addresses.append(None if name in dials_out else f"10.77.0.{host}:{PORT}")
+            if round_trip_ms:
+                hosts("delay", host, round_trip_ms / 4)
+            if megabits:
+                hosts("rate", host, megabits)
+        real_sites.write_site_file(folder, self.names, addresses)
+
+    def __exit__(self, *_):
+        super().__exit__()
+        hosts("down")
+
+    def use_digits(self):
+        digits = load_digits()
+        images = (digits.images * 15).astype(np.uint8)[..., None]
+        write_sites(self.folder / "data", self.names, images, digits.target)
+
+    def start_sites(self, names, flags):
+        for name in names:
+            own = flags_of(name, self.folder / "data", self.folder)
+            self.start(name, [*flags, *own], [HOSTS, "run", str(self.names.index(name) + 1)])
+
+    def simulate(self, flags):
+        where = [f"--simulate={self.folder / 'data'}", f"--workdir={self.folder / 'simulated'}"]
+        self.start("simulated", [*flags, *where])
+        assert self.running.pop("simulated").wait() == 0
+        return self.summary("simulated")
+
+    def summary(self, name):
+        return RunDirectory(self.folder / name).summary()
+
+    def assert_equal_to_simulation(self, flags):
+        self.simulate(flags)
+        assert_same_run(self.folder / "simulated", self.folder, self.names)
+        assert all(self.summary(name)["complete"] for name in self.names)
+
+    def round_trip_seconds(self):
+        """The shortest time in which the first host connects to its neighbour."""
+        program = (
+            "import socket, time\n"
+            "def once():\n"
+            "    start = time.perf_counter()\n"
+            f"    socket.socket().connect_ex(('10.77.0.2', {PORT}))\n"
+            "    return time.perf_counter() - start\n"
+            "print(min(once() for _ in range(10)))"
+        )
+        return float(hosts("run", 1, "python3", "-c", program))
+
+
+TRAFFIC = {
+    "qg-dsgdm-n": ((), 1.5),
+    "ccl": (CCL, 2.5),
+    "top-k": (("--algorithm=choco-sgd", "--compression=top-k:0.01", "--gossip_rate=0.03"), 1.5),
+    "local steps": (("--local_steps=10",), 1.5),
+}
+
+
+@pytest.mark.parametrize("name", TRAFFIC)
+def test_bytes_and_round_trips(name, tmp_path):
+    flags, most_round_trips = TRAFFIC[name]
+    flags = [*DIGITS, *flags, "--epochs=16"]
+    with Ring(tmp_path, 4, round_trip_ms=45) as ring:
+        ring.use_digits()
+        round_trip = ring.round_trip_seconds()
+        ring.start_sites(ring.names, flags)
+        ring.wait(400)
+        on_cable = np.mean([int(hosts("bytes", host).split()[0]) for host in range(1, 5)])
+        summary, rows = ring.summary("a"), RunDirectory(tmp_path / "a").read_metrics()
+        ring.assert_equal_to_simulation(flags)
+    steps = summary["steps"]
+    reported, on_cable = summary["bytes_sent_per_agent"] / steps, on_cable / steps
+    measured = sum(own["sent"] for own in summary["measured_bytes"].values()) / steps
+    # The first epoch includes waiting for the other sites to compile.
+    seconds = (rows[-1]["seconds_training"] - rows[0]["seconds_training"]) / (
+        steps - rows[0]["step"]
+    )
+    print(
+        f"\n{name}: {steps} steps; bytes per step: reported {reported:,.0f}, measured {measured:,.0f}, "
+        f"on the cable {on_cable:,.0f}; {seconds / round_trip:.2f} round trips of {round_trip:.4f} s"
+    )
+    assert reported <= measured <= on_cable <= 1.15 * reported + 2 * 1000
+    assert seconds <= most_round_trips * round_trip
+
+
+@pytest.mark.parametrize("method", ["continues", "waits"])
+def test_each_site_is_killed_in_turn(method, tmp_path):
+    settings = [*DIGITS, *CCL, "--epochs=100", "--checkpoint_minutes=0.05"]
+    if method == "waits":
+        settings = [*settings, "--epochs=40", "--algorithm=choco-sgd", "--compression=int8"]
+    flags, moments = [*settings, "--patience=2"], random.Random(0)
+    with Ring(tmp_path, 4, round_trip_ms=45, dials_out="c") as ring:
+        ring.use_digits()
+        ring.start_sites(ring.names, flags)
+        for name in ring.names:
+            step = max(map(ring.step, ring.names))
+            ring.wait_until(lambda step=step: min(map(ring.step, ring.names)) > step, 300)
+            time.sleep(moments.uniform(0, 3))
+            ring.kill(name)
+            ring.start_sites(name, flags)
+        ring.wait(600)
+        summaries = [ring.summary(name) for name in ring.names]
+        if method == "waits":
+            ring.assert_equal_to_simulation(settings)
+            return
+        undisturbed = ring.simulate(settings)
+    absent = summaries[0]["absent_sites"]
+    print(f"\n{absent}", summaries[0]["local_accuracy_mean"], undisturbed["local_accuracy_mean"])
+    assert len(absent) == 4 and all(summary["absent_sites"] == absent for summary in summaries)
+    assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
+
+
+@contextlib.contextmanager
+def cut(host):
+    hosts("cut", host)
+    yield
+    hosts("mend", host)
+
+
+@pytest.mark.parametrize("seconds", [20, 50])
+def test_a_short_cut_changes_nothing(seconds, tmp_path):
+    flags = [*DIGITS, *CCL, "--epochs=10"]
+    with Ring(tmp_path, 4, round_trip_ms=45) as ring:
+        ring.use_digits()
+        ring.start_sites(ring.names, flags)
+        ring.wait_until(lambda: ring.step("b"), 300)
+        with cut(2):
+            time.sleep(seconds)
+        ring.wait(300)
+        ring.assert_equal_to_simulation(flags)
+
+
+def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path):
+    settings = [*DIGITS, *CCL, "--epochs=80"]
+    slow = tmp_path / "slow"
+    with Ring(tmp_path, 4, round_trip_ms=45) as ring:
+        ring.use_digits()
+        ring.start_sites(ring.names, [*settings, f"--slow_while={slow}"])
+        ring.wait_until(lambda: ring.step("b"), 300)
+        slow.write_text("0.5")  # Otherwise the others would finish during the cut.
+        with cut(2):
+            time.sleep(600)
+        slow.unlink()
+        ring.wait(600)
+        summaries, undisturbed = [ring.summary(x) for x in ring.names], ring.simulate(settings)
+    absent = summaries[0]["absent_sites"]
+    print(f"\n{absent}", summaries[0]["local_accuracy_mean"], undisturbed["local_accuracy_mean"])
+    ((first, last),) = absent["site 1 (b)"]
+    assert last - first > 500 and last < summaries[0]["steps"]
+    assert all(summary["absent_sites"] == absent for summary in summaries)
+    assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
+
+
+def test_slow_links_and_a_slow_site_change_nothing(tmp_path):
+    flags = [*DIGITS, *CCL, "--epochs=2"]
+    slow = tmp_path / "slow"
+    slow.write_text("4")  # 20 times a step of the other sites, which takes 0.2 s at this rate.
+    with Ring(tmp_path, 4, round_trip_ms=45, megabits=4) as ring:
+        ring.use_digits()
+        ring.start_sites("acd", [*flags, "--patience=1"])
+        ring.start_sites("b", [*flags, "--patience=1", f"--slow_while={slow}"])
+        ring.wait(600)
+        ring.assert_equal_to_simulation(flags)
+
+
+def test_sixteen_sites(tmp_path):
+    flags = [*DIGITS, *CCL, "--epochs=10"]
+    with Ring(tmp_path, 16) as ring:
+        ring.use_digits()
+        ring.start_sites(ring.names, flags)
+        ring.wait(1200)
+        ring.assert_equal_to_simulation(flags)
+
+
+@pytest.mark.skipif(not FASHION_MNIST.exists(), reason="needs Debian's dataset-fashion-mnist")
+def test_five_sites_of_which_one_is_away_for_five_minutes(tmp_path):
+    dataset = datasets.load("fmnist", FASHION_MNIST)
+    flags = ["--dataset=npz", "--model=lenet5", "--batch_size=64", "--lr=0.02", "--epochs=10"]
+    flags += ["--lambda_m=0.01", "--lambda_d=0.01", "--nofigures"]
+    with Ring(tmp_path, 5, round_trip_ms=45, megabits=10) as ring:
+        write_sites(tmp_path / "data", ring.names, dataset.train_images, dataset.train_labels)
+        ring.start_sites(ring.names, flags)
+        ring.wait_until(lambda: ring.step("a"), 600)
+        ring.kill("a")
+        time.sleep(300)
+        ring.start_sites("a", flags)
+        ring.wait(3000)
+        summaries, undisturbed = [ring.summary(x) for x in ring.names], ring.simulate(flags)
+    print(f"\n{summaries[0]['absent_sites']} of {undisturbed['steps']} steps")
+    for summary in summaries:
+        assert (
+            list(summary["absent_sites"]) == ["site 0 (a)"] and not summary["sites_without_result"]
+        )
+    for metric in ("local_accuracy_mean", "consensus_accuracy"):
+        print(metric, summaries[0][metric], undisturbed[metric])
+        assert summaries[0][metric] == pytest.approx(undisturbed[metric], abs=0.01)

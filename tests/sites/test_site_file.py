@@ -1,0 +1,117 @@
+"""Keys, the site file, and the flags that use them."""
+
+import stat
+
+import networkx as nx
+import pytest
+
+from ccl_jax.sites import _absences
+from ccl_jax.sites._transport import identity, site_file
+from experiments import site, site_key
+from tests.support import real_sites
+
+
+@pytest.fixture
+def text(tmp_path, monkeypatch):
+    """The site file of oslo, which only dials out, berlin and lyon, in the current folder."""
+    monkeypatch.chdir(tmp_path)
+    first, second = (f"--address={address}" for address in real_sites.free_addresses(2))
+    for flags in (["--name=oslo"], ["--name=berlin", first], ["--name=lyon", second]):
+        assert site_key.main(["site_key", *flags]) == 0
+    text = "".join((tmp_path / f"{name}.toml").read_text() for name in ("oslo", "berlin", "lyon"))
+    (tmp_path / "sites.toml").write_text(text)
+    return text
+
+
+def test_the_entries_of_all_sites_are_a_site_file_without_secrets(text, tmp_path):
+    file = site_file.read(tmp_path / "sites.toml")
+    assert [entry.name for entry in file.entries] == ["berlin", "lyon", "oslo"]
+    assert file.entries[2].address is None and file.topology is None
+    assert "PRIVATE" not in text
+    assert stat.S_IMODE((tmp_path / "oslo.key").stat().st_mode) == 0o600
+    assert identity.read_key(tmp_path / "oslo.key", "oslo", file.entries[2].certificate)
+
+
+def test_a_key_is_never_overwritten(text, tmp_path, capsys):
+    key = (tmp_path / "oslo.key").read_bytes()
+    assert site_key.main(["site_key", "--name=oslo"]) == 2
+    assert "oslo.key already exists" in capsys.readouterr().err
+    assert (tmp_path / "oslo.key").read_bytes() == key
+
+
+SAVED_AS = {
+    "windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "powershell": lambda text: text.encode("utf-16"),
+    "several marks": lambda text: text.replace("[[site]]", "\ufeff[[site]]").encode(),
+    "indented": lambda text: text.replace("\n", "\n    ").encode(),
+}
+
+
+@pytest.mark.parametrize("encode", SAVED_AS.values(), ids=SAVED_AS)
+def test_the_file_is_read_as_people_save_it(encode, text, tmp_path):
+    # The graph may also stand at the end, where TOML puts it into the last table.
+    edges = 'edges = [["oslo", "berlin"], ["berlin", "lyon"]]\n'
+    (tmp_path / "other.toml").write_bytes(encode(text + edges))
+    file = site_file.read(tmp_path / "other.toml")
+    assert file == (site_file.read(tmp_path / "sites.toml").entries, "edges:0-1,0-2")
+
+
+BERLIN = ["--sites=sites.toml", "--name=berlin"]
+MISTAKES = {
+    "has no site named 'rome'": (str, ["--sites=sites.toml", "--name=rome"]),
+    "--name is required": (str, ["--sites=sites.toml"]),
+    "--name requires --sites": (str, ["--name=berlin"]),
+    "cannot be read (No such file": (str, ["--sites=none.toml", "--name=berlin"]),
+    "does not match the certificate of berlin": (str, [*BERLIN, "--key=lyon.key"]),
+    "is not an unencrypted private key": (str, [*BERLIN, "--key=berlin.toml"]),
+    "--coordinator cannot be combined": (str, [*BERLIN, "--coordinator=127.0.0.1:1"]),
+    "--patience must be at least 0": (str, [*BERLIN, "--patience=-1"]),
+    "--data_dir is required": (str, BERLIN),
+    "is not a valid TOML file": (lambda text: text[:-30], BERLIN),
+    "have the same name": (lambda text: text + text, BERLIN),
+    "The key 'lr' is unknown": (lambda text: f"lr = 0.1\n{text}", BERLIN),
+    "has the keys name, adress": (lambda text: text.replace("address", "adress"), BERLIN),
+    "is not a valid address": (lambda text: text.replace("127.0.0.1:", "127.0.0.1 "), BERLIN),
+    "is damaged": (lambda text: text.replace("MII", "M"), BERLIN),
+    "is not a pair of two sites": (lambda text: f'edges = [["oslo", "rome"]]\n{text}', BERLIN),
+    "specifies the graph chain": (
+        lambda text: f'topology = "chain"\n{text}',
+        [*BERLIN, "--topology=star"],
+    ),
+    "connect": (lambda text: f'edges = [["oslo", "lyon"]]\n{text}', [*BERLIN, "--check"]),
+    "lyon is unreachable at": (str, [*BERLIN, "--check", "--patience=0"]),
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_a_mistake_is_explained_in_one_line(message, text, tmp_path, capsys):
+    change, flags = MISTAKES[message]
+    (tmp_path / "sites.toml").write_text(change(text))
+    assert site.main(["site", "--model=resnet8", *flags]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not (tmp_path / "runs").exists()
+
+
+def test_the_check_passes_if_all_sites_run_it(text, capsys):
+    common = ["--sites=sites.toml", "--model=resnet8", "--check"]
+    real_sites.run_in_threads([[*common, f"--name={x}"] for x in ("berlin", "lyon", "oslo")])
+    assert capsys.readouterr().out.count("All neighbours are reachable") == 3
+
+
+def test_absences_are_told_apart_from_broken_links():
+    ring, record = nx.cycle_graph(5), _absences.Record
+    records = {
+        0: record(skipped=[[1, 30]]),  # It rejoined with an empty directory.
+        1: record(missed={"0": [[11, 30]], "2": [[40, 42]]}),
+        2: record(missed={"3": [[90, 100]]}),
+        4: record(missed={"0": [[12, 30]], "3": [[90, 100]]}),
+    }
+    summary = _absences.report(records, ring, "abcde", steps=100)
+    assert summary == {
+        "complete": False,
+        "absent_sites": {"a": [[12, 30]], "d": [[90, 100]]},
+        "broken_links": {"a - b": [[11, 11]], "b - c": [[40, 42]]},
+        "sites_without_result": ["d"],
+    }
+    assert "a was absent for 19 steps (12-30)." in _absences.describe(summary | {"steps": 100})

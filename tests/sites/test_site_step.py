@@ -1,0 +1,144 @@
+"""The staged step of sites computes what the trainer's step computes, and sends what it reports."""
+
+import collections
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import numpy as np
+import pytest
+
+from ccl_jax import algorithms, sites
+from ccl_jax.runs import trainer
+from ccl_jax.sites import _site_runs, _stages
+from ccl_jax.sites._exchange import InMemory
+from ccl_jax.sites._routing import graph_of_sites
+from ccl_jax.sites._step import SiteStep
+from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
+
+CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
+TOP_K = {"algorithm": "choco-sgd", "compression": "top-k:0.1", "gossip_rate": 0.1}
+CASES = {
+    "compression and local steps": {**CCL, **TOP_K, "local_steps": 2},
+    "ccl": CCL,
+    "two agents per site": {**CCL, "agents": 2, "topology": "circulant:1,3"},
+    "sign": {**TOP_K, "compression": "sign"},
+    "int8 from zero": {**TOP_K, "compression": "int8", "compression_start": "zero"},
+    "gossip steps": {**TOP_K, "gossip_steps": 3},
+    "time-varying and directed": {**CCL, "algorithm": "sgp", "topology": "one-peer-exponential"},
+    "star": {**CCL, "topology": "edges:0-1,0-2,0-3"},
+    "noise and stale messages": {"message_noise": 0.01, "straggle": "0.5:2"},
+    "dropped messages": {**CCL, "drop": 0.3},
+    "batch statistics": {**CCL, "model": "resnet8", "norm": "batch", "gossip_batch_stats": True},
+    "augmentation": {"augment": "flip-turn"},
+    **{name: {"algorithm": name} for name in algorithms.REGISTRY},
+}
+
+
+class Recording(InMemory):
+    """Counts the bytes of the payloads by name."""
+
+    def __init__(self, graph):
+        super().__init__(graph)
+        self.bytes = collections.Counter()
+
+    def send(self, name, outgoing):
+        assert all(self.graph.has_edge(*edge) for edge in outgoing)
+        self.bytes[name] += sum(len(format.encode(x)) for format, x in outgoing.values())
+        return super().send(name, outgoing)
+
+
+def prepare(data, **settings):
+    method = settings.get("algorithm", "")
+    if method.startswith(("relaysgd", "fedavg")):
+        settings["topology"] = "star"
+    if method in ("d2", "edm"):  # They diverge on a ring of four.
+        settings["topology"] = "full"
+    config = _site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
+    config = config.replace(epochs=1, lr=0.01, **settings)
+    own = sites.read(config, sites.places(config))
+    known = sites.agree(config, own, list("abcd"))
+    return _site_runs.build_for(config, own, known, False, sites.make_plan(known))
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("settings", CASES.values(), ids=CASES)
+def test_sites_compute_the_stacked_step_and_send_the_reported_bytes(settings, digits):
+    run = prepare(digits("abcd"), **settings)
+    site_of_agent = run.data.sites.of_agents
+    exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
+    feed, found = trainer.make_feed(run), trainer.first_state(run)
+    step, stacked_step = (
+        SiteStep(run, feed, site_of_agent, exchange, found),
+        jax.jit(trainer.make_data_step(run, feed)),
+    )
+    step.copies = step.zero_copies()
+    wanted, reported = found, 0
+    for item in list(feed.epoch(1))[:4]:
+        # From the same state each time, because compression turns rounding errors into other choices.
+        wanted, metrics = stacked_step(found, feed.constants, item)
+        found, site_metrics = step(found, item)
+        for x, y in zip(*map(jax.tree.leaves, (found.params, wanted.params)), strict=True):
+            np.testing.assert_allclose(x, y, atol=2e-4)
+        np.testing.assert_allclose(site_metrics.cross_entropy, metrics.cross_entropy, rtol=1e-3)
+        reported += int(site_metrics.traffic.bytes_sent().sum())
+    # Each wait takes half a round trip.
+    assert len(step.requests) <= (4 if run.config.lambda_d else 3) * run.config.gossip_steps
+    sent = sum(exchange.bytes.values())
+    if "agents" in settings:  # Messages within a site are counted, but not sent.
+        assert 0 < sent <= reported
+    else:
+        # Each compressed tensor has a header of up to 5 bytes, and signs may have a mask of zeros.
+        assert sent == pytest.approx(reported, rel=0.1, abs=4 * 8 * 100)
+
+
+def test_a_neighbour_receives_only_its_own_class_sums(digits):
+    run = prepare(digits("abcd"), **CCL)
+    site_of_agent = run.data.sites.of_agents
+    exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
+    feed, state = trainer.make_feed(run), trainer.first_state(run)
+    SiteStep(run, feed, site_of_agent, exchange, state)(state, next(feed.epoch(1)))
+    # 8 directed edges; 418 parameters; 4 classes with 6 features and one count each.
+    assert exchange.bytes == {
+        "params": 8 * 418 * 4,
+        "class sums": 8 * 24 * 4,
+        "class counts": 8 * 16,
+    }
+
+
+@pytest.mark.parametrize("graph", [nx.cycle_graph(5), nx.star_graph(3), nx.path_graph(2)], ids=str)
+def test_collectives_reach_all_sites_along_the_edges(graph):
+    exchange = Recording(graph)
+    names = {site: f"site {site}" for site in graph}
+    assert exchange.all_gather("names", names, lambda value: True) == names
+    values = {site: [np.full((site + 1, 100), site, np.float32)] for site in graph}
+    (mean,) = exchange.mean("x", values)
+    count = len(graph)
+    np.testing.assert_allclose(mean, np.full(100, 2 * (count - 1) / 3), rtol=1e-6)
+    # 100 numbers and a count, up and down each edge of a spanning tree.
+    assert exchange.bytes["x"] == 2 * (count - 1) * 404
+
+
+def test_a_staged_function_pauses_at_each_call_to_the_host():
+    def function(x):
+        (y,) = _stages.call_host("double", [x + 1], [x])
+        (z,) = _stages.call_host("negate", [y * x], [x])
+        (w,) = _stages.call_host("keep", [x * 10], [x])
+        return {"result": z + x + w, "constant": 3}
+
+    staged = _stages.Staged(function, jnp.zeros(2))
+    assert staged.requests == [["double", "keep"], ["negate"]]
+    running = staged.run(jnp.array([1.0, 2.0]))
+    (_, (first,)), (_, kept) = next(running)
+    ((_, (second,)),) = running.send([[2 * first], kept])
+    with pytest.raises(StopIteration) as finished:
+        running.send([[-second]])
+    assert finished.value.value["result"].tolist() == [7, 10]
+    assert finished.value.value["constant"] == 3
+
+
+@pytest.mark.parametrize("transform", [jax.jit, jax.vmap])
+def test_communication_inside_a_transformation_is_explained(transform):
+    inner = transform(lambda x: _stages.call_host("request", [x], [x])[0])
+    with pytest.raises(ValueError, match=r"Sites cannot communicate inside jax.jit"):
+        _stages.Staged(lambda x: inner(x), jnp.zeros(2))

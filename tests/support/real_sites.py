@@ -1,0 +1,142 @@
+"""Real sites on 127.0.0.1 for tests: their keys, their processes, and a proxy that can be cut."""
+
+import concurrent.futures
+import contextlib
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import identity, site_file
+from experiments import _connection_flags, cli, commands, site
+
+ROOT = Path(__file__).parents[2]
+
+
+def free_addresses(count):
+    with contextlib.ExitStack() as stack:
+        servers = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
+        return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
+
+
+def write_site_file(folder, names, addresses=None, graph=""):
+    """Writes sites.toml and the keys; returns the path of the file."""
+    text = graph + "\n"
+    for name, address in zip(names, addresses or free_addresses(len(names)), strict=True):
+        key, certificate = identity.create(name, days=1)
+        (folder / f"{name}.key").write_bytes(key)
+        text += site_file.format_entry(site_file.Entry(name, address, certificate))
+    (folder / "sites.toml").write_text(text)
+    return folder / "sites.toml"
+
+
+def flags_of(name, data, folder):
+    """The flags that differ between sites."""
+    own = [f"--name={name}", f"--data_dir={data / name}.npz", f"--workdir={folder / name}"]
+    return [f"--sites={folder / 'sites.toml'}", *own]
+
+
+def run_in_threads(flags_by_site):
+    """Runs experiments.site for each list of flags, without the cost of importing JAX again."""
+
+    def run(flags):
+        values = commands.FlagValues()
+        _connection_flags.define(values)
+        cli.define_settings(values, site.USUAL, site.SETTINGS)
+        values(["site", *flags])
+        site._run(cli.given_settings(values, site.SETTINGS), _connection_flags.given(values), None)
+
+    with concurrent.futures.ThreadPoolExecutor(len(flags_by_site)) as pool:
+        list(pool.map(run, flags_by_site))
+
+
+class Processes(contextlib.AbstractContextManager):
+    """Sites as processes, which write to NAME.log; those that still run at the end are killed."""
+
+    def __init__(self, folder):
+        self._folder, self.running = folder, {}
+
+    def __exit__(self, *_):
+        for name in self.running:
+            self.kill(name)
+
+    def start(self, name, flags, prefix=()):
+        command = [*prefix, sys.executable, "-m", "tests.support.digits_of_sites", *flags]
+        with (self._folder / f"{name}.log").open("a") as log:
+            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+
+    def kill(self, name):
+        self.running[name].kill()
+        self.running[name].wait()
+
+    def log(self, name):
+        return (self._folder / f"{name}.log").read_text()
+
+    def step(self, name):
+        """The last step in the site's metrics."""
+        with contextlib.suppress(OSError, ValueError, IndexError):
+            return RunDirectory(self._folder / name).read_metrics()[-1]["step"]
+        return 0
+
+    def wait_until(self, condition, seconds=120):
+        deadline = time.monotonic() + seconds
+        while not condition():
+            assert time.monotonic() < deadline, self._logs()
+            assert all(p.poll() in (None, 0, -9) for p in self.running.values()), self._logs()
+            time.sleep(0.02)
+
+    def wait(self, seconds=120, code=0):
+        for process in self.running.values():
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(seconds)
+            assert process.returncode == code, self._logs()
+
+    def _logs(self):
+        return "\n".join(f"--- {name}\n{self.log(name)}" for name in self.running)
+
+
+class Proxy(contextlib.AbstractContextManager):
+    """Forwards TCP connections to `target`, records their bytes, and can drop them."""
+
+    def __init__(self, target):
+        self._target = site_file.split_address(target)
+        self._server = socket.create_server(("127.0.0.1", 0))
+        self._sockets = []
+        self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
+        self.recorded = bytearray()
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def __exit__(self, *_):
+        self._sockets.append(self._server)
+        self.drop_connections()
+
+    def drop_connections(self):
+        while self._sockets:
+            with contextlib.suppress(OSError), self._sockets.pop() as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                caller = self._server.accept()[0]
+                try:
+                    callee = socket.create_connection(self._target)
+                except OSError:
+                    caller.close()
+                    continue
+                self._sockets += [caller, callee]
+                for pair in ((caller, callee), (callee, caller)):
+                    pair[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    threading.Thread(target=self._copy, args=pair, daemon=True).start()
+
+    def _copy(self, source, sink):
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                self.recorded += data
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
