@@ -66,7 +66,7 @@ def check_distinct(kind: str, values: Iterable[Hashable]) -> None:
     """
     for value, count in Counter(values).items():
         if count > 1:
-            raise ValueError(f"{kind}: {value} is given {count} times; give it once")
+            raise ValueError(f"{kind} contains {value} more than once. Remove the duplicates.")
 
 
 def check_free(kind: str, name: str, module: str, table: Mapping[str, object]) -> None:

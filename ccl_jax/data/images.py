@@ -140,17 +140,18 @@ _SINGLE_PICTURES = ("MPO", "PSD")
 """Formats whose further frames are previews, or layers of the first."""
 
 
-_DEEP = "have more than 8 bits a pixel and are rounded to 8, with 65535 (of floats 1) as white"
+_DEEP = "have more than 8 bits per pixel and are reduced to 8 (white is 65535, or 1 for floats)"
 
 _CHANGED: dict[str, Callable[[Image.Image], bool]] = {
     "can have transparent pixels, which are read as white, or black behind white drawings": (
         lambda image: image.has_transparency_data
     ),
     _DEEP: lambda image: image.mode.startswith(("I", "F")),
-    "have several frames or pages, of which the first is read": (
+    "have several frames or pages; only the first is read": (
         lambda image: image.format not in _SINGLE_PICTURES and getattr(image, "is_animated", False)
     ),
-    "have more channels than red, green and blue, which are not read": (  # As infrared in a TIFF.
+    # For example infrared in a TIFF.
+    "have channels other than red, green and blue; the extra channels are ignored": (
         lambda image: getattr(image, "tag_v2", {}).get(SAMPLESPERPIXEL, 1) > len(image.getbands())
     ),
 }

@@ -60,10 +60,12 @@ class Partition:
                     "agents, more samples or a less heterogeneous split."
                 )
         values, counts = np.unique(np.concatenate(self.indices), return_counts=True)
-        if counts.max() > 1 or values[0] < 0:
+        if values[0] < 0:
+            raise ValueError(f"{self.name}: sample indices must not be negative, got {values[0]}.")
+        if counts.max() > 1:
             raise ValueError(
-                f"{self.name}: index {values[counts.argmax()]} is held {counts.max()} times and "
-                f"the lowest is {values[0]}: every sample may be held once, from index 0 on."
+                f"{self.name}: index {values[counts.argmax()]} occurs {counts.max()} times. Assign "
+                "each sample to at most one agent."
             )
 
     @property
@@ -273,8 +275,9 @@ def by_site(labels: np.ndarray, agents: int, sites: np.ndarray | None, seed: int
     """
     if sites is None:
         raise ValueError(
-            "partition sites needs the site of each training image. Use folders "
-            "DIR/<site>/<class>/, with --dataset=folder --data_dir=DIR."
+            "partition sites needs the site of each training image. With --dataset=folder "
+            "--data_dir=DIR, use folders DIR/<site>/<class>/, or a label file with a column named "
+            "site that has no empty cell."
         )
     labels = _check(labels, agents)
     _, number = np.unique(sites, return_inverse=True)

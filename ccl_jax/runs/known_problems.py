@@ -92,7 +92,7 @@ def _of_compression(config: Config) -> Iterator[str]:
     if much and not callable(rate) and rate <= most * float(fraction):
         return
     stable = f"top-k:{CORRECTED_FRACTION:g} or more"
-    if rate:
+    if "gossip_rate" in method.hyperparameters:
         stable += f" and a gossip rate of at most {most:.2g} times the fraction"
     yield (
         f"{config.algorithm} corrects the full gossip bias, and has diverged with strong top-k "

@@ -331,8 +331,10 @@ def choose_batch_size(asked: int, held: partition.Partition) -> tuple[int, list[
             f"batch_size is {smaller}, because the smallest agent has only {fewest} samples."
         ]
     return size, [
-        f"an epoch has only {steps} step{'s' * (steps > 1)} with batch_size {size}; {smaller} gives "
-        f"{feeds.steps_per_epoch(held, smaller)}."
+        (
+            f"an epoch has only {steps} step{'s' * (steps > 1)} with batch_size {size}; "
+            f"--batch_size={smaller} gives {feeds.steps_per_epoch(held, smaller)} steps."
+        )
     ]
 
 

@@ -19,12 +19,14 @@ def explain_last(row: Row) -> str | None:
     if math.isfinite(row["local_loss_mean"]):
         return None
     return (
-        f"the loss on the test set is no longer finite after step {row['step']}, the last; likely "
+        f"the loss on the test set is no longer finite after the last step ({row['step']}). "
         f"{_TOO_FAST}"
     )
 
 
-_TOO_FAST = "the learning rate is too high for this model and data: lower lr or clip gradients"
+_TOO_FAST = (
+    "The learning rate is probably too high. Lower --lr, or clip gradients with --clip_norm."
+)
 
 
 def explain(
@@ -42,17 +44,21 @@ def explain(
         return None
     cause = _loss_too_large(metrics, before, done, loss_weights)
     if not bad.any():
-        return (
-            f"a parameter is no longer finite at step {done.step + 1}; likely {cause or _TOO_FAST}"
-        )
+        return f"a parameter is no longer finite at step {done.step + 1}. {cause or _TOO_FAST}"
     agent = int(np.argmax(bad))
     wrong = [name for name in loss_weights if not np.isfinite(metrics.losses[name][agent])]
     cross_entropy_fine = np.isfinite(metrics.cross_entropy[agent])
     if cause is None and cross_entropy_fine:
         if wrong:
-            cause = f"{_spoken(wrong[0])} itself, as the cross-entropy is finite; or {_TOO_FAST}"
+            cause = (
+                f"The cross-entropy is finite, so check the {_spoken(wrong[0])} loss. If it is "
+                "correct, lower --lr."
+            )
         elif np.isnan(metrics.gradient_norm[agent]):  # What grows too large is infinite first.
-            cause = f"a derivative, as of a norm, a root or a quotient at 0; or {_TOO_FAST}"
+            cause = (
+                "Check for an operation whose derivative is undefined at 0, such as a norm, a "
+                "square root or a division. If there is none, lower --lr."
+            )
     terms = {
         "cross-entropy": metrics.cross_entropy,
         **{f"{_spoken(name)} loss": values for name, values in metrics.losses.items()},
@@ -61,7 +67,7 @@ def explain(
     sizes = ", ".join(f"{name} {float(value[agent]):.4g}" for name, value in terms.items())
     what = "gradient" if cross_entropy_fine and not wrong else "loss"
     return (
-        f"the {what} is no longer finite at step {done.step + 1}, agent {agent} ({sizes}); likely "
+        f"the {what} is no longer finite at step {done.step + 1}, agent {agent} ({sizes}). "
         f"{cause or _TOO_FAST}"
     )
 
@@ -77,7 +83,10 @@ def _loss_too_large(
         if text := _outweighs(step, loss_weights):
             return text
     if (runaway := done.totals.runaway) in loss_weights:
-        return f"the {_spoken(runaway)} loss ran away from the cross-entropy: {_remedy(runaway)}"
+        return (
+            f"The {_spoken(runaway)} loss grew to more than ten times the cross-entropy. "
+            f"{_remedy(runaway)}"
+        )
     return None
 
 
@@ -87,15 +96,15 @@ def _outweighs(metrics: StepMetrics, weights: Mapping[str, float]) -> str | None
         # Divided, since 1e38 of anything overflows.
         if (metrics.losses[name] / 10 * np.float64(weight) > metrics.cross_entropy).any():
             return (
-                f"{_weight(name)} {weight:g} is too large: so weighted, the {_spoken(name)} loss is "
-                f"more than ten times the cross-entropy: {_remedy(name)}"
+                f"With a weight of {weight:g}, the {_spoken(name)} loss is more than ten times the "
+                f"cross-entropy. {_remedy(name)}"
             )
     return None
 
 
 def _remedy(name: str) -> str:
     """What to change; without normalisation, smaller weights may diverge as well."""
-    return f"use --norm=evonorm if the model has no normalisation, else lower {_weight(name)}"
+    return f"Use --norm=evonorm if the model has no normalisation; otherwise lower {_weight(name)}."
 
 
 def _spoken(name: str) -> str:
@@ -104,4 +113,4 @@ def _spoken(name: str) -> str:
 
 def _weight(name: str) -> str:
     """What sets the weight of a feature loss."""
-    return LAMBDAS.get(name, f"the weight of {name}")
+    return f"--{LAMBDAS[name]}" if name in LAMBDAS else f"the weight of {name}"

@@ -216,7 +216,7 @@ def describe_programs(lengths: Collection[int]) -> str:
     """What programs of so many steps are called."""
     if lengths == {1}:
         return "the training step"
-    return f"the training step, {' and '.join(map(str, sorted(lengths)))} at a time"
+    return f"the training step ({' and '.join(map(str, sorted(lengths)))} steps per call)"
 
 
 def evaluate_and_merge(

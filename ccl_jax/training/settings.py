@@ -113,7 +113,10 @@ class TrainingSettings:
     )
     chunk_steps: int = of_training(
         0,
-        "steps per compiled call; 0: up to 50, but 1 with streamed data and for long steps on CPUs",
+        (
+            "training steps per compiled call; 0 chooses up to 50, or 1 for streamed data and for "
+            "large models on CPUs"
+        ),
         ranges.at_least(0),
         may_differ=True,
     )

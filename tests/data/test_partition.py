@@ -290,7 +290,7 @@ def test_bad_input(name, labels, agents, options, message):
 def test_partition_checks_itself():
     with pytest.raises(ValueError, match="agent 1 of 2 would hold no samples"):
         partition.Partition("mine", (np.array([0]), np.array([], int)))
-    with pytest.raises(ValueError, match="index 3 is held 2 times"):
+    with pytest.raises(ValueError, match="index 3 occurs 2 times"):
         partition.Partition("mine", (np.array([0, 3]), np.array([3])))
 
 

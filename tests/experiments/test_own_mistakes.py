@@ -229,7 +229,9 @@ def test_what_a_loss_is_given(run):
 def test_a_loss_that_is_not_finite_is_what_is_blamed(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "own.features.mean() * jnp.nan")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
-    assert "likely own-l itself, as the cross-entropy is finite; or the learning rate" in line
+    assert (
+        "The cross-entropy is finite, so check the own-l loss. If it is correct, lower --lr" in line
+    )
     assert code == 1
 
 
@@ -237,7 +239,7 @@ def test_a_derivative_that_is_not_finite_is_what_is_blamed(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "jnp.linalg.norm(0 * own.features)")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
     assert "the gradient is no longer finite at step 1, agent 0" in line
-    assert "own-l loss 0, gradient norm nan); likely a derivative, as of a norm" in line
+    assert "own-l loss 0, gradient norm nan). Check for an operation whose derivative" in line
     assert code == 1
 
 

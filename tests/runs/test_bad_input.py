@@ -301,7 +301,7 @@ def test_damaged_data_files_are_named_with_what_was_expected(here, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "flag, advice", [("--lr=1e30", "lower lr"), ("--lambda_m=1e30", "lower lambda_m")]
+    "flag, advice", [("--lr=1e30", "Lower --lr"), ("--lambda_m=1e30", "lower --lambda_m")]
 )
 def test_a_loss_that_is_not_finite_stops_the_run(flag, advice, here, capsys):
     flags = (*QUICK, "--agents=4", "--batch_size=64", flag, f"--workdir={here}/run")

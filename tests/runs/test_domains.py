@@ -88,8 +88,11 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
         ),
         ({"agents": 1}, "2 domains need at least 2 agents"),
         # One domain twice would count twice.
-        ({"data_dir": f"{domains}/photo/../sketch"}, "domain: folder:.*sketch is given 2 times"),
-        ({"domain": (f"folder:{domains}", f"folder:{domains}/photo")}, "photo is given 2 times"),
+        (
+            {"data_dir": f"{domains}/photo/../sketch"},
+            "domain contains folder:.*sketch more than once",
+        ),
+        ({"domain": (f"folder:{domains}", f"folder:{domains}/photo")}, "photo more than once"),
         (
             {"domain": (), "data_dir": str(domains)},
             "To assign one site to each agent, pass --partition=sites",

@@ -39,7 +39,9 @@ def test_lines_where_there_is_no_bar(tmp_path, capsys, monkeypatch):
         "CCL + qg-dsgdm-n on ring, 3 agents; mlp, 460 parameters; digits; 1 device "
         f"({jax.devices()[0].device_kind}); 45 steps in 3 epochs"
     )
-    assert re.fullmatch(r"compiling the training step, 15 at a time \.\.\. \d+ s", compiling)
+    assert re.fullmatch(
+        r"compiling the training step \(15 steps per call\) \.\.\. \d+ s", compiling
+    )
     known = [""]  # In each epoch that of the one before.
     for row in RunDirectory(tmp_path).read_metrics():
         known += [f", loss {row['cross_entropy']:.3f}"]

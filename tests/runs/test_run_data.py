@@ -72,7 +72,7 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
     assert capsys.readouterr().err == (
         "note: cifar10: found 80 training and 20 test images, but the published dataset has "
         "50,000 training and 10,000 test images. This copy is a subset, incomplete or another version.\n"
-        "note: an epoch has only 2 steps with batch_size 20; 8 gives 5.\n"
+        "note: an epoch has only 2 steps with batch_size 20; --batch_size=8 gives 5 steps.\n"
     )
 
 
@@ -242,7 +242,7 @@ def test_epochs_of_hardly_a_step_are_said(tmp_path):
     """1,437 images on 16 agents are 89 each."""
     few = Config(dataset="digits", partition="iid", batch_size=64)
     assert run_data.load(few).notes == (
-        "an epoch has only 2 steps with batch_size 64; 16 gives 6.",
+        "an epoch has only 2 steps with batch_size 64; --batch_size=16 gives 6 steps.",
     )
     assert run_data.load(few.replace(batch_size=32)).notes == ()
 
@@ -286,10 +286,10 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
         (("--verify_checksums",), "--verify_checksums does not apply to the dataset digits"),
         (("--image_size=8",), "--image_size does not apply to the dataset digits"),
         (("--domain=fmnist:/nowhere",), "/nowhere does not exist"),
-        (("--domain=digits",), "domain: digits is given 2 times; give it once"),
+        (("--domain=digits",), "domain contains digits more than once. Remove the duplicates."),
         (
             ("--feature_shift=blur:1", "--feature_shift=blur:1.0"),
-            "feature_shift: blur:1 is given 2",
+            "feature_shift contains blur:1 more than once",
         ),
         (("--quantity_alpha=1.7e308",), "quantity_alpha must be above 0 and at most 1e+09"),
         (

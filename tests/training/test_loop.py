@@ -1,7 +1,7 @@
 """The training loop: what an epoch's row says, how often it compiles, and when it stops."""
 
 import functools
-import time
+import types
 
 import jax
 import jax.numpy as jnp
@@ -291,25 +291,29 @@ def test_a_divergence_is_reported_at_its_step_though_the_next_is_under_way(datas
     assert row["step"] == 2 and "at step 2" in row["diverged"]
 
 
-def test_seconds_of_steps_are_those_that_pass_without_what_is_done_between(dataset, split):
+def test_seconds_of_steps_are_those_that_pass_without_what_is_done_between(
+    dataset, split, monkeypatch
+):
     """Pauses of 0.2 s to save and to evaluate are in no step; what steps take is in them once."""
     run = Experiment(dataset, split)
     plain_epoch = run.feed.epoch
+    pauses = []  # Only these advance the clock, so the load of the machine does not matter.
+    monkeypatch.setattr(loop, "time", types.SimpleNamespace(perf_counter=lambda: sum(pauses)))
 
     def slow_epoch(*args):
         for item in plain_epoch(*args):
-            time.sleep(0.1)
+            pauses.append(0.1)
             yield item
 
     run.feed.epoch = slow_epoch
 
     def evaluate(state):
-        time.sleep(0.2)
+        pauses.append(0.2)
         return evaluation(state)
 
-    _, timing = run.fit(epochs=2, evaluate=evaluate, on_progress=lambda *_: time.sleep(0.2))
-    assert 0.6 <= timing.seconds_training < 1.0
-    assert 0.4 <= timing.seconds_evaluation < 0.8
+    _, timing = run.fit(epochs=2, evaluate=evaluate, on_progress=lambda *_: pauses.append(0.2))
+    assert timing.seconds_training == pytest.approx(0.6)
+    assert timing.seconds_evaluation == pytest.approx(0.4)
 
 
 @pytest.mark.parametrize(
@@ -393,7 +397,7 @@ def test_a_loss_that_is_not_finite_stops_the_run_at_once(dataset, split):
             cross_entropy=jnp.where((done == 4) & agent_2, jnp.nan, metrics.cross_entropy)
         )
     )
-    with pytest.raises(loop.Diverged, match=r"no longer finite at step 5, agent 2 .*lower lr"):
+    with pytest.raises(loop.Diverged, match=r"no longer finite at step 5, agent 2 .*Lower --lr"):
         run.fit(epochs=4)
     assert [row["step"] for row in run.rows] == [3, 5]
     assert "diverged" not in run.rows[0]
@@ -404,7 +408,7 @@ def test_a_last_step_that_leaves_no_model_is_noticed(dataset, split):
     """No step after it would say so, but the evaluation does."""
     run, handed_out = Experiment(dataset, split), []
     endless = evaluation(None)._replace(local_loss=np.array([1.0, np.inf]))
-    with pytest.raises(loop.Diverged, match=r"no longer finite after step 3, the last"):
+    with pytest.raises(loop.Diverged, match=r"no longer finite after the last step \(3\)"):
         run.fit(
             evaluate=lambda state: endless,
             on_progress=lambda state, progress: handed_out.append(progress.step),
@@ -429,7 +433,9 @@ def test_a_model_variant_loss_that_ran_away_is_named_as_the_cause(dataset, split
             cross_entropy=jnp.where(done == 2, jnp.inf, metrics.cross_entropy),
         )
     )
-    with pytest.raises(loop.Diverged, match=r"at step 3.*model-variant loss ran away.*lambda_m"):
+    with pytest.raises(
+        loop.Diverged, match=r"at step 3.*model-variant loss grew to more than ten.*lambda_m"
+    ):
         run.fit(loss_weights={"model_variant": 0.1})
 
 
@@ -441,11 +447,11 @@ def test_a_loss_that_outweighs_the_others_is_named_as_the_cause(dataset, split, 
     run = Experiment(dataset, split, objective=training.Objective(CLASSES, **{name: 1e30}))
     # A ring of equal models has no difference to be weighted in the first step.
     weights = {loss.replace("-", "_"): 1e30}
-    with pytest.raises(loop.Diverged, match=rf"{name} 1e\+30 is too large.*{loss}.*lower {name}$"):
+    with pytest.raises(loop.Diverged, match=rf"weight of 1e\+30, the {loss} .*lower --{name}\.$"):
         run.fit(epochs=3, loss_weights=weights)
 
 
 def test_too_high_a_rate_really_diverges_and_says_so(dataset, split):
     run = Experiment(dataset, split, lr=1e38)
-    with pytest.raises(loop.Diverged, match=r"learning rate is too high"):
+    with pytest.raises(loop.Diverged, match=r"learning rate is probably too high"):
         run.fit(epochs=10)

@@ -146,6 +146,10 @@ def _in_eight_bits(subject: str, images: np.ndarray, alike: Sequence[np.ndarray]
     if images.dtype == np.uint8 or images.dtype.kind not in "buif" or 0 in images.shape:
         return images  # Right, or for `check_images` to refuse.
     low, high = min(each.min() for each in alike), max(each.max() for each in alike)
+    if not (np.isfinite(low) and np.isfinite(high)):
+        raise ValueError(
+            f"{subject} contains NaN or infinite values. Replace them, or remove these images."
+        )
     white = 1 if images.dtype.kind in "bf" and high <= 1 else 255 if high <= 255 else 65535
     exact = images if white == 255 else images * (255 / white)
     pixels = np.round(exact)

@@ -107,6 +107,11 @@ class Published:
                 f"{place} has images of shape {there}, but {self.name} has {expected}. Check "
                 "--dataset and --data_dir."
             )
+        if len(found.class_names) != len(self.class_names):
+            raise ValueError(
+                f"{place} has {len(found.class_names)} classes, but {self.name} has "
+                f"{len(self.class_names)}. For your own images, pass --dataset=folder."
+            )
         if self.recognise and (title := self.recognise(train)) != self.title:
             names = [each.name for each in SETS if each.title == title]
             reads = (

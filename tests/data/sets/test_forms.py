@@ -177,3 +177,12 @@ def test_a_new_set_is_a_declaration(tmp_path, images):
     dataset = kana.load(datasets.Request("kmnist", tmp_path))
     assert dataset.name == "kmnist" and dataset.class_names[3] == "\u3064"
     assert dataset.train_labels.tolist() == LABELS
+
+
+def test_class_folders_of_another_dataset_are_referred_to_the_dataset_folder(tmp_path):
+    for name in ("train/cat", "train/dog", "test/cat", "test/dog"):
+        (tmp_path / name).mkdir(parents=True)
+        Image.new("RGB", (32, 32)).save(tmp_path / name / "0.png")
+    with pytest.raises(ValueError, match=r"2 classes, but cifar10 has 10.* pass --dataset=folder"):
+        datasets.load("cifar10", tmp_path)
+    assert datasets.load("folder", tmp_path).class_names == ("cat", "dog")

@@ -45,9 +45,9 @@ def test_what_is_not_read_as_it_is_in_the_file(tmp_path):
     assert images.reading_notes(sorted(tmp_path.iterdir())) == (
         "1 of 6 images can have transparent pixels, which are read as white, or black behind "
         "white drawings",
-        "1 of 6 images have more than 8 bits a pixel and are rounded to 8, with 65535 (of floats 1) as "
-        "white",
-        "2 of 6 images have several frames or pages, of which the first is read",
+        "1 of 6 images have more than 8 bits per pixel and are reduced to 8 (white is 65535, or 1 for "
+        "floats)",
+        "2 of 6 images have several frames or pages; only the first is read",
     )
 
 
@@ -59,7 +59,7 @@ def test_infrared_is_not_read(tmp_path):
     assert file.getvalue().count(alpha) == 1
     (tmp_path / "a.tif").write_bytes(file.getvalue().replace(alpha, other))
     assert images.reading_notes([tmp_path / "a.tif"]) == (
-        "1 of 1 images have more channels than red, green and blue, which are not read",
+        "1 of 1 images have channels other than red, green and blue; the extra channels are ignored",
     )
 
 
@@ -108,8 +108,8 @@ def test_few_shades_of_sixteen_bits_are_noted(tmp_path):
     write(tmp_path, {f"{k % 2}/{k}.png": Image.fromarray(shades + k) for k in range(4)})
     (note,) = datasets.load("folder", tmp_path, image_size=8).notes[1:2]
     assert note == (
-        f"{tmp_path}: 4 of 4 images have more than 8 bits a pixel and are rounded to 8, with 65535 (of "
-        "floats 1) as white; the brightest pixel is 16 of 255, so few intensity levels remain."
+        f"{tmp_path}: 4 of 4 images have more than 8 bits per pixel and are reduced to 8 (white is "
+        "65535, or 1 for floats); the brightest pixel is 16 of 255, so few intensity levels remain."
     )
 
 

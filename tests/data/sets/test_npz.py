@@ -62,7 +62,7 @@ def test_class_names_that_are_whole_numbers(tmp_path):
         (both(images=np.uint8(3)), r"uint8 \(\), expected"),
         (
             both(images=np.full((6, 8, 8), np.nan)),
-            "float64 with pixels from nan to nan, which cannot",
+            "contains NaN or infinite values. Replace them",
         ),
         (
             both(images=np.full((6, 8, 8), -0.5)),

@@ -104,7 +104,10 @@ def test_identities_of_all_records_are_those_of_their_settings():
         (["--study=first_tree"], "did you mean 'first_three'"),
         (["--study=agents", "--data=mnist"], "unknown dataset of this study 'mnist'"),
         (["--study=agents", "--seeds=a"], "must be a non-empty list of integers"),
-        (["--study=first_three", "--seeds=0,1,0"], "seeds: 0 is given 2 times; give it once"),
+        (
+            ["--study=first_three", "--seeds=0,1,0"],
+            "seeds contains 0 more than once. Remove the duplicates.",
+        ),
         (["agents"], "'agents' is not a flag"),
         (["--workers=0"], "workers"),
     ],

@@ -93,7 +93,7 @@ from tests.support.studies import SMALL
         ("lambda_m = 0.1", "preset = 3", "preset in methods.ccl must have type str, but is 3"),
         ("lambda_m = 0.1", 'preset = "dpa2026/x/dpa"', "unknown published experiment 'dpa2026/x'"),
         # What counts twice if it is given twice.
-        ("seeds = [0, 1]", "seeds = [0, 1, 0]", "seeds: 0 is given 2 times"),
+        ("seeds = [0, 1]", "seeds = [0, 1, 0]", "seeds contains 0 more than once"),
         (
             "seeds = [0, 1]",
             "seeds = [1, true]",
@@ -102,7 +102,7 @@ from tests.support.studies import SMALL
         (
             "seeds = [0, 1]",
             'seeds = [0]\nmetrics = ["local_accuracy_min", "local_accuracy_min"]',
-            "metrics: local_accuracy_min is given 2 times",
+            "metrics contains local_accuracy_min more than once",
         ),
         ("seeds = [0, 1]", "seeds = [0]\nmetrics = [[]]", "unknown metric '[]': did you mean"),
         (
@@ -124,7 +124,7 @@ from tests.support.studies import SMALL
         (
             "seeds = [0, 1]",
             "seeds = [0]\n[tune]\nlr = [1]\nvalidation = 0.1\nseeds = [8, 8]",
-            "tune.seeds: 8 is given 2 times",
+            "tune.seeds contains 8 more than once",
         ),
         (
             "seeds = [0, 1]",
@@ -134,7 +134,7 @@ from tests.support.studies import SMALL
         (
             "seeds = [0, 1]",
             "seeds = [0]\n[tune]\nlr = [0.1, 1, 1e-1]\nvalidation = 0.1\nseeds = [8]",
-            "tune.lr: 0.1 is given 2 times",
+            "tune.lr contains 0.1 more than once",
         ),
         (
             "seeds = [0, 1]",
