@@ -26,6 +26,7 @@ import jax.numpy as jnp
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.compat import joined_sites, old_forms
 from ccl_jax.compat.old_forms import warn
+from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import StepMetrics, TrainState
 
@@ -450,6 +451,7 @@ def install() -> None:
     for name in ("model_variant", "data_variant"):
         setattr(StepMetrics, name, property(functools.partial(_loss, name)))
     setattr(TrainState, "network", property(lambda state: state.memory))  # noqa: B010
+    setattr(Checkpoints, "keep_common", joined_sites.keep_common)  # noqa: B010
     setattr(Run, "partition", property(lambda run: run.data.partition))  # noqa: B010
 
 

@@ -195,7 +195,6 @@ def test_if_all_are_damaged_the_run_does_not_start_again_by_itself(tmp_path, age
     truncate(tmp_path / "1")
     flip(tmp_path / "2")
     checkpoints = Checkpoints(tmp_path, agents=agents)
-    checkpoints.keep_common()
     with pytest.raises(ValueError, match=r"all checkpoints .* damaged"):
         checkpoints.restore(make_state(0))
 
