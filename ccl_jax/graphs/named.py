@@ -125,7 +125,7 @@ _ENTRIES = (
     Graph("networkx:GENERATOR[:ARGUMENT...]", "a (seeded) graph of a networkx generator",
           static.generated, _generator, "networkx:random_regular_graph:3"),
     Graph("edges:I-J,I-J,...", "the listed pairs of agents, numbered from 0",
-          static.from_edges, _fields(edges=_edges), "edges:0-1,1-2,2-3"),
+          static.from_edges, _fields(edges=_edges)),
     Graph("file:PATH", "an edge list, adjacency list or matrix, GML, GraphML, Pajek, graph6",
           static.from_file, lambda text: {"path": text}),
     Graph("directed-file:PATH", "directed: the first agent of each line sends to the others",

@@ -46,7 +46,9 @@ def test_help_lists_flags_and_graphs(capsys):
     assert all(usage in printed for usage in graphs.catalogue())
 
 
-@pytest.mark.parametrize("key", [key for key in graphs.GRAPHS if "file" not in key])
+@pytest.mark.parametrize(
+    "key", [key for key in graphs.GRAPHS if "file" not in key and key != "edges"]
+)
 def test_every_graph_has_places_for_its_agents(key):
     entry = graphs.GRAPHS[key]
     topology = graphs.make(entry.example or key, entry.agents or 16)

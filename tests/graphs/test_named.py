@@ -13,7 +13,7 @@ from ccl_jax import graphs
 EXAMPLES = [
     (entry.example or key, entry.agents or 16)
     for key, entry in graphs.GRAPHS.items()
-    if "file" not in key
+    if "file" not in key and key != "edges"
 ]
 OVER_TIME = [
     "one-peer-exponential",
@@ -37,6 +37,7 @@ def undirected(name: str, agents: int) -> nx.Graph:
     ("name", "agents", "heard"),
     [
         ("ring", 5, {0: [1, 4], 3: [2, 4]}),
+        ("edges:0-2,2-1,3-2", 4, {0: [2], 2: [0, 1, 3]}),
         ("chain", 4, {0: [1], 1: [0, 2], 3: [2]}),
         ("star", 4, {0: [1, 2, 3], 2: [0]}),
         ("full", 4, {2: [0, 1, 3]}),
@@ -278,8 +279,9 @@ def test_missing_file_is_named(tmp_path):
         (
             "dyck",
             16,
-            "dyck needs exactly 32 agents, got 16; use 32 agents or another graph such as ring or",
+            "dyck needs exactly 32 agents, got 16; use 32 agents or another graph such as ring$",
         ),
+        ("edges:0-1,1-3", 3, "The edge 1-3 is invalid"),
         ("true-dyck", 31, "exactly 32"),
         ("petersen", 16, "exactly 10"),
         ("hypercube", 12, "power of two.* got 12; use 8 or 16"),
