@@ -162,7 +162,9 @@ def class_table(alone: Scores, together: Scores) -> str:
     return f"{balanced}\n\n{text_table(header, rows)}"
 
 
-def privacy(mechanism: Mechanism, costs: Mapping[str, PrivacyCost]) -> str:
+def privacy(
+    mechanism: Mechanism, costs: Mapping[str, PrivacyCost], plain: Scores, private: Scores
+) -> str:
     """Returns the privacy guarantee, and a table of its cost in accuracy."""
     guarantee, titles = mechanism.describe(), {"own": "test images"}
     if "other" in costs:
@@ -176,7 +178,12 @@ def privacy(mechanism: Mechanism, costs: Mapping[str, PrivacyCost]) -> str:
         [titles[name], percent(cost.plain), percent(cost.private), points(cost.difference)]
         for name, cost in costs.items()
     ]
-    return f"{paragraph(guarantee)}\n\n{text_table(header, rows)}"
+    # Rare classes lose most, which the accuracy alone would hide.
+    balanced = (
+        f"Balanced accuracy: {percent(plain.balanced_accuracy)}% without privacy, "
+        f"{percent(private.balanced_accuracy)}% with privacy."
+    )
+    return f"{paragraph(guarantee)}\n\n{text_table(header, rows)}\n\n{balanced}"
 
 
 def single_site(scores: Scores) -> str:

@@ -215,7 +215,8 @@ def _write_report(
     if run.privacy is not None:
         costs = _results.privacy_costs(images, predictions)
         _csv.write_privacy(workdir / "privacy.csv", round(run.privacy.epsilon(), 4), costs)
-        parts.append(_text.privacy(run.privacy, costs))
+        plain = _results.scores(images, predictions.without_privacy)
+        parts.append(_text.privacy(run.privacy, costs, plain, together))
     parts += [_text.paragraph(f"warning: {line}") for line in _text.leakage(images, duplicates)]
     parts += map(_text.paragraph, _text.advice(config, together))
     text = "\n\n".join(parts)

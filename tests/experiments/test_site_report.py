@@ -282,6 +282,9 @@ def test_a_private_report_compares_with_the_plain_report(root, printed, tmp_path
         assert (cost["without_privacy"], cost["with_privacy"]) == (plain[name], private[name])
         assert float(cost["difference_high"]) < 0  # At this epsilon, the noise dominates.
         assert f"{float(plain[name]):.1f} {float(private[name]):.1f}" in output
+    balanced = read_csv(root / "report/classes.csv")[-1]["balanced_accuracy_all_classes"]
+    shown = output.partition("Balanced accuracy: ")[2].partition("% without privacy")[0]
+    assert float(shown) == pytest.approx(float(balanced), abs=0.06)
 
     # The report's own loop adds the same noise as the trainer.
     models = tmp_path / "private/models/seed-0"
