@@ -25,7 +25,7 @@ from experiments.study.outcome import Outcome
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-EXAMPLES = ("after_training", "code", "extending", "library", "losses")
+EXAMPLES = ("after_training", "code", "extending", "library", "losses", "privacy")
 
 # A block of Python and, if the next block is one of text, what it prints.
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTALL | re.MULTILINE)

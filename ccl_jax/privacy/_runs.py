@@ -15,6 +15,12 @@ def for_run(config: "Config", partition: Partition, secret: bool = False) -> Mec
     """Calibrates the mechanism of a run; returns None for a run without a privacy budget."""
     if config.dp_epsilon is None:
         return None
+    size, rate = int(partition.sizes.max()), _sampling_rate(config, partition)
+    if round(rate * size, 6) < 1:
+        raise ValueError(
+            f"With --dp_sample_rate={rate:g}, a batch has less than one of an agent's {size:,} images "
+            "on average. Pass a higher rate, or remove the flag."
+        )
     steps = config.epochs * steps_per_epoch(config, partition)
     if steps >= 2**31:
         raise ValueError(
@@ -24,8 +30,8 @@ def for_run(config: "Config", partition: Partition, secret: bool = False) -> Mec
     return calibrate(
         config.dp_epsilon,
         steps=steps,
-        dataset_size=int(partition.sizes.max()),
-        sampling_rate=_sampling_rate(config, partition),
+        dataset_size=size,
+        sampling_rate=rate,
         clip=config.dp_clip,
         delta=config.dp_delta,
         secret=secret,

@@ -21,7 +21,7 @@ from ccl_jax.runs.summary import text_table
 Timer = Callable[[], float]
 """Runs one round, and returns the processor time per step in seconds."""
 
-_ROUNDS = 9
+_ROUNDS = 5
 # The ways in which Opacus computes per-example gradients. The fastest one is reported.
 _OPACUS_MODES = ("hooks", "ew", "ghost")
 
@@ -35,12 +35,12 @@ class _Workload(NamedTuple):
 
 
 _WORKLOADS = (
-    _Workload("linear", agents=11, examples=200, batch_size=200, steps_per_round=100),
-    _Workload("linear", agents=11, examples=2000, batch_size=256, steps_per_round=100),
-    _Workload("linear", agents=11, examples=200, batch_size=32, steps_per_round=300),
-    _Workload("lenet5", agents=1, examples=256, batch_size=256, steps_per_round=8),
-    _Workload("lenet5", agents=1, examples=10_000, batch_size=256, steps_per_round=8),
-    _Workload("lenet5", agents=1, examples=10_000, batch_size=32, steps_per_round=30),
+    _Workload("linear", agents=11, examples=200, batch_size=200, steps_per_round=30),
+    _Workload("linear", agents=11, examples=2000, batch_size=256, steps_per_round=30),
+    _Workload("linear", agents=11, examples=200, batch_size=32, steps_per_round=100),
+    _Workload("lenet5", agents=1, examples=256, batch_size=256, steps_per_round=3),
+    _Workload("lenet5", agents=1, examples=10_000, batch_size=256, steps_per_round=3),
+    _Workload("lenet5", agents=1, examples=10_000, batch_size=32, steps_per_round=12),
 )
 
 

@@ -192,6 +192,7 @@ def test_batch_norm_in_a_model_of_the_user_is_refused():
         ({"class_weights": "balanced"}, "images per class"),
         ({"on_divergence": "rollback"}, "repeated steps"),
         ({"batch_devices": 2}, "Remove --batch_devices"),
+        ({"dp_sample_rate": 1e-9}, "less than one"),
         ({"dp_epsilon": None, "dp_clip": 2}, "--dp_clip has no effect"),
     ],
 )
