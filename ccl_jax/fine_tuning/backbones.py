@@ -145,6 +145,7 @@ def start(config: Config, seen: Seen, data: Data) -> PyTree | None:
         return None
     if not _fits_classifier(config, model, dataset):
         return model.start
+    assert isinstance(dataset, Dataset)
     held = np.concatenate(data.partition.indices)
     held = held[held < len(dataset.train_labels)]  # Of sites, those that are here.
     if not isinstance(dataset, Activations) and model.has_layers:

@@ -358,7 +358,7 @@ def describe(
 def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> Feed:
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
-    sampler = data.privacy and Sampler(data.privacy, data.partition, config.seed)
+    sampler = Sampler(data.privacy, data.partition, config.seed) if data.privacy else None
     feed: Feed
     if isinstance(dataset, StreamedDataset):
         feed = Streaming(
