@@ -34,9 +34,12 @@ def define(values: flags.FlagValues) -> None:
         flags.DEFINE_string(name, None, text, flag_values=values)
     text = "test the connections to the neighbours and compare the settings, without training"
     flags.DEFINE_bool("check", False, text, flag_values=values)
-    text = "seconds to wait for a disconnected neighbour before continuing without it"
+    text = (
+        "seconds to wait for a disconnected neighbour before continuing without it, if the method "
+        "allows that; inf waits forever; also the timeout of --check"
+    )
     flags.DEFINE_float("patience", _joining.PATIENCE_SECONDS, text, flag_values=values)
-    text = "with --coordinator: allow a public address without --certificates"
+    text = "with --coordinator: allow a public address without --certificates; TLS stays on"
     flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
 
 
@@ -76,6 +79,8 @@ def with_saved(
     has_switched = "coordinator" in settings if "sites" in saved else "sites" in connecting
     if has_switched:
         saved = {}
+    if saved.get("patience", 0) is None:  # JSON has no infinity.
+        saved["patience"] = math.inf
     saved_settings = {name: saved.pop(name) for name in _COORDINATOR if name in saved}
     return saved_settings | dict(settings), saved | dict(connecting)
 

@@ -15,7 +15,8 @@ The default model is a linear classifier on a pretrained DINOv2 backbone. With -
 with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the number of agents
 per site.
 
-experiments.site_report tells whether training together pays off, with the same defaults and split.
+experiments.site_report measures whether each site benefits from training together, with the same
+defaults and split.
 docs/sites.md has an example, and lists what other sites can learn.
 """
 
@@ -174,10 +175,11 @@ def _simulate_seed(
 ) -> dict[str, Any]:
     config = _with_defaults(config, given)
     images = _site_images.read_several(config)
-    if expected_names is not None and len(expected_names) != len(images):
+    found = [name if config.dataset == "folder" else Path(name).stem for name in images]
+    if expected_names is not None and found != list(expected_names):
         raise ValueError(
-            f"The site file lists {len(expected_names)} sites, but {config.data_dir} contains "
-            f"{len(images)}. Pass a folder with one subfolder per site, named as in the site file."
+            f"The site file lists {', '.join(expected_names)}, but {config.data_dir} contains "
+            f"{', '.join(found)}. Name the sites in both places identically."
         )
     names = [f"site {number} ({name})" for number, name in enumerate(images)]
     own = list(images.values())

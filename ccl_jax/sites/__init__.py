@@ -34,9 +34,12 @@ from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import _site_classes, _site_images
 from ccl_jax.sites._evaluation import Evaluator
 from ccl_jax.sites._exchange import Exchange
-from ccl_jax.sites._transport.frames import has_fields
+from ccl_jax.sites._transport.frames import has_fields, printable
 from ccl_jax.training import evaluation, ridge
 from ccl_jax.version import __version__
+
+# Every site allocates an index for each image of every other site.
+_MAX_IMAGES = 1 << 25
 
 # Settings that describe how a site stores its own images.
 _OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
@@ -185,7 +188,7 @@ def is_valid_facts(facts: Any) -> bool:
     return (
         has_fields(facts, types)
         and all(type(name) is str for name in facts["classes"])
-        and 0 < facts["agents"] <= facts["images"] < 2**31
+        and 0 < facts["agents"] <= facts["images"] <= _MAX_IMAGES
         and 0 <= facts["tests"] < 2**31
         and len(facts["class_counts"]) in (0, len(facts["classes"]))
         and all(type(count) is int and 0 <= count < 2**31 for count in facts["class_counts"])
@@ -338,7 +341,7 @@ def exchanged(run: Run) -> str:
 
 def _describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
-    text = f"In each step, every neighbour receives: {', '.join(sizes) or 'nothing'}."
+    text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.class_weights == BALANCED:
         text += " All sites receive the number of images per class, for the class weights."
     if start_bytes:
@@ -373,5 +376,5 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
 
 def classes(sites: Sites) -> str:
     """A table of the classes that each site has, for a terminal."""
-    rows = [(site.name, ", ".join(site.classes)) for site in sites.all]
+    rows = [(site.name, ", ".join(map(printable, site.classes))) for site in sites.all]
     return text_table(("site", "classes"), rows, texts=2)

@@ -54,8 +54,9 @@ def report(
 ) -> dict[str, Any]:
     """Returns the entries of summary.json on absent sites.
 
-    A link is down in a step if one of its ends missed the other, or if neither end knows of the step. A
-    site is absent if all of its links are down.
+    A link is down in a step if one of its ends missed the other, and up if an end took the step without
+    missing it. A site is absent if it has no record of the step and none of its links was up. Of a
+    site that did not report, only steps in which a neighbour missed it are listed.
 
     Args:
       records: The records of the sites that were reachable at the end of the run.
@@ -64,17 +65,19 @@ def report(
       steps: The number of steps of the run.
     """
     unknown = Record(skipped=[[1, steps]])
+    took_step = {site: ~_mask(records.get(site, unknown).skipped, steps) for site in graph}
 
     def is_down(one: int, other: int) -> np.ndarray:
         first, second = records.get(one, unknown), records.get(other, unknown)
-        missed = first.missed.get(str(other), []) + second.missed.get(str(one), [])
-        return _mask(missed, steps) | (_mask(first.skipped, steps) & _mask(second.skipped, steps))
+        return _mask(first.missed.get(str(other), []) + second.missed.get(str(one), []), steps)
 
-    absent = {
-        site: np.all([is_down(site, neighbor) for neighbor in graph[site]], axis=0)
-        for site in graph
-        if graph[site]
-    }
+    def is_absent(site: int) -> np.ndarray:
+        down = [is_down(site, other) for other in graph[site]]
+        up = [took_step[other] & ~is_down(site, other) for other in graph[site]]
+        is_known = site in records or np.any(down, axis=0)
+        return ~took_step[site] & ~np.any(up, axis=0) & is_known
+
+    absent = {site: is_absent(site) for site in graph}
     only_link = {
         f"{names[one]} - {names[other]}": is_down(one, other) & ~absent[one] & ~absent[other]
         for one, other in sorted(map(sorted, graph.edges))

@@ -110,7 +110,35 @@ class Exchange(abc.ABC):
           values: The arrays of each site in this process.
           all_present: Whether no site can be absent, which saves the search for reachable sites.
         """
-        graph = self.graph if all_present else self._connected_graph()
+        if all_present:
+            return self._total_over(self.graph, name, values, all_present)
+        graph = self._connected_graph()
+        while True:
+            sums = self._total_over(graph, name, values, all_present)
+            before, graph = graph, self._connected_graph()
+            # A site that is lost during the sum leaves the others with different partial sums.
+            if nx.utils.edges_equal(before.edges, graph.edges):
+                return sums
+
+    def mean(
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+    ) -> list[np.ndarray]:
+        """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
+        sums = {}
+        for site, arrays in values.items():
+            precise = [x.astype(np.promote_types(x.dtype, np.float32)) for x in arrays]
+            sums[site] = [*(x.sum(axis=0) for x in precise), np.array(len(arrays[0]), np.int32)]
+        *totals, count = self.total(name, sums, all_present=all_present)
+        pairs = zip(totals, values[self.here[0]], strict=True)
+        return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
+
+    def _total_over(
+        self,
+        graph: nx.Graph,
+        name: str,
+        values: Mapping[int, Sequence[np.ndarray]],
+        all_present: bool,
+    ) -> list[np.ndarray]:
         root = min(nx.node_connected_component(graph, self.here[0]))
         parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
         depths = nx.single_source_shortest_path_length(graph, root)
@@ -136,18 +164,6 @@ class Exchange(abc.ABC):
             received = send_sums([edge for edge in to_children if depths[edge[0]] == depth])
             sums |= {site: arrays for (site, _), arrays in received.items()}
         return sums[self.here[0]]
-
-    def mean(
-        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
-    ) -> list[np.ndarray]:
-        """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
-        sums = {}
-        for site, arrays in values.items():
-            precise = [x.astype(np.promote_types(x.dtype, np.float32)) for x in arrays]
-            sums[site] = [*(x.sum(axis=0) for x in precise), np.array(len(arrays[0]), np.int32)]
-        *totals, count = self.total(name, sums, all_present=all_present)
-        pairs = zip(totals, values[self.here[0]], strict=True)
-        return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
 
     def _connected_graph(self) -> nx.Graph:
         """The edges that both of their ends currently use."""

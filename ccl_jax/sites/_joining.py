@@ -37,6 +37,14 @@ PATIENCE_SECONDS = 60.0
 SITE_FILE = "site.json"
 """In the run directory of a real site: the flags that connect it, and the agreed roster."""
 
+_FACTS = {
+    "classes": "the list of classes",
+    "images": "the number of training images",
+    "tests": "the number of test images",
+    "agents": "the number of agents",
+    "class_counts": "the number of images per class",
+}
+
 
 @dataclasses.dataclass(frozen=True)
 class Connection:
@@ -162,7 +170,9 @@ def _make_node(
     links = {neighbor: Link(entries[neighbor].name) for neighbor in sorted(graph[site])}
     # A neighbour with a problem reconnects every second, so each warning is shown only once.
     warn = functools.lru_cache(maxsize=64)(_note)
-    process = Process(settings, Roster(len(entries), _is_valid_entry), links, warn)
+    process = Process(
+        entries[site].name, settings, Roster(len(entries), _is_valid_entry), links, warn
+    )
     return Node(entries, site, connection.key, process, connection.listen), graph
 
 
@@ -194,12 +204,22 @@ def _agree(
     facts = sites.facts_of(config, dataset)
     roster = neighbors.agree({"facts": facts, "old_checkpoints": old_checkpoints}, saved)
     agreed = roster[connection.site]["facts"]
-    changes = [f"{k} was {agreed[k]}, now {facts[k]}" for k in facts if facts[k] != agreed[k]]
+    changes = [
+        f"{_FACTS[key]} was {agreed[key]} and is now {facts[key]}"
+        for key in facts
+        if facts[key] != agreed[key]
+    ]
     if changes:
         raise ValueError(
             f"This site's images have changed since the run began: {'; '.join(changes)}. Pass the "
             "original images as --data_dir, or start a new run at all sites."
         )
+    for entry, agents, site in zip(roster, connection.agents, connection.entries, strict=True):
+        if entry["facts"]["agents"] != agents:
+            raise ValueError(
+                f"{site.name} has {entry['facts']['agents']} agents instead of {agents}. Pass the "
+                "same --agents as when the run began."
+            )
     return roster
 
 
@@ -231,8 +251,8 @@ def _with_supported_recovery(run: Run) -> Run:
     recovery = run.config.on_divergence
     if recovery == "rollback" or (recovery == "skip" and not _real_site.tolerates_loss(run)):
         _note(
-            f"warning: --on_divergence={recovery} would need all sites to act together. This site "
-            "stops instead if its loss is not finite."
+            f"warning: --on_divergence={recovery} is not supported at real sites with this method. This "
+            "site stops if its loss is not finite."
         )
         return dataclasses.replace(
             run, config=run.config.replace(on_divergence=Config.on_divergence)

@@ -13,7 +13,7 @@ connection has been lost for longer than the patience, there are three cases:
 import functools
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -32,16 +32,35 @@ START = -1
 
 _MODEL = "rejoin"
 
+_INVALID_MESSAGE_ADVICE = (
+    "If training has diverged, start a new run with a lower --lr. Otherwise check that all sites use "
+    "the same version, and start the stopped sites again."
+)
+
 # A wait is reported after this long, and then again at this interval.
 _FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
 
 
 class Behind(Exception):
-    """A neighbour is far ahead, and has offered its model. This site should skip to `step`."""
+    """A neighbour is far ahead, and has offered its model. This site should skip to its step."""
 
-    def __init__(self, neighbor: int, step: int) -> None:
-        super().__init__(neighbor, step)
-        self.neighbor, self.step = neighbor, step
+    def __init__(self, neighbor: int) -> None:
+        super().__init__(neighbor)
+        self.neighbor = neighbor
+
+
+class Rejoining(NamedTuple):
+    """The information with which a site continues without a neighbour, and readmits it.
+
+    Attributes:
+      steps: The number of steps of the run.
+      catch_up_steps: A site that is at most this far behind catches up instead of skipping steps.
+      get_model: Returns this site's model after its last completed step.
+    """
+
+    steps: int
+    catch_up_steps: int
+    get_model: Callable[[], list[np.ndarray]]
 
 
 class Neighbors(Exchange):
@@ -56,8 +75,6 @@ class Neighbors(Exchange):
 
     Attributes:
       stop: Returns the number of a signal that asks this site to stop, or 0.
-      tolerates_loss: Whether training may continue without a neighbour.
-      catch_up_steps: A site that is at most this far behind catches up instead of skipping steps.
       record: The steps in which neighbours were absent.
     """
 
@@ -76,8 +93,7 @@ class Neighbors(Exchange):
         self._next_note = 0.0
         self.links = node.process.links
         self.stop: Callable[[], int] = lambda: 0
-        self.tolerates_loss = False
-        self.catch_up_steps = 0
+        self._rejoining: Rejoining | None = None
         self.record = Record()
 
     def agree(self, entry: Any, saved: Sequence[Any] | None) -> list[Any]:
@@ -107,25 +123,32 @@ class Neighbors(Exchange):
             time.sleep(0.05)
         return roster.entries()
 
-    def start(self, run: Mapping[str, Any]) -> None:
-        """Asks the neighbours for messages; `run` has values that must be equal at all sites."""
+    def start(self, run: Mapping[str, Any], rejoining: Rejoining | None = None) -> None:
+        """Asks the neighbours for messages.
+
+        Args:
+          run: Values that must be equal at all sites.
+          rejoining: None if training must not continue without a neighbour.
+        """
+        self._rejoining = rejoining
+        for link in self.links.values():
+            link.last_rejoin_step = rejoining.steps if rejoining else -1
         self._process.run = run
         for session in self._process.connections():
             session.send_ready()
 
     def last_step_heard(self) -> int:
-        """Returns the last step of which a neighbour may have messages from an earlier process.
+        """Returns the last step of which a neighbour has messages from an earlier process, or -1.
 
-        The result is negative if there is none. This waits for each neighbour that is not given up.
+        This waits for each neighbour that is not given up.
         """
         for neighbor, link in self.links.items():
             self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
-            while link.first_request is None and not link.is_dropped:
+            while link.last_step_delivered is None and not link.is_dropped:
                 self._wait_for(neighbor)
                 time.sleep(0.05)
-        requests = [link.first_request for link in self.links.values() if link.first_request]
-        # A neighbour may hold messages of the next step that it has not read yet.
-        return max((key.step + 1 for key in requests if key > Key(0, 0)), default=-1)
+        steps = [link.last_step_delivered for link in self.links.values()]
+        return max((step for step in steps if step is not None), default=-1)
 
     def begin_step(self, step: int) -> None:
         self._raise_if_ended()
@@ -133,6 +156,7 @@ class Neighbors(Exchange):
         for neighbor, link in self.links.items():
             link.begin_step(step)
             self._review(neighbor)
+            self._readmit(link, step)
             if not link.is_used(step):
                 self._record_absence(neighbor)
 
@@ -155,29 +179,31 @@ class Neighbors(Exchange):
             if link.is_used(key.step):
                 received[edge] = value
                 continue
-            is_far = key.step == START or link.first_step > key.step + self.catch_up_steps
-            if not link.is_dropped and is_far:
-                raise Behind(neighbor, link.first_step)
+            if self._is_far_ahead(link, key.step):
+                raise Behind(neighbor)
             self._record_absence(neighbor)
         return received
 
-    def readmit(self, step: int, get_model: Callable[[], list[np.ndarray]]) -> None:
-        """Uses the links to neighbours that have returned, from this step on."""
-        for link in self.links.values():
-            if link.is_dropped and link.next_to_send is not None:
-                self._note(f"{link.name} is connected again at step {step + 1}.")
-                _offer_model(link, step, get_model())
+    def skip_ahead(self, neighbor: int, model: list[np.ndarray]) -> tuple[int, list[np.ndarray]]:
+        """Returns the step and model of a neighbour that is far ahead, and continues from that step.
 
-    def skip_to(self, behind: Behind, model: list[np.ndarray]) -> list[np.ndarray]:
-        """Continues at a neighbour's step, and returns its model; `model` if it does not arrive."""
-        format = Arrays(tuple(map(Spec.of, model)))
-        model = self._receive(behind.neighbor, Key(behind.step, REJOIN), _MODEL, format) or model
-        if behind.step > max(0, self._next.step):
-            self.record.skipped.append([max(0, self._next.step) + 1, behind.step])
-        for link in self.links.values():
-            if not link.is_dropped:
-                _offer_model(link, behind.step, model)
-        return model
+        If the neighbour is lost before its model has arrived, the result has this site's `model`.
+        """
+        link, format = self.links[neighbor], Arrays(tuple(map(Spec.of, model)))
+        done, step, received = max(0, self._next.step), link.first_step, None
+        # After a reconnection, the neighbour may offer a later step instead.
+        while received is None and self._is_far_ahead(link, self._next.step):
+            step = link.first_step
+            link.begin_step(step)
+            received = self._receive(neighbor, Key(step, REJOIN), _MODEL, format)
+        source = f"the model of {link.name}" if received else "this site's own model"
+        self._note(f"Rejoining at step {step + 1} with {source}.")
+        if step > done:
+            self.record.skipped.append([done + 1, step])
+        for other in self.links.values():
+            if not other.is_dropped:
+                _offer_model(other, step, received or model)
+        return step, received or model
 
     def announce_checkpoint(self, step: int) -> None:
         """Tells the neighbours that they can discard the messages before this step."""
@@ -189,7 +215,7 @@ class Neighbors(Exchange):
 
         def is_settled(link: Link) -> bool:
             has_left = link.name in self._process.farewells or self._is_overdue(link)
-            return link.is_dropped or link.peer_saved_step >= step or has_left
+            return not link.is_used(step - 1) or link.peer_saved_step >= step or has_left
 
         while not all(map(is_settled, self.links.values())) and not self.stop():
             time.sleep(0.02)
@@ -205,25 +231,30 @@ class Neighbors(Exchange):
             return link.receive(key, name, format, functools.partial(self._wait_for, neighbor))
         except Refused as refused:
             if (session := link.connection) is not None:
-                session.refuse(f"This site sent {refused}.")
+                session.refuse(f"{link.name} sent {refused}. {_INVALID_MESSAGE_ADVICE}")
             problem = f"{link.name} sent {refused}"
-            if not self.tolerates_loss:
-                raise ConnectionError(
-                    f"{problem}. Check the output of that site, then start both sites again."
-                ) from None
+            if self._rejoining is None:
+                raise ConnectionError(f"{problem}. {_INVALID_MESSAGE_ADVICE}") from None
             self._note(f"warning: {problem}. Continuing without it.")
             link.drop()
             return None
 
     def _wait_for(self, neighbor: int) -> None:
         self._raise_if_ended()
-        self._review(neighbor)
+        # A returning site must get an answer from every neighbour, even from one that waits in the
+        # middle of a step. That wait may depend, through other sites, on the returning site itself.
+        for other, link in self.links.items():
+            self._review(other)
+            if self._next.step != START:
+                self._readmit(link, self._next.step + 1)
         link = self.links[neighbor]
         if link.is_dropped or not self._is_time_for_note():
             return
         where = f"at step {max(0, self._next.step) + 1}"
         if link.connection is not None:
-            self._note(f"Waiting for {link.name} {where}. It is connected, but busy or waiting.")
+            self._note(
+                f"Waiting for {link.name} {where}. It is connected, but is computing or waiting itself."
+            )
         else:
             self._note(
                 f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)}"
@@ -234,25 +265,40 @@ class Neighbors(Exchange):
         link = self.links[neighbor]
         if link.is_dropped:
             return
-        if link.has_gap and self.tolerates_loss:
-            link.drop()  # It is readmitted before the next step.
+        if link.has_gap and self._rejoining:
+            link.drop()  # It is readmitted for the next step.
         elif link.has_gap and (session := link.connection) is not None:
-            self._process.warn(f"warning: {link.name} has lost its checkpoint, and cannot rejoin.")
-            session.refuse(
-                "This site has lost its last checkpoint, without which this method cannot continue. "
+            problem = (
+                f"{link.name} has lost its last checkpoint, without which this method cannot continue. "
                 "Restore its run directory, or start a new run at all sites."
             )
+            self._process.warn(f"warning: {problem}")
+            session.refuse(problem)
         elif self._is_overdue(link) and self.stops_together:
             raise ConnectionError(
                 f"{link.name} has disconnected, and a run with --coordinator requires all sites. "
                 "Restart all sites with --resume. With --sites, training can survive a lost site."
             )
-        elif self._is_overdue(link) and self.tolerates_loss and not self._is_cut_off():
+        elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
             link.drop()
             self._note(
                 f"warning: {link.name} has been disconnected for more than {self._patience_seconds:g} "
                 f"seconds. Continuing without it from step {max(0, self._next.step) + 1}."
             )
+
+    def _readmit(self, link: Link, step: int) -> None:
+        """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
+        if self._rejoining and link.is_dropped and link.next_to_send is not None and step != START:
+            if step < self._rejoining.steps:
+                self._note(f"{link.name} is connected again at step {step + 1}.")
+            _offer_model(link, step, self._rejoining.get_model())
+
+    def _is_far_ahead(self, link: Link, step: int) -> bool:
+        """Whether the neighbour has offered a step that this site cannot reach by catching up."""
+        if self._rejoining is None or link.is_dropped or link.first_step >= self._rejoining.steps:
+            return False
+        # The initial model cannot be computed without the neighbours.
+        return link.first_step > step + (0 if step == START else self._rejoining.catch_up_steps)
 
     def _is_overdue(self, link: Link) -> bool:
         seconds = time.monotonic() - link.disconnected_at

@@ -19,7 +19,7 @@ from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites import _absences, _evaluation
 from ccl_jax.sites._checkpoints import LinkState, Log, Notes, SiteCheckpoints
-from ccl_jax.sites._neighbors import START, Behind, Neighbors
+from ccl_jax.sites._neighbors import START, Behind, Neighbors, Rejoining
 from ccl_jax.sites._training import Training
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
@@ -127,7 +127,6 @@ class RealSite(Training):
         return timing
 
     def take_step(self, state: TrainState, item: Any) -> tuple[TrainState, StepMetrics]:
-        self._neighbors.readmit(self.steps_done, lambda: self._first_model(state)[0])
         if self.steps_done <= self._last_released_step:
             item = privacy.without_data(item)
         return super().take_step(state, item)
@@ -176,12 +175,14 @@ class RealSite(Training):
         for neighbor, link in neighbors.links.items():
             link.start(first, *logs.get(neighbor, (Key(first, REJOIN), [])))
         averages = any(x.kind == "mean" for requests in self.step.requests for x in requests)
-        may_continue = not averages and not neighbors.stops_together
-        neighbors.tolerates_loss = may_continue and tolerates_loss(self.run)
+        self._may_continue = tolerates_loss(self.run) and not averages
         # Connected sites are at most one exchange apart per edge. Random exchanges need the margin.
-        neighbors.catch_up_steps = 4 * len(self.sites.all) * self.run.network.local_steps
+        catch_up_steps = 4 * len(self.sites.all) * self.run.network.local_steps
+        rejoining = Rejoining(self.run.steps, catch_up_steps, self._latest_model)
         neighbors.stop = self.stop
-        neighbors.start(self._shared)
+        neighbors.start(
+            self._shared, rejoining if self._may_continue and not neighbors.stops_together else None
+        )
         if self.is_restored:
             neighbors.announce_checkpoint(step)
 
@@ -202,6 +203,12 @@ class RealSite(Training):
         without data. A private run saves after every step, so normally only one step is affected. The
         neighbours know the step even if the checkpoint is lost.
         """
+        if self.run.config.resume and not self._may_continue:
+            self._note(
+                "warning: A private step cannot be repeated exactly. If this site was interrupted in "
+                "the middle of one, it and its neighbours now disagree about one message, which this "
+                "method does not correct. The privacy guarantee is not affected."
+            )
         interrupted = progress.step if self.run.config.resume else -1
         return max(interrupted, self._neighbors.last_step_heard())
 
@@ -219,17 +226,9 @@ class RealSite(Training):
     ) -> tuple[TrainState, Progress]:
         """Continues at a neighbour's step with its model, and a new state of the algorithm."""
         run, (model, dataset) = self.run, self.run.seen
-        if not progress.step <= behind.step < run.steps or not self._neighbors.tolerates_loss:
-            raise ConnectionError(
-                f"{self._neighbors.links[behind.neighbor].name} asked to continue at step "
-                f"{behind.step + 1}, which this run cannot do. Check that it uses the same settings."
-            )
         leaves, structure = self._first_model(state)
-        params, model_state = jax.tree.unflatten(structure, self._neighbors.skip_to(behind, leaves))
-        self._note(
-            f"Rejoining at step {behind.step + 1} with the model of "
-            f"{self._neighbors.links[behind.neighbor].name}."
-        )
+        step, leaves = self._neighbors.skip_ahead(behind.neighbor, leaves)
+        params, model_state = jax.tree.unflatten(structure, leaves)
         new = training.step.init_state(
             *(model, run.algorithm, run.network, run.objective, dataset.image_shape),
             jax.random.key(run.config.seed),
@@ -239,10 +238,10 @@ class RealSite(Training):
         stacked = jax.tree.map(
             lambda x, like: np.broadcast_to(x, like.shape), model_state, state.model_state
         )
-        state = self._own_part(new)._replace(step=jnp.int32(behind.step), model_state=stacked)
-        epochs, position = divmod(behind.step, self.feed.steps)
+        state = self._own_part(new)._replace(step=jnp.int32(step), model_state=stacked)
+        epochs, position = divmod(step, self.feed.steps)
         progress = progress._replace(
-            step=behind.step, epoch=epochs + 1, position=position, totals=Totals()
+            step=step, epoch=epochs + 1, position=position, totals=Totals()
         )
         self.reporter.skip_to(progress)
         return state, progress
@@ -267,6 +266,10 @@ class RealSite(Training):
         self.reporter.rows = list(rows)
         self.run.directory.replace_metrics(rows)
         return progress._replace(rows=rows)
+
+    def _latest_model(self) -> list[np.ndarray]:
+        assert self._latest is not None
+        return self._first_model(self._latest[0])[0]
 
     def _first_model(self, state: TrainState) -> tuple[list[np.ndarray], Any]:
         """The leaves and structure of the first agent's parameters and statistics."""

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import threading
 import time
 
 import grpc
@@ -9,7 +10,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from ccl_jax.sites._neighbors import Neighbors
+from ccl_jax.sites._neighbors import Behind, Neighbors, Rejoining
 from ccl_jax.sites._transport import diagnosis, identity, session
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.link import Link
@@ -35,12 +36,14 @@ class Sites:
     def node(self, site, entries=None, key=None, listen=None, settings=None, is_check=False):
         links = {other: Link(self.entries[other].name) for other in self.graph[site]}
         roster = Roster(len(self.entries), lambda entry: True)
-        process = Process(settings or {}, roster, links, self.notes.append, is_check)
+        process = Process(
+            self.entries[site].name, settings or {}, roster, links, self.notes.append, is_check
+        )
         return Node(entries or self.entries, site, key or self.keys[site], process, listen)
 
-    def neighbors(self, node, patience=60):
+    def neighbors(self, node, patience=60, rejoining=None):
         neighbors = Neighbors(node, self.graph, patience, False, self.notes.append)
-        neighbors.start({})
+        neighbors.start({}, rejoining)
         return neighbors
 
 
@@ -169,7 +172,7 @@ def test_a_check_names_different_settings_and_does_not_disturb_the_other_site():
     with sites.node(1, settings={"lr": 0.1, "epochs": 3}) as running:
         problem = check(sites.node(0, settings={"lr": 0.2}, is_check=True), 20)["b"]
         assert running.process.failure is None and not running.process.connections()
-    assert problem.startswith("This site differs from b: lr is 0.2 here and 0.1 there.")
+    assert problem.startswith("The sites differ: lr is 0.2 at a and 0.1 at b.")
 
 
 def test_of_two_sites_with_different_settings_the_later_one_exits():
@@ -177,11 +180,11 @@ def test_of_two_sites_with_different_settings_the_later_one_exits():
     with sites.node(1, settings={"lr": 0.1}) as earlier:
         time.sleep(0.1)
         with sites.node(0, settings={"lr": 0.2}) as later:
-            with pytest.raises(ValueError, match=r"differs from b: lr is 0.2 here"):
+            with pytest.raises(ValueError, match=r"lr is 0.2 at a and 0.1 at b"):
                 sites.neighbors(later).agree("entry", None)
             wait_until(lambda: sites.notes)
         assert earlier.process.failure is None
-    assert sites.notes[0].startswith("warning: This site differs from a")
+    assert sites.notes[0].startswith("warning: The sites differ: lr is 0.1 at b")
 
 
 def test_a_site_that_is_started_twice_is_named(monkeypatch):
@@ -205,8 +208,8 @@ def test_a_site_that_is_started_twice_is_named(monkeypatch):
 def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
     sites = Sites()
     with sites.node(0) as honest, sites.node(1) as faulty:
-        receiver, sender = sites.neighbors(honest), sites.neighbors(faulty)
-        receiver.tolerates_loss = tolerates_loss
+        rejoining = Rejoining(10, 1, list) if tolerates_loss else None
+        receiver, sender = sites.neighbors(honest, rejoining=rejoining), sites.neighbors(faulty)
         nan = np.full(3, np.nan, np.float32)
         sender.begin_step(0)
         sender.swap("x", {(1, 0): (Arrays((Spec.of(nan),)), [nan])}, {})
@@ -218,7 +221,80 @@ def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
             with pytest.raises(ConnectionError, match=expected):
                 swap(receiver, 0, np.zeros_like(nan))
         wait_until(lambda: faulty.process.failure)
-        assert "This site sent a non-finite value" in str(faulty.process.failure)
+        assert expected in str(faulty.process.failure)
+
+
+class Ring(Sites):
+    """Five sites that take 60 steps with two exchanges each, and then compute a sum."""
+
+    def __init__(self):
+        super().__init__(5)
+        self.graph = nx.cycle_graph(5)
+
+    def train(self, node, before_step=lambda neighbors, step: None):
+        model = [np.array([node.site], np.float32)]
+        neighbors, step = self.neighbors(node, 0.2, Rejoining(60, 8, lambda: model)), 0
+        while step < 60:
+            before_step(neighbors, step)
+            try:
+                swap(neighbors, step, model[0])
+                format = Arrays((Spec.of(model[0]),))
+                outgoing = dict.fromkeys(neighbors.edges, (format, model))
+                neighbors.swap("y", outgoing, dict.fromkeys(neighbors.edges, format))
+                step += 1
+            except Behind as behind:
+                step, model = neighbors.skip_ahead(behind.neighbor, model)
+        return int(neighbors.total("sites", {node.site: [np.array(1)]})[0])
+
+    def open(self, stack, sites):
+        nodes = [stack.enter_context(self.node(site)) for site in reversed(sites)][::-1]
+        for node in nodes:
+            expected = len(set(self.graph[node.site]) & set(sites))
+            wait_until(lambda node=node, count=expected: len(node.process.connections()) >= count)
+        return nodes
+
+
+@pytest.mark.parametrize("returns_at", [30, 58, 59])
+def test_a_site_may_return_while_one_of_its_neighbours_waits_for_the_other(returns_at):
+    """Site 3 is slow, so site 1 is already inside a later step, or in the final sum."""
+    ring, has_paused = Ring(), threading.Event()
+
+    def pause(neighbors, step):
+        if step == returns_at and not has_paused.is_set():
+            time.sleep(0.3)
+            has_paused.set()
+            wait_until(lambda: neighbors.links[2].next_to_send is not None)
+
+    def return_late(stack):
+        has_paused.wait()
+        return ring.train(ring.open(stack, [2])[0])
+
+    with contextlib.ExitStack() as stack:
+        nodes = ring.open(stack, [0, 1, 3, 4])
+        runs = [lambda n=n: ring.train(n, pause) if n.site == 3 else ring.train(n) for n in nodes]
+        assert in_threads(*runs, lambda: return_late(stack)) == [5] * 5
+
+
+def test_a_sum_is_repeated_if_a_site_is_lost_during_it():
+    ring = Ring()
+
+    def leave_during_the_sum(node):
+        neighbors = ring.neighbors(node)
+        neighbors.begin_step(0)
+        neighbors._connected_graph()
+        node.__exit__(None, None, None)
+
+    def count_sites(node):
+        neighbors = ring.neighbors(node, 0.2, Rejoining(1, 8, list))
+        neighbors.begin_step(0)
+        return int(neighbors.total("sites", {node.site: [np.array(1)]})[0])
+
+    with contextlib.ExitStack() as stack:
+        nodes = ring.open(stack, range(5))
+        runs = [
+            lambda n=n: leave_during_the_sum(n) if n.site == 1 else count_sites(n) for n in nodes
+        ]
+        assert in_threads(*runs) == [4, None, 4, 4, 4]
 
 
 @pytest.mark.parametrize("megabytes", [10, pytest.param(500, marks=pytest.mark.slow)])

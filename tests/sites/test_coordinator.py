@@ -59,7 +59,7 @@ def test_only_sites_with_certificates_of_one_authority_join(certificates):
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         first = pool.submit(join, 0, "a")
-        with pytest.raises(ValueError, match="The coordinator requires a certificate"):
+        with pytest.raises(ValueError, match="If site 0 uses --certificates, pass it here too"):
             join(1, None)
         with pytest.raises(ValueError, match="The TLS handshake with the coordinator failed"):
             join(1, "others/b")

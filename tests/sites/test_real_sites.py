@@ -94,6 +94,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     section = page.partition("## What a site sends")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
     only_otherwise = {"batch statistics", "mean of all agents", "rejoin", "REFUSE", "BYE"}
+    only_otherwise |= {"derived values", "copies of params"}
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["entries"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
     assert rosters[-1]["0"][1]["facts"] == {

@@ -1,13 +1,15 @@
 """Keys, the site file, and the flags that use them."""
 
+import math
 import stat
 
 import networkx as nx
 import pytest
 
+from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites import _absences
 from ccl_jax.sites._transport import identity, site_file
-from experiments import site, site_key
+from experiments import _connection_flags, site, site_key
 from tests.support import real_sites
 
 
@@ -73,7 +75,7 @@ MISTAKES = {
     "has the keys name, adress": (lambda text: text.replace("address", "adress"), BERLIN),
     "is not a valid address": (lambda text: text.replace("127.0.0.1:", "127.0.0.1 "), BERLIN),
     "is damaged": (lambda text: text.replace("MII", "M"), BERLIN),
-    "is not a pair of two sites": (lambda text: f'edges = [["oslo", "rome"]]\n{text}', BERLIN),
+    "names the unknown site 'rome'": (lambda text: f'edges = [["oslo", "rome"]]\n{text}', BERLIN),
     "specifies the graph chain": (
         lambda text: f'topology = "chain"\n{text}',
         [*BERLIN, "--topology=star"],
@@ -97,6 +99,30 @@ def test_the_check_passes_if_all_sites_run_it(text, capsys):
     common = ["--sites=sites.toml", "--model=resnet8", "--check"]
     real_sites.run_in_threads([[*common, f"--name={x}"] for x in ("berlin", "lyon", "oslo")])
     assert capsys.readouterr().out.count("All neighbours are reachable") == 3
+
+
+def test_infinite_patience_is_saved(tmp_path):
+    RunDirectory(tmp_path).write_json("site.json", {"flags": {"sites": "x", "patience": math.inf}})
+    assert _connection_flags.with_saved(tmp_path, {}, {})[1]["patience"] == math.inf
+
+
+@pytest.mark.parametrize(
+    ("graph", "records", "absent"),
+    [
+        (nx.path_graph(2), {0: ({"1": [[10, 50]]}, []), 1: ({}, [[8, 50]])}, {"b": [[10, 50]]}),
+        (nx.path_graph(5), {0: ({}, []), 1: ({"2": [[90, 100]]}, [])}, {"c": [[90, 100]]}),
+        (
+            nx.cycle_graph(5),
+            {0: ({"1": [[50, 100]]}, []), 3: ({"2": [[80, 100]]}, []), 4: ({}, [])},
+            {"b": [[50, 100]], "c": [[80, 100]]},
+        ),
+    ],
+    ids=["two sites", "sites behind a lost one", "two lost neighbours"],
+)
+def test_only_observed_absences_are_reported(graph, records, absent):
+    records = {site: _absences.Record(*fields) for site, fields in records.items()}
+    summary = _absences.report(records, graph, "abcde"[: len(graph)], steps=100)
+    assert summary["absent_sites"] == absent and not summary["broken_links"]
 
 
 def test_absences_are_told_apart_from_broken_links():

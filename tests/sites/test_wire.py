@@ -97,6 +97,7 @@ def test_repeated_and_restarted_messages_are_harmless():
 WRONG = {
     "message 0 of step 9 instead of 'params' at step 8": message(Key(8, 0)),
     "message 1 of step 8": message(Key(7, 1)),
+    "an invalid request to skip to step 10": message(Key(9, -1)),
     "another name": message(name="momentum"),
     "other shapes or dtypes": message(format=Arrays((Spec((1000,), np.dtype(np.int32)),))),
     "the unexpected length of 3,999 bytes": message(payload=bytes(3999)),
@@ -164,9 +165,8 @@ def test_fuzzed_messages_are_refused_or_have_the_expected_form():
         except (Refused, Starved):
             outcomes["refused"] += 1
             continue
-        if found is not None:
-            assert Spec.of(found[0]) == Spec.of(VALUES) and np.isfinite(found[0]).all()
-            outcomes["accepted"] += 1
+        assert Spec.of(found[0]) == Spec.of(VALUES) and np.isfinite(found[0]).all()
+        outcomes["accepted"] += 1
     assert min(outcomes.values()) > 200
 
 
@@ -175,7 +175,7 @@ def test_fuzzed_control_frames_never_raise():
     conversation = [
         (Kind.HELLO, {"instance": "x", "uptime_ms": 1, "is_check": False, "settings": {"lr": 1}}),
         (Kind.ROSTER, {"entries": {"1": [5, entry]}, "is_final": False}),
-        (Kind.READY, {"step": 0, "slot": -1, "run": {"epochs": 2}}),
+        (Kind.READY, {"step": 0, "slot": -1, "heard": -1, "run": {"epochs": 2}}),
         (Kind.SAVED, {"step": 3}),
         (Kind.BYE, {"signal": 15}),
     ]
@@ -189,7 +189,7 @@ def test_fuzzed_control_frames_never_raise():
         else:
             sent[chosen] = bytes([kind]) + frames.encode_json(mutate_json(fields, random))
         link, roster = Link("peer"), Roster(2, _joining._is_valid_entry)
-        process = Process({"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
+        process = Process("own", {"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
         session = Session(process, link)
         for frame in sent:
             session.handle(frame)

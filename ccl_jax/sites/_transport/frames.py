@@ -37,7 +37,7 @@ class Kind(enum.IntEnum):
 _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.HELLO: {"instance": str, "uptime_ms": int, "is_check": bool, "settings": dict},
     Kind.ROSTER: {"entries": dict, "is_final": bool},
-    Kind.READY: {"step": int, "slot": int, "run": dict},
+    Kind.READY: {"step": int, "slot": int, "heard": int, "run": dict},
     Kind.SAVED: {"step": int},
     Kind.REFUSE: {"reason": str, "is_duplicate": bool},
     Kind.BYE: {"signal": int},

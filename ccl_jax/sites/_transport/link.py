@@ -7,7 +7,7 @@ checkpoint with the same messages.
 
 If training continues without the neighbour, the link is dropped and its log is discarded. `rejoin`
 starts it again at a later step with a message in the slot `REJOIN`, which tells the neighbour to
-continue from that step.
+continue from that step. A step after the end of the run means that the link is never used again.
 """
 
 import bisect
@@ -41,7 +41,9 @@ class Link:
       disconnected_at: The monotonic time at which the last connection ended.
       next_to_send: The key from which the log is sent; None until the neighbour is ready to train.
       next_to_receive: The key of the first message that this site still needs.
-      first_request: The key that the neighbour asked for when it first connected to this process.
+      last_step_received: The last step of which a message has arrived, read or not.
+      last_step_delivered: The neighbour's `last_step_received` when it first connected to this process.
+      last_rejoin_step: The last step at which the neighbour may rejoin; negative if it may not.
       first_step: The link is not used before this step.
       is_dropped: Whether training continues without the neighbour.
       peer_saved_step: The step of the neighbour's last checkpoint.
@@ -56,7 +58,9 @@ class Link:
         self.disconnected_at = time.monotonic()
         self.next_to_send: Key | None = None
         self.next_to_receive = Key(0, REJOIN)
-        self.first_request: Key | None = None
+        self.last_step_received = -1
+        self.last_step_delivered: int | None = None
+        self.last_rejoin_step = -1
         self.first_step = 0
         self.is_dropped = False
         self.peer_saved_step = 0
@@ -72,6 +76,7 @@ class Link:
         with self.changed:
             self.first_step, self.next_to_receive = step, Key(step, REJOIN)
             self._log_start, self._log = log_start, list(log)
+            self.last_step_received = max(-1, step - 1)
             self.changed.notify_all()
 
     def logged(self) -> tuple[Key, list[Message]]:
@@ -173,11 +178,12 @@ class Link:
                 self.disconnected_at = time.monotonic()
             self.changed.notify_all()
 
-    def resume_at(self, key: Key) -> None:
+    def resume_at(self, key: Key, last_step_delivered: int) -> None:
         """Starts sending, from the first message that the neighbour needs."""
         with self.changed:
             self.next_to_send = key
-            self.first_request = self.first_request or key
+            if self.last_step_delivered is None:
+                self.last_step_delivered = last_step_delivered
             self.changed.notify_all()
 
     def acknowledge(self, step: int) -> None:
@@ -206,6 +212,7 @@ class Link:
             )
             if self.connection is connection:
                 self._inbox.append(chunk)
+                self.last_step_received = max(self.last_step_received, chunk.key.step)
                 self._inbox_bytes += len(chunk.data) + _CHUNK_OVERHEAD_BYTES
                 self.changed.notify_all()
 
@@ -217,6 +224,8 @@ class Link:
             while self._inbox:
                 chunk = self._inbox[0]
                 if chunk.key > key and chunk.key.slot == REJOIN:
+                    if chunk.key.step > self.last_rejoin_step:
+                        raise Refused(f"an invalid request to skip to step {chunk.key.step + 1}")
                     self.first_step = chunk.key.step
                     self._discard_before(chunk.key)
                     return None

@@ -167,9 +167,12 @@ class Rendezvous(contextlib.AbstractContextManager["Rendezvous"]):
         stream.settimeout(None)
 
     def _explain_refusal(self, error: Exception) -> str:
-        if self._certificates is None:
-            return "The coordinator requires a certificate. Pass --certificates=FOLDER."
         reason = authority.reason(error) if isinstance(error, OSError) else "connection closed"
+        if self._certificates is None:
+            return (
+                f"The handshake with the coordinator failed ({reason}). Check --coordinator. If site 0 "
+                "uses --certificates, pass it here too."
+            )
         return (
             f"The TLS handshake with the coordinator failed ({reason}). Start all sites with "
             "--certificates, using certificates signed by the same authority."

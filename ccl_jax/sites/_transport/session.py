@@ -33,6 +33,7 @@ class Process:
     """The state of this site that all of its connections share.
 
     Attributes:
+      name: The name of this site.
       settings: The values that must be equal at all sites. Keys that one site lacks are not compared.
       roster: The public facts about all sites.
       links: The link to each neighbour, by its number.
@@ -46,6 +47,7 @@ class Process:
       instance: A random name of this process, which distinguishes a restart from a reconnection.
     """
 
+    name: str
     settings: Mapping[str, Any]
     roster: Roster
     links: Mapping[int, Link]
@@ -106,7 +108,8 @@ class Session:
                 return
             self._is_ready = True
             step, slot = self._link.next_to_receive
-            self.send(Kind.READY, step=step, slot=slot, run=dict(self._process.run))
+            heard = self._link.last_step_received
+            self.send(Kind.READY, step=step, slot=slot, heard=heard, run=dict(self._process.run))
             if self._process.saved_step:
                 self.send(Kind.SAVED, step=self._process.saved_step)
 
@@ -155,7 +158,7 @@ class Session:
             self._dispatch(frames.decode(frame))
         except Refused as refused:
             self._process.warn(f"warning: {self._link.name} sent {refused}, and was disconnected.")
-            self.refuse(f"This site sent {refused}.")
+            self.refuse(f"{self._link.name} sent {refused}. Use the same version at all sites.")
 
     def _dispatch(self, frame: Chunk | frames.Control) -> None:
         is_hello = not isinstance(frame, Chunk) and frame.kind == Kind.HELLO
@@ -214,21 +217,21 @@ class Session:
             for session in process.connections():
                 session.send(Kind.ROSTER, **process.roster.to_fields())
 
-    def _on_ready(self, step: int, slot: int, run: dict[str, Any]) -> None:
+    def _on_ready(self, step: int, slot: int, heard: int, run: dict[str, Any]) -> None:
         # If this site is not ready yet, the neighbour makes the comparison later.
         if difference := self._difference(self._process.run or {}, run):
             if not self._is_younger:
                 self.send(Kind.REFUSE, reason=difference, is_duplicate=False)
             self._end_because_of(difference)
             return
-        self._link.resume_at(Key(step, slot))
+        self._link.resume_at(Key(step, slot), heard)
 
     def _on_refuse(self, reason: str, is_duplicate: bool) -> None:
         process, name = self._process, self._link.name
         self.end()
         if not is_duplicate:
             process.failure = ConnectionError(
-                f"{name} ended the connection and reports: {frames.printable(reason)}"
+                f"{name} closed the connection. {frames.printable(reason)}"
             )
             return
         problem = (
@@ -245,16 +248,17 @@ class Session:
         self.end()
 
     def _difference(self, own: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
+        here, there = self._process.name, self._link.name
         differences = [
-            f"{name} is {value!r} here and {frames.printable(repr(other[name]), 200)} there"
+            f"{name} is {value!r} at {here} and {frames.printable(repr(other[name]), 200)} at {there}"
             for name, value in own.items()
             if other.get(name, value) != value
         ]
         if not differences:
             return None
         return (
-            f"This site differs from {self._link.name}: {'; '.join(differences)}. Start all sites "
-            "with the same settings, site file and versions."
+            f"The sites differ: {'; '.join(differences)}. Start all sites with the same settings, site "
+            "file and versions."
         )
 
     def _end_because_of(self, difference: str) -> None:

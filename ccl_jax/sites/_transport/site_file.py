@@ -67,7 +67,7 @@ def check_name(name: str) -> None:
     if not re.fullmatch(r"\w[\w. -]*", name) or len(name.encode()) > _MAX_NAME_BYTES:
         raise ValueError(
             f"{name!r} is not a valid site name. Use at most {_MAX_NAME_BYTES} letters, digits, "
-            "spaces, dots, hyphens and underscores."
+            "spaces, dots, hyphens and underscores, and start with a letter or digit."
         )
 
 
@@ -170,19 +170,26 @@ def _check_distinct(entries: tuple[Entry, ...]) -> None:
 
 def _parse_graph(content: dict[str, Any], names: list[str]) -> str | None:
     topology, edges = content.get("topology"), content.get("edges")
-    if topology is not None and (edges is not None or not isinstance(topology, str)):
+    if topology is not None and edges is not None:
+        raise ValueError("The file has both topology and edges. Remove one of them.")
+    if not isinstance(topology, str | None):
         raise ValueError(
-            'The graph is ambiguous. Specify either a name, such as topology = "ring", or edges.'
+            'topology must be the name of a graph. Write, for example, topology = "ring".'
         )
     if edges is None:
         return topology
     pairs = set()
     for edge in edges if isinstance(edges, list) else [edges]:
         is_pair = isinstance(edge, list) and len(edge) == 2 and edge[0] != edge[1]
-        if not is_pair or not all(name in names for name in edge):
+        if not is_pair:
             raise ValueError(
                 f"The edge {edge!r} is not a pair of two sites. Write, for example, "
                 f'edges = [["{names[0]}", "{names[1]}"]].'
+            )
+        if unknown := [name for name in edge if name not in names]:
+            raise ValueError(
+                f"The edge {edge!r} names the unknown site {unknown[0]!r}. Use one of "
+                f"{', '.join(names)}."
             )
         pairs.add(tuple(sorted(map(names.index, edge))))
     return "edges:" + ",".join(f"{first}-{second}" for first, second in sorted(pairs))
