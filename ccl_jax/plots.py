@@ -236,7 +236,7 @@ def accuracy_curves(
         figure.set_layout_engine("constrained")
     else:  # What has a fixed place is drawn in half the time.
         figure.subplots_adjust(0.09, 0.13, 0.98, 0.84 if title else 0.92, wspace=0.05)
-    local, consensus = figure.subplots(1, 2, sharey=True)
+    local, consensus = figure.subplots(1, 2, sharex=True, sharey=True)
     for index, (name, rows) in enumerate(runs.items()):
         rows = [row for row in rows if row.get("local_accuracy_mean") is not None]
         label = text(name) + ("" if rows else " (no evaluation)")

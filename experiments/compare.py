@@ -122,7 +122,7 @@ def _read(directory: RunDirectory, name: str) -> Compared:
         raise ValueError(f"{directory.path} is damaged ({error}); omit it") from error
     status = f"{rows[-1]['epoch'] if rows else 0} of {settings['epochs']} epochs"
     if ended.get("epochs") == settings["epochs"]:
-        status = "done"
+        status = "done" if ended.get("complete", True) else "sites absent"
     if rows and "diverged" in rows[-1]:
         status = "diverged"
     return Compared(name, settings, rows, status, tested_on)

@@ -165,7 +165,7 @@ def test_who_declares_nothing_runs_on_a_plain_network(register):
         (
             {"lossless": "counts"},
             {"faults": Faults(straggle=0.1)},
-            "its step, .* Remove --straggle",
+            "the current step, .* Remove --straggle",
         ),
         ({"adds_up": True}, {"message_noise": 0.1}, "accumulates .* Remove --message_noise"),
         ({"keeps_sums": True}, {"faults": Faults(straggle=0.1)}, "sums .* Remove --straggle"),

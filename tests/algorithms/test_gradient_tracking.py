@@ -53,5 +53,5 @@ def test_the_mean_of_update_tracking_takes_mean_steps(momentum, eps):
 def test_needs_doubly_stochastic_mixing(name):
     method = algorithms.get(name)
     method.check(graphs.make("star", 5, weights="metropolis"))
-    with pytest.raises(ValueError, match="Use metropolis weights or a regular graph"):
+    with pytest.raises(ValueError, match="Use --weights=metropolis, or ring"):
         method.check(graphs.make("star", 5))

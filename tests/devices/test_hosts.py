@@ -26,7 +26,7 @@ from ccl_jax.fine_tuning.backbones import Activations
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from tests.devices.test_parallel import SUITABLE
-from tests.support import digits_of_sites, tiny_main
+from tests.support import tiny_main
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/running.md").read_text()
@@ -77,7 +77,7 @@ else:
         )
         for name in algorithms.REGISTRY
     }
-SITES = ("--algorithm=qg-dsgdm-n", "--lambda_m=0.1", "--lambda_d=0.1", "--epochs=2")
+
 SAVING = ("--checkpoint_every=2", "--keep=9")
 
 
@@ -109,16 +109,11 @@ def pair(tmp_path_factory, pytestconfig):
     entries[1] = {"flags": [*entries[1]["flags"], "--resume"]}
     # What only one of them cannot do ends both: the graph's file is of another name there.
     entries += [{"flags": [*COMMON, "--algorithm=dsgd", f"--workdir={folder / 'bad'}"]}]
-    (folder / "images").mkdir()
-    digits_of_sites.write(folder / "images", "ab")
     processes = []
     for k in range(2):
         graph = {"topology": f"file:{folder}/nowhere"} if k else {}
-        # As sites each reads and writes files of its own.
-        own = {"data_dir": folder / f"images/{'ab'[k]}.npz", "workdir": folder / f"sites/{'ab'[k]}"}
-        site = {"site": True, "flags": [*digits_of_sites.COMMON, *SITES, *as_flags(own)]}
         bad = {"flags": [*entries[-1]["flags"], *as_flags(graph)]}
-        mine = json.dumps([*entries[:-1], site, bad])
+        mine = json.dumps([*entries[:-1], bad])
         (folder / f"runs{k}.json").write_text(mine)
     port = free_port()
     for k in range(2):
@@ -178,18 +173,11 @@ def test_two_processes_train_as_one_of_eight_devices(pair, tmp_path):
 
 
 @pytest.mark.slow
-def test_two_sites_train_as_their_simulation(pair, tmp_path):
-    folder = pair[0]
-    assert digits_of_sites.simulate(folder / "images", tmp_path / "run", *SITES) == 0
-    digits_of_sites.assert_same_run(tmp_path / "run", folder / "sites", "ab")
-
-
-@pytest.mark.slow
 def test_a_signal_to_one_stops_both_at_the_same_step_and_both_go_on(pair):
     """That they go on to the same end is what the tests above have seen."""
     _, _, outs, errors = pair
     for text in outs:
-        assert re.findall(r"exit code (\d+)", text) == ["143", *["0"] * len(RUNS), "0"]
+        assert re.findall(r"exit code (\d+)", text) == ["143", *["0"] * len(RUNS)]
     for text in errors:
         # Step 10 was under way, and what they agree on is known a step later.
         assert "Interrupted by SIGTERM after step 11" in text
@@ -209,8 +197,8 @@ def test_one_process_goes_on_with_what_two_have_saved(pair, tmp_path):
 @pytest.mark.slow
 def test_only_the_first_prints_and_what_fails_in_one_fails_in_both(pair):
     folder, codes, outs, errors = pair
-    assert outs[0].count("run directory: ") == len(RUNS) + 1
-    assert re.findall("run directory: (.*)", outs[1]) == [str(folder / "sites/b")]
+    assert outs[0].count("run directory: ") == len(RUNS)
+    assert "run directory: " not in outs[1]
     assert codes == [2, 2]
     assert "nowhere" in errors[1].splitlines()[-1]
     assert errors[0].splitlines()[-1].startswith("error: another process has failed")

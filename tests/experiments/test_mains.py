@@ -94,7 +94,7 @@ def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
     assert first.startswith("dsgdm-n") and second.startswith("qg-dsgdm-n")
     assert list(read(tmp_path / "comparison.json")) == ["dsgdm-n", "qg-dsgdm-n"]
     last = err.splitlines()[-1]
-    assert last.startswith("error: 1 of 3 runs diverged") and "lower lambda_m" in last
+    assert last.startswith("error: 1 of 3 runs diverged") and "lower --lambda_m" in last
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._neighbors import Neighbors
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.session import Session
-from experiments import predict
+from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
 from tests.support.real_sites import Processes, flags_of
@@ -120,6 +120,7 @@ def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
         for x in "abc"
     }
     hold = tmp_path / "hold"
+    hold.write_text("0.02")
     with Processes(tmp_path) as sites:
         # The other sites would finish before a new process has imported JAX.
         sites.start("b", [*flags["b"], f"--slow_while={hold}"])
@@ -146,7 +147,7 @@ def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path):
+def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, capsys):
     data = digits("abcd")
     real_sites.write_site_file(tmp_path, "abcd")
     with Processes(tmp_path) as sites:
@@ -163,6 +164,8 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path):
         assert summary["absent_sites"]["site 0 (a)"][0][1] == 400
         assert "local_accuracy_site_0" not in summary and summary["consensus_distance"] < 1e-6
         assert summary["consensus_loss"] == summaries[0]["consensus_loss"]
+    assert compare.main(["compare", str(tmp_path / "b"), f"--output={tmp_path / 'b.png'}"]) == 0
+    assert "sites absent" in capsys.readouterr().out
 
 
 @pytest.mark.slow

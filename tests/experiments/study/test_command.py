@@ -450,7 +450,7 @@ def test_rerun_repeats_a_run_that_datasets_share_once(parts, made):
 
 @pytest.mark.parametrize(
     "data, message",
-    [("digits,mor", "did you mean 'more'"), ("digits,", "''"), ("digits,digits", "2 times")],
+    [("digits,mor", "did you mean 'more'"), ("digits,", "''"), ("digits,digits", "more than once")],
 )
 def test_a_wrong_list_of_datasets_runs_nothing(data, message, parts, made, capsys):
     assert command.main([*parts, f"--data={data}"]) == 2
