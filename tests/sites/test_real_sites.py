@@ -164,7 +164,7 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
         assert summary["absent_sites"]["site 0 (a)"][0][1] == 400
         assert "local_accuracy_site_0" not in summary and summary["consensus_distance"] < 1e-6
         assert summary["consensus_loss"] == summaries[0]["consensus_loss"]
-    assert compare.main(["compare", str(tmp_path / "b"), f"--output={tmp_path / 'b.png'}"]) == 0
+    assert compare.main(["compare", str(tmp_path / "b"), f"--output={tmp_path / 'b.csv'}"]) == 0
     assert "sites absent" in capsys.readouterr().out
 
 
