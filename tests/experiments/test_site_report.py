@@ -142,9 +142,11 @@ def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, cap
     output = capsys.readouterr()
     assert "site 2 (west)   green\n" in output.err and "no class in common" in output.err
     stored = np.load(root / "report/models/seed-0/together-fold-0.npz")["params/head/kernel"]
-    # The report computes all sites in one program, which rounds differently.
+    # With --on_divergence=skip, a simulation computes all sites in one program, as the report does.
+    stacked = [f"--workdir={tmp_path / 'stacked'}", "--on_divergence=skip"]
+    assert site.main(["site", *flags, *common(root), *stacked]) == 0
     np.testing.assert_allclose(
-        load_run(tmp_path).agents["params"]["head"]["kernel"], stored, atol=5e-4
+        load_run(tmp_path / "stacked").agents["params"]["head"]["kernel"], stored, atol=1e-5
     )
     tested = [row for row in read_csv(root / "report/predictions.csv") if row["fold"] == "0"]
     summary = json.loads((tmp_path / "summary.json").read_text())
