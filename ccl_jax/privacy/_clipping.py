@@ -17,6 +17,10 @@ PyTree = Any
 _CPU_MICROBATCH_BYTES = 32 << 20
 _ACCELERATOR_MICROBATCH_BYTES = 512 << 20
 
+# XLA's CPU kernel for `rows.T @ columns` is three to seven times slower than that for the transposed
+# product if there are only a few columns, as in the last layer of a classifier.
+_NARROW = 16
+
 # Reduced precision could round a clipped gradient to a norm above its bound.
 _EXACT = jax.lax.Precision.HIGHEST
 
@@ -142,9 +146,18 @@ def _clip_and_sum(leaves: list[Leaf], bounds: jax.Array) -> list[jax.Array]:
         if len(leaf) == 1:
             return jnp.matmul(scales, flat[0], precision=_EXACT).reshape(leaf[0].shape[1:])
         rows, columns = flat
-        return jnp.einsum("br,bc->rc", rows, scales[:, None] * columns, precision=_EXACT)
+        return _sum_outer_products(rows, scales[:, None] * columns)
 
     return [weighted_sum(leaf) for leaf in leaves]
+
+
+def _sum_outer_products(rows: jax.Array, columns: jax.Array) -> jax.Array:
+    """Returns `rows.T @ columns` for `rows [batch, R]` and `columns [batch, C]`."""
+    if lowering.platform() != "cpu" or columns.shape[1] > _NARROW:
+        return jnp.einsum("br,bc->rc", rows, columns, precision=_EXACT)
+    # The barriers keep XLA from folding the transposes back into the product.
+    transposed = jnp.matmul(jax.lax.optimization_barrier(columns.T), rows, precision=_EXACT)
+    return jax.lax.optimization_barrier(transposed).T
 
 
 def _squared_norms(leaf: Leaf) -> jax.Array:
