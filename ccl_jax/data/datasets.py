@@ -9,6 +9,7 @@ gives a name; those of the package (`sets`) are entered as a user's own are:
     def load_mine(request: Request) -> Dataset: ...
 """
 
+import collections
 import concurrent.futures
 import dataclasses
 import os
@@ -336,11 +337,13 @@ def decode_all(
             else ""
         )
         raise ValueError(f"{name(bad[0])}: {decoded[bad[0]]}. Repair or remove this image.{others}")
+    shapes = collections.Counter(pixels.shape for pixels in decoded)
+    usual = max(shapes, key=shapes.__getitem__, default=None)
     for index, pixels in enumerate(decoded):
-        if pixels.shape != decoded[0].shape:
+        if pixels.shape != usual:
             raise ValueError(
                 f"{name(index)} has the shape {pixels.shape}, but other images have "
-                f"{decoded[0].shape}. Remove images that do not belong to this dataset."
+                f"{usual}. Remove images that do not belong to this dataset."
             )
     return np.stack(decoded)
 

@@ -126,7 +126,12 @@ def fetch(
     target, partial = data_dir / download.folder, data_dir / f".{download.folder}.partial"
     data_dir.mkdir(parents=True, exist_ok=True)
     with _lock(data_dir / f".{download.folder}.lock", f"{download.folder} in {data_dir}", progress):
-        if target.exists() and any(target.iterdir()):
+        missing = tuple(file for file in download.files if not (target / file.name).exists())
+        # A user deletes a corrupt file in order to download it again.
+        incomplete = 0 < len(missing) < len(download.files) and not download.unpack
+        if incomplete:
+            download = download._replace(files=missing)
+        elif target.exists() and any(target.iterdir()):
             return
         partial.mkdir(exist_ok=True)
         if progress:
@@ -147,7 +152,11 @@ def fetch(
                 raise
             # That of a write, unlike one of opening a file, has no path.
             raise OSError(error.errno, os.strerror(error.errno), str(partial)) from error
-        (partial / download.folder if download.unpack else partial).rename(target)
+        if incomplete:
+            for file in missing:
+                (partial / file.name).rename(target / file.name)
+        else:
+            (partial / download.folder if download.unpack else partial).rename(target)
         shutil.rmtree(partial, ignore_errors=True)
 
 

@@ -391,6 +391,10 @@ def test_fashion_mnist_of_four_files(server, publish, monkeypatch, tmp_path):
     assert dataset.train_labels.tolist() == [9, 0, 3] and dataset.test_labels.tolist() == [9, 0]
     names = [path for path, _ in server.asked]
     assert names[0] == "/train-images-idx3-ubyte.gz" and names.count(names[0]) == 1
+    # A file that the user has deleted is downloaded again, and no other.
+    (fetch.cache() / "fashion-mnist" / "t10k-labels-idx1-ubyte.gz").unlink()
+    assert datasets.load("fmnist", progress=False).test_labels.tolist() == [9, 0]
+    assert [path for path, _ in server.asked[len(names) :]] == ["/t10k-labels-idx1-ubyte.gz"]
 
 
 @pytest.mark.skipif(

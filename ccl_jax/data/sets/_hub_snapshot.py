@@ -71,7 +71,11 @@ class Snapshot:
 
     def incomplete(self, reason: str) -> ValueError:
         """The error for a download that lacks files."""
+        from huggingface_hub import constants
+
         remedy = "check the connection to the Hub and run the command again"
+        if constants.HF_HUB_OFFLINE:
+            remedy = "run the command once without HF_HUB_OFFLINE"
         if not self.request.download:
             remedy = "run the command once without --nodownload and CCL_DOWNLOAD=0"
         return ValueError(f"the download is incomplete: {reason}. To complete it, {remedy}.")

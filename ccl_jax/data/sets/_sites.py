@@ -152,7 +152,8 @@ def _draw_at_site(name: str, images: FolderImages) -> np.ndarray:
         return _splits.draw_test_groups(images.labels, images.groups)
     except ValueError:
         unit = "images" if images.groups is None else "groups"
+        needed = "images" if images.groups is None else "images of other groups, such as patients"
         raise ValueError(
             f"Site {name} has too few {unit} to hold some out for testing. At least one of its classes "
-            f"needs two {unit}: add images, or remove the site."
+            f"needs two {unit}: add {needed}, or remove the site."
         ) from None

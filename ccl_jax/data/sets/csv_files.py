@@ -80,6 +80,8 @@ def _decode(path: pathlib.Path) -> tuple[str, bool]:
 def _is_header(cells: Sequence[str]) -> bool:
     """Whether a first row names the columns, be it by counting them, as pandas does."""
     last = cells[len(cells) // 2 :]
+    if last and last[-1].lower() in LABELS:  # As in 0,1,...,783,label.
+        last = last[:-1]
     if len(last) > 2 and all(cell.isdecimal() for cell in last):
         return all(int(b) - int(a) == 1 for a, b in itertools.pairwise(last))
     number = re.compile(r"-?\d+([.,]\d+)?(e[+-]?\d+)?", re.IGNORECASE)

@@ -291,11 +291,11 @@ def _published_name(path: pathlib.Path) -> str:
 def _instead(place: pathlib.Path, title: str) -> str:
     """What lies in a folder in place of a set, and how it is read."""
     if (place / "train").is_dir():
-        return ". It has a train folder; for images in class folders, pass --dataset=folder"
+        return ". It has a train folder; for your own images, pass --dataset=folder"
     paths = itertools.islice(itertools.chain(place.glob("*"), place.glob("*/*")), 10_000)
     for name in (path.relative_to(place) for path in paths):
         if name.suffix == ".arrow" and name.parts[0][0] != ".":
             return f". It contains {name}, whose format is not supported"
         if name.name.lower().endswith(archives.ENDINGS) and name.parts[0][0] != ".":
-            return f". If the archive {name} contains {title}, pass its path as --data_dir"
+            return f". If the archive {place / name} contains {title}, pass its path as --data_dir"
     return ""

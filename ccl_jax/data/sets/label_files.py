@@ -245,7 +245,8 @@ def _name_images(
     if twice := next((rows[n][place] for n, (_, same) in found.items() if same < 0), None):
         raise ValueError(
             f"{near} lists {twice}, which matches several images. Add the folder to each file name "
-            "in the label file, or pass the folder with the intended images as --data_dir."
+            "in the label file, or pass the folder with the intended images as --data_dir and the "
+            "path of the label file as --labels."
         )
     # Without a folder test, `test/1.png` is not `train/1.png`.
     best: dict[File, int] = {}

@@ -153,7 +153,10 @@ def _find_files(name: str | None, stock: Stock) -> list[File]:
         return [file for file in stock.tables if "submission" not in words(file.name)]
     for path in (pathlib.Path(name).expanduser().absolute(), stock.root / name):
         if path.is_file():
-            return [File(os.path.relpath(path.parent, stock.root).removeprefix("."), path.name)]
+            folder = os.path.relpath(path.parent, stock.root)
+            if folder.split("/")[0] == "..":  # If the root is a link, ".." would lead elsewhere.
+                folder = str(path.parent.absolute())
+            return [File("" if folder == "." else folder, path.name)]
     if found := [file for file in stock.tables if file.name == name]:
         return found
     raise ValueError(
@@ -326,7 +329,8 @@ def _decide(root: pathlib.Path, named: Sequence[Reading], listed: Sequence[Readi
             )
     notes = (
         f"{root}: {u.flag} also lists images but is not used. To use its labels, pass "
-        f"--labels={u.flag}."
+        f"--labels={u.flag}"
+        + (f" and --label_column=NAME with one of: {', '.join(u.columns)}." if u.columns else ".")
         for u in unused
     )
     return first._replace(notes=(*first.notes, *notes))
@@ -382,7 +386,7 @@ def _without_labels(stock: Stock, named: Sequence[Reading], listed: Sequence[Rea
         return (
             f"{stock.root} looks like a detection or segmentation dataset (folders "
             f"{_some(classes)}). Only classification is supported: put the images in one folder "
-            "per class."
+            f"per class, and move the masks and annotations out of {stock.root}."
         )
     where = f"are in {_some(classes)}" if classes else "are all in one folder"
     kinds = {*_beginnings(stock).values()}

@@ -22,7 +22,8 @@ from ccl_jax.data.datasets import Images, Request, TfdsName
 FORMAT = "array_record"
 """The file format in which sets are prepared."""
 
-_AGAIN = "Delete the prepared dataset and run `python -m experiments.prepare` again"
+_PREPARE = "`python -m experiments.prepare --dataset=NAME --data_dir=DIR`"
+_AGAIN = f"Delete the prepared dataset and run {_PREPARE} again"
 
 _PATIENCE_SECONDS = 5  # What takes longer shows how far it is.
 
@@ -170,13 +171,12 @@ def read(source: TfdsName, folder: pathlib.Path) -> Images:
     if builder.info.name != source.name:
         raise ValueError(
             f"{folder} contains the dataset {builder.info.name}, not {source.name}. Pass the "
-            f"folder of {source.name} as --data_dir, or create it with `python -m "
-            "experiments.prepare`."
+            f"folder of {source.name} as --data_dir, or create it with {_PREPARE}."
         )
     if file_format not in (FORMAT, "tfrecord"):
         raise ValueError(
             f"{folder} is in the format {file_format}, which is not supported. Prepare the dataset "
-            f"as {FORMAT} by running `python -m experiments.prepare` with another --data_dir."
+            f"as {FORMAT} by running {_PREPARE} with a new folder as DIR."
         )
     splits = ("train", source.test_split)
     if lacking := [split for split in splits if split not in builder.info.splits]:

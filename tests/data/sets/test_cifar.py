@@ -157,8 +157,8 @@ def test_missing_files(tmp_path):
             "plain_text/train-0.arrow",
             r"It contains plain_text/train-0\.arrow, whose format is not supported",
         ),
-        ("archive.zip", r"If the archive archive\.zip contains CIFAR-10, pass its path"),
-        ("CIFAR.TGZ", r"If the archive CIFAR\.TGZ contains CIFAR-10, pass its path"),
+        ("archive.zip", r"If the archive /\S+/archive\.zip contains CIFAR-10, pass its path"),
+        ("CIFAR.TGZ", r"If the archive /\S+/CIFAR\.TGZ contains CIFAR-10, pass its path"),
         ("train/cat/1.png", "It has a train folder; .* pass --dataset=folder"),
     ],
 )

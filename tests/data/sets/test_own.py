@@ -194,6 +194,36 @@ def test_labels_in_a_table_are_kept_as_they_are_written(tmp_path, labels, names,
         datasets.load("table", tmp_path)
 
 
+def test_numbered_pixel_columns_before_the_label_column(tmp_path):
+    """pandas writes this header after `frame["label"] = labels`."""
+    header = ",".join([*map(str, range(16)), "label"])
+    rows = [f"{f'{k},' * 16}{'ab'[k % 2]}" for k in range(4)]
+    for part in ("train", "test"):
+        (tmp_path / f"{part}.csv").write_text("\n".join([header, *rows]))
+    dataset = datasets.load("table", tmp_path)
+    assert dataset.train_labels.tolist() == [0, 1, 0, 1]
+    assert dataset.train_images[:, 0, 0, 0].tolist() == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("root", ["images", "deep/link"])
+@pytest.mark.parametrize("file", ["labels.csv", "lists/labels.csv", "images/.lists/labels.csv"])
+def test_a_label_file_outside_the_listed_folders(tmp_path, root, file):
+    for folder in ("images/.lists", "lists", "deep"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "deep/link").symlink_to(tmp_path / "images")
+    for k in range(4):
+        (tmp_path / "images" / f"{k}.png").write_bytes(png(k))
+    (tmp_path / file).write_text("file,label\n0.png,a\n1.png,a\n2.png,b\n3.png,b")
+    dataset = datasets.load("folder", tmp_path / root, labels=str(tmp_path / file))
+    assert dataset.class_names == ("a", "b")
+
+
+def test_the_image_of_an_unusual_size_is_named_even_if_it_is_the_first():
+    files = [png(0, side=4), png(0), png(0)]
+    with pytest.raises(ValueError, match=r"^0 has the shape \(4, 4, 3\), but other .* \(8, 8, 3\)"):
+        datasets.decode_all(files.__getitem__, str, len(files))
+
+
 def test_one_image_a_class_is_too_few(tmp_path):
     np.savez(tmp_path / "own.npz", images=np.zeros((3, 4, 4), np.uint8), labels=[0, 1, 2])
     with pytest.raises(
