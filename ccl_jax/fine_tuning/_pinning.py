@@ -56,7 +56,8 @@ def pin_for_resume(config: Config, directory: RunDirectory) -> Config:
     if config.model != recorded and (changes := _changes(directory, backbones.identity(config))):
         raise ValueError(
             f"{directory.path} was started with --model={recorded}, and {config.model} is another "
-            f"checkpoint ({_listed(changes)}). Pass the original model, or another --workdir."
+            f"checkpoint ({_listed(changes)}). Pass the original model, or start a new run with "
+            "another --workdir and without --resume."
         )
     return config
 
@@ -67,7 +68,8 @@ def check_folder_exists(config: Config, directory: RunDirectory) -> None:
     if _is_folder(config.model) and not Path(folder).is_dir():
         raise ValueError(
             f"{directory.path} needs the pretrained model in {folder}, and that folder does not exist. "
-            f'Restore it, or set "model" in {directory.path / "config.json"} to its new location.'
+            f'Restore it, or set "model" in {directory.path / "config.json"} to its new location, '
+            "written as hub:/ABSOLUTE/FOLDER."
         )
 
 
@@ -78,8 +80,8 @@ def check_unchanged(directory: RunDirectory, identity: Mapping[str, str]) -> Non
         raise ValueError(
             f"{directory.path} was trained from {directory.settings()['model']}, whose {what} have "
             f'changed since ({_listed(changes)}). Restore the original files, or set "model" in '
-            f"{directory.path / 'config.json'} to a copy or to hub:OWNER/NAME@COMMIT, or "
-            "retrain."
+            f"{directory.path / 'config.json'} to a copy of them (hub:/ABSOLUTE/FOLDER or "
+            "hub:OWNER/NAME@COMMIT), or retrain."
         )
 
 

@@ -128,7 +128,7 @@ def _download(repository: str, file: str, revision: str | None, ask_hub: bool = 
     name = f"{repository}@{revision}" if revision else repository
     no_folder = f"the current directory, {Path.cwd()}, has no such folder"
     try:
-        from huggingface_hub import errors, hf_hub_download  # An optional dependency.
+        from huggingface_hub import constants, errors, hf_hub_download  # An optional dependency.
     except ImportError as error:
         raise ValueError(
             f"{name} is not a folder; to load it from the Hugging Face Hub, {INSTALL}"
@@ -160,10 +160,15 @@ def _download(repository: str, file: str, revision: str | None, ask_hub: bool = 
     except errors.LocalEntryNotFoundError as error:
         if allowed and not ask_hub:  # The cache was cleared since the last lookup.
             return _download(repository, file, revision)
-        why = "the Hugging Face Hub cannot be reached" if allowed else f"{fetch.SWITCH}=0"
+        if not allowed:
+            why, remedy = f"{fetch.SWITCH}=0", f"unset {fetch.SWITCH}"
+        elif constants.HF_HUB_OFFLINE:
+            why, remedy = "the Hub cannot be reached in offline mode", "unset HF_HUB_OFFLINE"
+        else:
+            why, remedy = "the Hugging Face Hub cannot be reached", "check the connection"
         also = "" if revision else f" ({no_folder})"
         raise Unavailable(
-            f"{file} of {name} was not downloaded before, and {why}; allow the connection, or pass a "
+            f"{file} of {name} was not downloaded before, and {why}; {remedy}, or pass a "
             f"folder with the checkpoint's files{also}"
         ) from error
     except errors.EntryNotFoundError as error:

@@ -106,15 +106,19 @@ def _weight_files(location: Location) -> list[Path]:
 def _read_file(path: Path, location: Location) -> dict[str, np.ndarray]:
     with path.open("rb") as file:
         if file.read(24).startswith(b"version https://git-lfs"):
-            raise ValueError(f"{path} is a Git LFS pointer; run `git lfs pull` in {path.parent}")
+            raise ValueError(
+                f"{path} is a Git LFS pointer; install Git LFS, then run "
+                f"`git lfs install --local && git lfs pull` in {path.parent}"
+            )
     load = _pytorch_loader(location) if path.suffix == ".bin" else safetensors().load_file
     try:
         return load(path)
     except Exception as error:  # Each library has its own error types.
         reason = str(error).partition("\n")[0]
-        raise ValueError(
-            f"{path} cannot be read ({reason}); delete it, then download or copy it again"
-        ) from error
+        remedy = "delete it, then download or copy it again"
+        if location.commit:  # The cache would restore a deleted link to the same damaged file.
+            remedy = f"delete {path.resolve()}, then run the same command to download it again"
+        raise ValueError(f"{path} cannot be read ({reason}); {remedy}") from error
 
 
 def _pytorch_loader(location: Location) -> Any:

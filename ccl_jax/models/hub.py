@@ -220,7 +220,8 @@ def _advice_without_config(location: Location) -> str:
             'it is a PEFT adapter. Merge it into its base model: python -c "import peft, transformers; '
             "base = transformers.AutoModelForImageClassification.from_pretrained('BASE_MODEL'); "
             f"peft.PeftModel.from_pretrained(base, '{folder}').merge_and_unload()"
-            ".save_pretrained('FOLDER')\""
+            ".save_pretrained('FOLDER'); "
+            "transformers.AutoImageProcessor.from_pretrained('BASE_MODEL').save_pretrained('FOLDER')\""
         )
     # The output folder of transformers' Trainer, or a repository in the download cache.
     if inside := sorted([*folder.glob("*/config.json"), *folder.glob("snapshots/*/config.json")]):

@@ -157,9 +157,11 @@ def load(
         if not hasattr(found.module, field):
             raise ValueError(f"The model of {name} has no field {field}. Add it to the module.")
     if lora and not isinstance(found.module, ViT):
+        instead = "--train=last:N to train its last blocks"
+        if not hasattr(found.module, "layers"):
+            instead = "--train=head or --train=all"
         raise ValueError(
-            f"LoRA requires a vision transformer, but {name} is not one. Use --train=last:N to train "
-            "its last blocks instead."
+            f"LoRA requires a vision transformer, but {name} is not one. Use {instead} instead."
         )
     flat = traverse_util.flatten_dict(found.variables)
     flat = {at: np.asarray(x, np.float32) for at, x in flat.items()}

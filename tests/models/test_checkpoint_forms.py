@@ -185,7 +185,7 @@ def test_wrong_paths_and_lfs_pointers(folder):
     with pytest.raises(ValueError, match=r"folder .*/nowhere does not exist"):
         pretrained.load(str(folder / "nowhere"))
     (folder / "model.safetensors").write_text("version https://git-lfs.github.com/spec/v1\n")
-    with pytest.raises(ValueError, match="run `git lfs pull`"):
+    with pytest.raises(ValueError, match="run `git lfs install --local && git lfs pull`"):
         pretrained.load(str(folder))
 
 
