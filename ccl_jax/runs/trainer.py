@@ -218,8 +218,10 @@ def _free_if_failed(directory: RunDirectory, kind: type[BaseException] | None, *
     """
     if kind is None or not issubclass(kind, Exception) or issubclass(kind, (Stopped, OSError)):
         return
+    if not hosts.is_first():  # Other processes may not even see the directory.
+        return
     begun = directory.checkpoints.exists() or (directory.path / "metrics.jsonl").stat().st_size
-    if hosts.is_first() and not begun:
+    if not begun:
         (directory.path / "config.json").unlink()
 
 

@@ -1,5 +1,6 @@
 """What a result can be trusted for: same seed, same bits; its makers on record; no stray files."""
 
+import contextlib
 import datetime
 import errno
 import fcntl
@@ -159,6 +160,19 @@ def test_resuming_on_other_devices_agrees_to_rounding(tmp_path):
         finals.append(arrays(run.directory))
     for name in finals[0]:
         np.testing.assert_allclose(finals[0][name], finals[1][name], rtol=1e-5, atol=1e-5)
+
+
+def test_a_process_that_does_not_see_the_directory_reports_that(tmp_path, monkeypatch):
+    monkeypatch.setattr(trainer.hosts, "is_first", lambda: False)
+    monkeypatch.setattr(provenance, "made_with", dict)
+    monkeypatch.setattr(provenance, "agree", lambda *_: None)
+    run = types.SimpleNamespace(
+        config=CONFIG.replace(workdir=str(tmp_path / "run")),
+        checksums={},
+        directory=directory.RunDirectory(tmp_path / "run"),
+    )
+    with pytest.raises(ValueError, match="all hosts share"), contextlib.ExitStack() as stack:
+        trainer.open_directory(run, stack)
 
 
 def test_a_directory_in_use_is_refused(tmp_path, capsys):
