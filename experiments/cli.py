@@ -101,7 +101,8 @@ def _submit(config: Config, values: flags.FlagValues) -> None:
     # A job that is queued again finds its run by the directory.
     arguments = [*console.program(sys.argv[:1])[1:], *given, f"--workdir={workdir}"]
     logs = Path(workdir) / "slurm"
-    number = slurm.submit(arguments, Path(workdir).name, values.slurm, 1, logs)
+    resume = [f"--workdir={workdir}", "--resume"]
+    number = slurm.submit(arguments, Path(workdir).name, values.slurm, 1, logs, resume_flags=resume)
     print(f"submitted job {number}; its log is in {logs}, its run in {workdir}")
 
 

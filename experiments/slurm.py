@@ -3,6 +3,7 @@
 A job that reaches its time limit saves its work, and is queued again.
 """
 
+import functools
 import os
 import re
 import shlex
@@ -40,7 +41,7 @@ if [ $code = 138 ]; then
   if [ "${{SLURM_RESTART_COUNT:-0}}" = 0 ] || saved; then
     scontrol requeue "${{SLURM_ARRAY_JOB_ID}}_$SLURM_ARRAY_TASK_ID"
   else
-    echo "error: No checkpoint was saved within the time limit. Resubmit with a larger --time." >&2
+    echo {out_of_time} >&2
   fi
 fi
 exit $code
@@ -54,12 +55,20 @@ def script(
     jobs: int,
     logs: Path,
     runs: Path | None = None,
+    *,
+    resume_flags: Sequence[str] = (),
 ) -> str:
     """The batch script of a job array, of which every job runs a command.
 
     At SIGUSR1 the command saves its work in the folder `runs`, by default that around `logs`, and ends
     with code 138. The options are those of `sbatch` and override the script's own; `logs` exists.
+    `resume_flags` are the flags that the command needs to continue its work in a new job.
     """
+    added = f", and add {shlex.join(resume_flags)}" if resume_flags else ""
+    out_of_time = (
+        "error: No checkpoint was saved within the time limit. Run the command that submitted this "
+        f"job again with a larger --time in --slurm{added}"
+    )
     return _SCRIPT.format(
         name=name,
         jobs=jobs,
@@ -67,23 +76,33 @@ def script(
         options=" ".join(options.split()),
         command=shlex.join(command),
         runs=shlex.quote(str(runs or logs.parent)),
+        out_of_time=shlex.quote(out_of_time),
     )
 
 
-def submit(arguments: Sequence[str], name: str, options: str, jobs: int, logs: Path) -> str:
+def submit(
+    arguments: Sequence[str],
+    name: str,
+    options: str,
+    jobs: int,
+    logs: Path,
+    *,
+    resume_flags: Sequence[str] = (),
+) -> str:
     """Submits `python ARGUMENTS` from the present folder; returns the number of the job array.
 
     The rest is as of `script`. Where this machine has no Slurm, the script goes to stdout.
     """
+    make_script = functools.partial(script, resume_flags=resume_flags)
     if shutil.which("sbatch") is None:
-        print(script(["python", *arguments], name, options, jobs, Path(), logs.parent), end="")
+        print(make_script(["python", *arguments], name, options, jobs, Path(), logs.parent), end="")
         raise ValueError(
             "sbatch was not found, so nothing was submitted. Save the script above as job.sh and run "
             "`sbatch job.sh` on the cluster, from the corresponding directory."
         )
     logs.mkdir(parents=True, exist_ok=True)
     file = logs / f"{name}.sh"
-    file.write_text(script([sys.executable, *arguments], name, options, jobs, logs))
+    file.write_text(make_script([sys.executable, *arguments], name, options, jobs, logs))
     # srun would take the variables of a job that we may be in for options; two say where Slurm is.
     inherited = re.compile("(SLURMD?|SRUN)_(?!CONF$|JWT$)")
     free = {name: value for name, value in os.environ.items() if not inherited.match(name)}

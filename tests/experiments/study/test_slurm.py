@@ -170,6 +170,8 @@ def test_a_run_is_submitted_as_one_job(commands, tmp_path, capsys):
     arguments = script[9].split()
     assert arguments[-1] == f"--workdir={workdir}"
     assert set(flags) <= set(arguments) and "--slurm" not in script[9]
+    # Without these flags, a second submission would be refused or would start from scratch.
+    assert f"--time in --slurm, and add --workdir={workdir} --resume" in "\n".join(script)
 
 
 def test_a_job_that_is_queued_again_resumes_its_run(tmp_path, monkeypatch):
