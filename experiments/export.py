@@ -128,9 +128,11 @@ def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
         ),
     ):
         if form == name and not fits:
+            single = " without --agent=all" if everybody else ""
+            pretrained = f", or --format=pretrained{single}" if fine_tuned else ""
             raise ValueError(
-                f"--format={form} supports only {text}. Use --format=safetensors or --format=npz, or "
-                "--format=pretrained for a fine-tuned model."
+                f"--format={form} supports only {text}. Use --format=safetensors or "
+                f"--format=npz{pretrained}."
             )
 
 

@@ -24,8 +24,8 @@ def prepare(dataset: str, data_dir: str) -> str:
         import tensorflow  # noqa: F401 (TFDS would say it less clearly)
     except ImportError as error:
         raise ValueError(
-            f"Preparing {dataset} requires TensorFlow ({error}). Run `pip install tensorflow`, or put "
-            "the original files into --data_dir; they need no preparation."
+            f"Preparing {dataset} requires TensorFlow ({error}). Run `pip install tensorflow`, or skip "
+            "this command and train with a --data_dir that contains the dataset's original files."
         ) from error
     import tensorflow_datasets as tfds
 

@@ -25,8 +25,9 @@ def load(values: FlagValues) -> LoadedRun:
         raise ValueError("--run is required. Pass the directory of a training run as --run=DIR.")
     if Path(values.run, "record.json").exists() and not Path(values.run, "checkpoints").exists():
         raise ValueError(
-            f"{values.run} belongs to a study, and studies do not save models. Train a new run with "
-            "the settings in its config.json."
+            f"{values.run} belongs to a study, and studies do not save models. Train the run again "
+            "in Python with ccl_jax.train(ccl_jax.Config(**settings).replace(workdir=None, "
+            "resume=False)), where `settings` is the content of its config.json."
         )
     return load_run(values.run, values.checkpoint)
 

@@ -72,7 +72,9 @@ def collect(
     objects: dict[str, Any] = {}
     if model is not None and "model" not in names:
         objects["model"] = as_model(model)
-        _check_unset(config, "model", ("norm", "dtype", "train"), "Set it in the module")
+        _check_unset(config, "model", ("norm", "dtype"), "Set it in the module")
+        freeze = "Freeze layers with jax.lax.stop_gradient and weight_decay=0"
+        _check_unset(config, "model", ("train",), freeze)
         config = config.replace(model=_MODEL_PREFIX + models._name(objects["model"]))
     if optimizer is not None:
         if schedule is not None:
@@ -125,8 +127,8 @@ def _check_unset(config: Config, argument: str, names: tuple[str, ...], fix: str
     for name in names:
         if (value := getattr(config, name)) != getattr(Config, name):
             raise ValueError(
-                f"{name}={value!r} has no effect if `{argument}` is an object. {fix}, and remove it "
-                "from the Config."
+                f"{name}={value!r} has no effect if `{argument}` is an object. {fix}, and remove "
+                f"`{name}` from the Config."
             )
 
 

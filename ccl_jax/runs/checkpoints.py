@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 # The state of only some agents, as a real site saves it.
 _OF_SITE = "state.npz"
 
+_TRAIN_AGAIN = "Train the run again with another --workdir and without --resume."
+
 
 class Stopped(Exception):
     """A signal asked the run to stop, and it has been saved; between two runs, without a step."""
@@ -166,9 +168,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
                 place = self.path / str(step)
                 self._warn(f"checkpoint {place} is damaged ({damage}); trying the previous one")
                 self._damaged.add(step)
-            raise ValueError(
-                f"all checkpoints in {self.path} are damaged; start a new run with another --workdir"
-            )
+            raise ValueError(f"all checkpoints in {self.path} are damaged. {_TRAIN_AGAIN}")
         chosen = self.best() if which == "best" else int(which) if str(which).isdecimal() else None
         there = f"the saved steps are {', '.join(map(str, steps))} (best: {self.best()})"
         if chosen not in steps:
@@ -176,8 +176,10 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
                 f"checkpoint {which!r} is not in {self.path}; pass last, best or a step: {there}"
             )
         if (damage := self._damage(chosen)) is not None:
+            intact = ", ".join(str(step) for step in steps if self._damage(step) is None)
+            remedy = f"Choose an intact step: {intact}." if intact else _TRAIN_AGAIN
             raise ValueError(
-                f"checkpoint {self.path / str(chosen)} is damaged ({damage}); choose another: {there}"
+                f"checkpoint {self.path / str(chosen)} is damaged ({damage}). {remedy}"
             )
         return chosen
 
@@ -271,7 +273,8 @@ def check_utf8(path: Path) -> None:
     place = str(path.absolute())
     if place.encode(errors="ignore").decode() != place:
         raise ValueError(
-            f"{place!r} is not UTF-8, which checkpoints require; choose another --workdir"
+            f"{place!r} is not UTF-8, which checkpoints require. Pass a --workdir whose absolute "
+            "path is valid UTF-8."
         )
 
 

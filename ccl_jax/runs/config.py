@@ -157,18 +157,20 @@ class Config(
         self.faults()
         privacy.check_settings(self)
         epochs, size = self.epochs, self.batch_size
-        most = f"at most {epochs}, the epochs"
+        most = f"at most {epochs}, the number of epochs"
         merges = self.merge_at is None or 1 <= self.merge_at <= epochs
         for name, good, allowed in (
             ("warmup_epochs", self.warmup_epochs <= epochs, most),
             ("lambda_warmup_epochs", self.lambda_warmup_epochs <= epochs, most),
-            ("merge_at", merges, f"1 to {epochs}, the epochs"),
+            ("merge_at", merges, f"1 to {epochs}, the number of epochs"),
             ("batch_devices", size % self.batch_devices == 0, f"a divisor of batch_size {size}"),
-            ("sam_adaptive", self.sam_rho or not self.sam_adaptive, "given with --sam_rho > 0"),
-            ("resume", self.workdir is not None or not self.resume, "given with --workdir"),
         ):
             if not good:
                 raise ValueError(f"{name} is {getattr(self, name)}; it must be {allowed}")
+        if self.sam_adaptive and not self.sam_rho:
+            raise ValueError("--sam_adaptive requires --sam_rho > 0, for example --sam_rho=0.05.")
+        if self.resume and self.workdir is None:
+            raise ValueError("--resume requires --workdir, the directory of the run to continue.")
 
     def _check_no_objects(self) -> None:
         for name, argument in _ARGUMENTS_OF_TRAIN.items():

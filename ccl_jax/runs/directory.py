@@ -109,7 +109,8 @@ class RunDirectory:
             file = (self.path / ".lock").open("w")
         except OSError as error:
             raise ValueError(
-                f"{self.path} is not writable ({error.strerror}). Choose another --workdir."
+                f"{self.path} is not writable ({error.strerror}). Choose another --workdir; to "
+                "resume a run, copy its directory there first."
             ) from error
         with file:
             try:
@@ -117,8 +118,8 @@ class RunDirectory:
             except OSError as error:
                 if error.errno in BUSY:
                     raise ValueError(
-                        f"Another run is using {self.path}. Wait until it finishes, or choose "
-                        "another --workdir."
+                        f"Another run is using {self.path}. Wait until it finishes, or start a "
+                        "new run with another --workdir and without --resume."
                     ) from None
                 note(
                     f"note: {self.path} cannot be locked ({error.strerror}). Do not start another "
@@ -163,7 +164,7 @@ class RunDirectory:
         if others:
             raise ValueError(
                 f"{self.path} holds another run: {'; '.join(others)}. Pass the original settings, "
-                "or another --workdir."
+                "or start a new run with another --workdir and without --resume."
             )
 
     def create(self, config: Mapping[str, Any]) -> None:

@@ -8,6 +8,7 @@ probabilities = run.predict(images, agent=3)     # of one agent's
 import dataclasses
 import functools
 import os
+import shlex
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +20,7 @@ import numpy as np
 from flax import linen as nn
 from tqdm import tqdm
 
-from ccl_jax import algorithms, models
+from ccl_jax import algorithms, launcher, models
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import environment
@@ -176,10 +177,20 @@ class LoadedRun:
             wanted = " or ".join(f"[n, {h}, {w}, {c}]" for h, w, c in dict.fromkeys(shapes))
             raise ValueError(
                 f"The images have shape {list(images.shape)}, but {self._name} was trained on "
-                f"{wanted}. Resize them, or use `python -m experiments.predict --images=...`, "
-                "which does so."
+                f"{wanted}. Resize them and convert their channels to match{self._predict_hint()}."
             )
         return images
+
+    def _predict_hint(self) -> str:
+        """Suggests the command that converts images, if it can load this run."""
+        if (
+            self.directory == _unsaved.NOWHERE
+            or "model" in _objects.placeholders(self.config)
+            or _arrays.has_float_inputs(self.config, self.dataset)
+        ):
+            return ""
+        command = shlex.join([*launcher.words("predict"), f"--run={self.directory}"])
+        return f", or use `{command} --images=PATH`, which does so"
 
     def logits(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
         """As `predict`, before the softmax: `[n, classes]` float32."""

@@ -124,7 +124,7 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
     if epoch := guessing_since(rows, run.dataset.test_labels):
         hosts.note(
             f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
-            "been at chance level; try a lower --lr or another --seed"
+            "been at chance level; try a lower --lr"
         )
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, local_steps=config.local_steps)

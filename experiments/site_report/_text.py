@@ -257,5 +257,6 @@ def leakage(images: Images, duplicates: Sequence[Duplicate]) -> list[str]:
     return [
         f"{len(duplicates):,} test images also occur in the training data{where}, so the accuracies are "
         f"too optimistic. For example, {images.files[image]} is identical to {images.files[copy]}. "
-        "Remove the copies; the column duplicate_of in predictions.csv lists them."
+        "Keep only one copy of each image; the column duplicate_of in predictions.csv lists the pairs. "
+        "Removing images changes the split, so repeat the report until this warning disappears."
     ]

@@ -267,14 +267,17 @@ def _all(results: Path) -> None:
     """Renews the pages of all studies, by the commands that they name; then says which failed."""
     files = sorted(results.glob(f"*/{PAGE}"))
     if not files:
-        raise ValueError(f"No reports were found in {results}. Write one first with --study=NAME.")
+        raise ValueError(
+            f"No reports were found in {results}. To write one, pass --study=NAME instead of --all."
+        )
     failed = []
     for file in files:
         try:
             named = re.findall(f"{re.escape(_COMMAND)} (.*)", file.read_text(encoding="utf-8"))
             if not named:
                 raise ValueError(
-                    "The report does not contain its command. Rewrite it with --study."
+                    "The report does not contain its command. To regenerate it, pass --study=NAME "
+                    "instead of --all."
                 )
             values = _define()
             commands.parse(values, ["report", *shlex.split(named[-1]), f"--results={results}"])

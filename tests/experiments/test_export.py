@@ -221,8 +221,9 @@ def test_the_lines_that_are_printed_know_a_fine_tuned_network(fine_tuned, tmp_pa
 @pytest.mark.parametrize(
     ("form", "agent", "message"),
     [
-        ("pytorch", None, "or --format=pretrained for a fine-tuned model"),
+        ("pytorch", None, "or --format=pretrained."),
         ("pretrained", "all", "supports only a single fine-tuned model"),
+        ("pretrained", "all", "or --format=pretrained without --agent=all"),
     ],
 )
 def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agent, message):

@@ -134,7 +134,7 @@ REFUSED = [
     ),
     (["--sam_rho=-0.1"], "sam_rho is -0.1", ">= 0"),
     (["--sam_rho=nan"], "sam_rho is nan", ">= 0"),
-    (["--sam_adaptive"], "sam_adaptive is True", "--sam_rho > 0"),
+    (["--sam_adaptive"], "--sam_adaptive requires", "--sam_rho > 0"),
     (["--feature_loss=model_variant:1"], "feature loss model_variant", "its own: lambda_m"),
     (["--feature_loss=data_variant:1"], "feature loss data_variant", "its own: lambda_d"),
     (["--weight_decay=-1e-4"], "weight_decay is -0.0001", ">= 0"),

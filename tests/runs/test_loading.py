@@ -1,5 +1,6 @@
 """`load_run`: what a run says of itself is what its loaded models do."""
 
+import dataclasses
 import functools
 import json
 import re
@@ -14,6 +15,7 @@ import pytest
 import ccl_jax
 from ccl_jax import models
 from ccl_jax.data import datasets
+from ccl_jax.runs import _unsaved
 from ccl_jax.runs.config import Config
 from tests.support import saved_run, tiny_main
 
@@ -199,6 +201,14 @@ def test_images_of_another_shape(saved, shape):
         ccl_jax.load_run(saved).predict(np.zeros(shape, np.uint8))
 
 
+def test_the_predict_command_is_suggested_only_if_it_can_load_the_run(saved):
+    run, images = ccl_jax.load_run(saved), np.zeros((2, 9, 9, 1), np.uint8)
+    with pytest.raises(ValueError, match=r"predict --run=\S+ --images=PATH"):
+        run.predict(images)
+    with pytest.raises(ValueError, match=r"to match\.$"):
+        dataclasses.replace(run, directory=_unsaved.NOWHERE).predict(images)
+
+
 def test_what_is_no_run_says_so(tmp_path, saved):
     with pytest.raises(
         ValueError, match=r"is not a run directory \(no config.json\): pass the run directory"
@@ -219,7 +229,10 @@ def test_a_damaged_checkpoint_is_passed_over_but_for_one_that_was_asked_for(tmp_
     (tmp_path / "checkpoints" / "20" / "progress.json").write_text("{}")
     assert ccl_jax.load_run(tmp_path).step == 10
     assert "20 is damaged (progress.json has changed" in capsys.readouterr().err
-    with pytest.raises(ValueError, match=r"20 is damaged .*; choose another: .* steps are 10, 20"):
+    with pytest.raises(ValueError, match=r"20 is damaged .*\. Choose an intact step: 10\.$"):
+        ccl_jax.load_run(tmp_path, 20)
+    (tmp_path / "checkpoints" / "10" / "progress.json").write_text("{}")
+    with pytest.raises(ValueError, match=r"20 is damaged .*\. Train the run again"):
         ccl_jax.load_run(tmp_path, 20)
 
 

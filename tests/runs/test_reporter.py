@@ -63,7 +63,10 @@ def test_a_run_of_hours_is_told_of_a_quick_one_in_its_first_epoch(tmp_path, caps
     # In a file, as here, lines are at least a minute apart.
     opening, _, _, estimate = capsys.readouterr().err.splitlines()
     assert "; 3 virtual devices (" in opening
-    said = r"step 1 of 45; \d\d:\d\d, \d\d:\d\d left; --preset=quick gives a first curve within minutes"
+    said = (
+        r"step 1 of 45; \d\d:\d\d, \d\d:\d\d left; --preset=quick in place of your training flags "
+        "gives a first curve within minutes"
+    )
     assert re.fullmatch(said, estimate)
 
 

@@ -256,7 +256,8 @@ def test_the_epoch_is_one_of_the_run(tmp_path, capsys):
         path = tmp_path / str(epoch)
         assert tiny_main.main([*flags, f"--workdir={path}", f"--merge_at={epoch}"]) == 2
         (line,) = capsys.readouterr().err.splitlines()
-        assert f"merge_at is {epoch}; it must be 1 to 2, the epochs" in line and not path.exists()
+        assert f"merge_at is {epoch}; it must be 1 to 2, the number of epochs" in line
+        assert not path.exists()
     run = tmp_path / "run"
     assert tiny_main.main([*flags, f"--workdir={run}", "--merge_at=2"]) == 0
     assert json.loads((run / "summary.json").read_text())["consensus_distance"] < 1e-6
