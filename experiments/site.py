@@ -98,7 +98,10 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     if is_simulation and not connecting.get("check"):
         _simulate(config, given.keys(), file and [entry.name for entry in file.entries])
     elif config.seeds > 1:
-        raise ValueError("--seeds requires --simulate. At real sites, start one run per --seed.")
+        raise ValueError(
+            "--seeds requires --simulate. At real sites, start one run per --seed, each with its own "
+            "--workdir."
+        )
     elif file is not None:
         connection = _connection_flags.connection(file, config, connecting)
         action = _check if connecting.get("check") else _train_with_site_file

@@ -41,7 +41,6 @@ _FACTS = {
     "classes": "the list of classes",
     "images": "the number of training images",
     "tests": "the number of test images",
-    "agents": "the number of agents",
     "class_counts": "the number of images per class",
 }
 
@@ -199,28 +198,35 @@ def _agree(
     if saved is not None and len(saved) != len(connection.entries):
         raise ValueError(
             f"{directory.path} holds a run of {len(saved)} sites, but there are now "
-            f"{len(connection.entries)}. Pass another --workdir to start a new run."
+            f"{len(connection.entries)}. To start a new run, pass a new --workdir at every site."
         )
     facts = sites.facts_of(config, dataset)
     roster = neighbors.agree({"facts": facts, "old_checkpoints": old_checkpoints}, saved)
+    _check_agents(roster, connection)
     agreed = roster[connection.site]["facts"]
     changes = [
         f"{_FACTS[key]} was {agreed[key]} and is now {facts[key]}"
-        for key in facts
+        for key in _FACTS
         if facts[key] != agreed[key]
     ]
     if changes:
         raise ValueError(
             f"This site's images have changed since the run began: {'; '.join(changes)}. Pass the "
-            "original images as --data_dir, or start a new run at all sites."
+            "original images as --data_dir, or start a new run with a new --workdir at every site."
         )
-    for entry, agents, site in zip(roster, connection.agents, connection.entries, strict=True):
-        if entry["facts"]["agents"] != agents:
-            raise ValueError(
-                f"{site.name} has {entry['facts']['agents']} agents instead of {agents}. Pass the "
-                "same --agents as when the run began."
-            )
     return roster
+
+
+def _check_agents(roster: Sequence[dict[str, Any]], connection: Connection) -> None:
+    """Raises ValueError if the number of agents of a site has changed since the run began."""
+    # This site comes first, because a site file applies its --agents to all sites.
+    for site in (connection.site, *range(len(roster))):
+        before, now = roster[site]["facts"]["agents"], connection.agents[site]
+        if before != now:
+            raise ValueError(
+                f"The run began with --agents={before} at {connection.entries[site].name}, but it is "
+                f"now {now}. Pass --agents={before} at that site."
+            )
 
 
 def _is_valid_entry(entry: Any) -> bool:
@@ -239,7 +245,7 @@ def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Sequence[dict[str, 
     if not (common := set(own).intersection(*steps_by_site)):
         raise ValueError(
             f"The sites have no checkpoint in common (steps by site: {steps_by_site}). Restore the "
-            "missing run directory, or start again with a new --workdir at every site."
+            "missing run directory, or start every site with a new --workdir and without --resume."
         )
     for step in saved.steps():
         if step > max(common):
@@ -250,9 +256,10 @@ def _with_supported_recovery(run: Run) -> Run:
     """A site can skip a step only if the method tolerates loss, and it cannot roll back alone."""
     recovery = run.config.on_divergence
     if recovery == "rollback" or (recovery == "skip" and not _real_site.tolerates_loss(run)):
+        condition = " with this method" if recovery == "skip" else ""
         _note(
-            f"warning: --on_divergence={recovery} is not supported at real sites with this method. This "
-            "site stops if its loss is not finite."
+            f"warning: --on_divergence={recovery} is not supported at real sites{condition}. This site "
+            "stops if its loss is not finite."
         )
         return dataclasses.replace(
             run, config=run.config.replace(on_divergence=Config.on_divergence)

@@ -33,9 +33,13 @@ START = -1
 _MODEL = "rejoin"
 
 _INVALID_MESSAGE_ADVICE = (
-    "If training has diverged, start a new run with a lower --lr. Otherwise check that all sites use "
-    "the same version, and start the stopped sites again."
+    "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
+    "--compression, a lower --gossip_rate). Otherwise check that all sites use the same version, and "
+    "start the stopped sites again."
 )
+
+# A site that fails at the start has no run directory to resume.
+_RESTART_ADVICE = "all sites with --resume, or with a new --workdir if the run had not begun yet"
 
 # A wait is reported after this long, and then again at this interval.
 _FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
@@ -270,21 +274,32 @@ class Neighbors(Exchange):
         elif link.has_gap and (session := link.connection) is not None:
             problem = (
                 f"{link.name} has lost its last checkpoint, without which this method cannot continue. "
-                "Restore its run directory, or start a new run at all sites."
+                "Restore its run directory, or start a new run with a new --workdir at every site."
             )
             self._process.warn(f"warning: {problem}")
             session.refuse(problem)
         elif self._is_overdue(link) and self.stops_together:
-            raise ConnectionError(
-                f"{link.name} has disconnected, and a run with --coordinator requires all sites. "
-                "Restart all sites with --resume. With --sites, training can survive a lost site."
-            )
+            raise ConnectionError(self._explain_loss(link))
         elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
             link.drop()
             self._note(
                 f"warning: {link.name} has been disconnected for more than {self._patience_seconds:g} "
                 f"seconds. Continuing without it from step {max(0, self._next.step) + 1}."
             )
+
+    def _explain_loss(self, link: Link) -> str:
+        """Returns the error that ends a run with --coordinator when a neighbour is overdue."""
+        if link.bytes_received:
+            return (
+                f"{link.name} has disconnected, and a run with --coordinator requires all sites. "
+                f"Restart {_RESTART_ADVICE}. With --sites, training can survive a lost site."
+            )
+        return (
+            f"No connection to {link.name} was made within {self._patience_seconds:g} seconds "
+            "(--patience). If it has stopped, see its error message. Otherwise allow all TCP ports "
+            "between the sites, because --coordinator uses random ports, or use --sites, which needs "
+            "only one."
+        )
 
     def _readmit(self, link: Link, step: int) -> None:
         """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
@@ -316,8 +331,8 @@ class Neighbors(Exchange):
             if signal:
                 raise Stopped(signal)
             raise ConnectionError(
-                f"{name} has stopped; see its error message for the cause. Then restart all sites "
-                "with --resume."
+                f"{name} has stopped; see its error message for the cause. Then restart "
+                f"{_RESTART_ADVICE}."
             )
 
     def _is_time_for_note(self) -> bool:

@@ -62,8 +62,8 @@ def places(config: Config) -> list[Path]:
     found = sorted(each for each in folder.glob("[!.]*") if kind(each))
     if len(found) < 2:
         raise ValueError(
-            f"{folder} contains {len(found)} {what}s, but a simulation needs at least two. Pass a "
-            f"folder with one {what} per site."
+            f"{folder} contains {len(found)} {what}{'s' * (len(found) != 1)}, but a simulation needs "
+            f"at least two. Set --simulate to a folder that contains one {what} per site."
         )
     return found
 

@@ -48,6 +48,9 @@ class Staged:
     def __init__(self, function: Any, *arguments: PyTree) -> None:
         closed, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self._jaxpr = jaxpr = closed.jaxpr
+        # A nested `Round` also leaks tracers into the constants, for which JAX has an obscure error.
+        if any(map(_has_nested_call, jaxpr.eqns)):
+            _refuse_nesting()
         self._structure = jax.tree.structure(shapes)
         self._constants = dict(zip(jaxpr.constvars, jax.device_put(closed.consts), strict=True))
         groups = _schedule(jaxpr)
@@ -97,6 +100,16 @@ def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
 
 def _is_call(equation: core.JaxprEqn) -> bool:
     return equation.primitive is _call_host
+
+
+def _has_nested_call(equation: core.JaxprEqn) -> bool:
+    """Whether an equation, such as that of `jax.jit`, has a call to the host in its body."""
+    for value in jax.tree.leaves(list(equation.params.values())):
+        if isinstance(value, core.Jaxpr | core.ClosedJaxpr) and any(
+            _is_call(inner) or _has_nested_call(inner) for inner in value.eqns
+        ):
+            return True
+    return False
 
 
 def _compile(

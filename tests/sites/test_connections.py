@@ -204,6 +204,15 @@ def test_a_site_that_is_started_twice_is_named(monkeypatch):
         assert first.process.links[1].connection is connection
 
 
+def test_a_site_that_never_connects_after_the_coordinator_is_not_told_to_resume():
+    """A firewall may allow the coordinator's port, but not the random ports of the links."""
+    sites = Sites()
+    with sites.node(0) as node:
+        neighbors = Neighbors(node, sites.graph, 0, True, sites.notes.append)
+        with pytest.raises(ConnectionError, match=r"No connection to b .* uses random ports"):
+            neighbors.agree({}, None)
+
+
 @pytest.mark.parametrize("tolerates_loss", [False, True])
 def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
     sites = Sites()

@@ -142,3 +142,16 @@ def test_communication_inside_a_transformation_is_explained(transform):
     inner = transform(lambda x: _stages.call_host("request", [x], [x])[0])
     with pytest.raises(ValueError, match=r"Sites cannot communicate inside jax.jit"):
         _stages.Staged(lambda x: inner(x), jnp.zeros(2))
+
+
+def test_nested_communication_is_explained_although_it_leaks_a_tracer():
+    """A `Round` keeps values from each exchange, such as its traffic."""
+    kept = []
+
+    @jax.jit
+    def inner(x):
+        kept.append(x + 1)
+        return _stages.call_host("request", [x], [x])[0]
+
+    with pytest.raises(ValueError, match=r"Sites cannot communicate inside jax.jit"):
+        _stages.Staged(lambda x: inner(x) + kept[0], jnp.zeros(2))

@@ -158,7 +158,9 @@ class Node(contextlib.AbstractContextManager["Node"]):
         except RuntimeError:
             raise ValueError(
                 f"{own.name} cannot listen on {address}. If this site was started twice, stop the other "
-                "process. Otherwise free the port, or pass another local address as --listen."
+                "process. Otherwise free the port, or change this site's address in the site file at "
+                "all sites. If that address is forwarded to another local port, pass the local one as "
+                "--listen=HOST:PORT."
             ) from None
         server.start()
         return server

@@ -66,8 +66,8 @@ def check_name(name: str) -> None:
     """Raises ValueError unless `name` can be used in a certificate and as a file name."""
     if not re.fullmatch(r"\w[\w. -]*", name) or len(name.encode()) > _MAX_NAME_BYTES:
         raise ValueError(
-            f"{name!r} is not a valid site name. Use at most {_MAX_NAME_BYTES} letters, digits, "
-            "spaces, dots, hyphens and underscores, and start with a letter or digit."
+            f"{name!r} is not a valid site name. Use only letters, digits, spaces, dots, hyphens and "
+            f"underscores, at most {_MAX_NAME_BYTES} bytes in UTF-8, and start with a letter or digit."
         )
 
 
