@@ -276,8 +276,8 @@ def _build_algorithm(algorithm: Any, options: Mapping[str, Any]) -> Algorithm:
         )
     if unused := [name for name in options if not (is_optax and name == "gossip_rate")]:
         raise ValueError(
-            f"{', '.join(unused)} cannot be set, because the algorithm is already built. Pass it to "
-            "the function that builds the algorithm."
+            f"{', '.join(unused)} cannot be set, because the algorithm is already built. Pass "
+            "hyperparameters to the function that builds the algorithm."
         )
     if not is_optax:
         contracts.check_functions("the algorithm", algorithm)
@@ -344,8 +344,8 @@ def _initial_variables(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyT
         if not jnp.issubdtype(leaf.dtype, jnp.floating):
             raise ValueError(
                 f"params{jax.tree_util.keystr(path)} has dtype {leaf.dtype}, but parameters must be "
-                "floating-point. Pass other variables as model_state; for an NNX module, "
-                "ccl_jax.from_nnx separates them."
+                "floating-point. Remove it from params, and let apply_fn close over it. For a Flax "
+                "module, use the params and model_state from ccl_jax.from_nnx or ccl_jax.from_linen."
             )
     return params, {} if model_state is None else model_state
 

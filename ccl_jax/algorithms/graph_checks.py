@@ -35,17 +35,21 @@ class _UnsuitableGraph(ValueError):
     def recommending(self, graphs: str) -> str:
         """The message, with these graphs as the fix."""
         problem, _, other_fix = self.args
-        fixes = filter(None, (other_fix, graphs, "another algorithm"))
-        return f"{problem} Use {', or '.join(fixes)}."
+        fixes = ", ".join(filter(None, (other_fix, graphs and f"another graph ({graphs})")))
+        return f"{problem} Use {fixes}{' or ' if fixes else ''}another algorithm."
 
 
 def _accepted_graphs(
     check: Callable[[Topology], None], agents: int, stochastic: Stochastic
 ) -> Iterator[str]:
     """Yields the recommended graphs that exist for this number of agents and pass `check`."""
+    accepted = set()
     for label, (name, weights) in _RECOMMENDED.items():
+        if name in accepted:  # Other weights are worth mentioning only if they are needed.
+            continue
         with contextlib.suppress(ValueError):
             check(named.make(name, agents, weights=weights, stochastic=stochastic))
+            accepted.add(name)
             yield label
 
 
@@ -62,7 +66,8 @@ def undirected(topology: Topology, hyperparameters: dict[str, Any]) -> None:
 def doubly_stochastic(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses matrices whose columns do not sum to 1."""
     what = "a doubly stochastic mixing matrix"
-    _need(topology.doubly_stochastic, topology, what, "ring", other_fix="--weights=metropolis")
+    other_fix = "" if topology.directed else "--weights=metropolis"
+    _need(topology.doubly_stochastic, topology, what, "ring", other_fix)
 
 
 def tree(topology: Topology, hyperparameters: dict[str, Any]) -> None:

@@ -174,8 +174,8 @@ class Plan:
         for name, part in (("batch_devices", batch_devices), ("num_processes", processes)):
             if devices % part:
                 raise ValueError(
-                    f"{devices} devices cannot be divided by {name} {part}. Use a multiple of "
-                    f"{part}."
+                    f"{devices} devices cannot be divided by {name} {part}. Set --devices to a "
+                    f"multiple of {part}."
                 )
         self.devices = devices
         self.form = form

@@ -59,7 +59,9 @@ def read(path: str, agents: int, directed: bool = False) -> nx.Graph:
     try:
         content = pathlib.Path(os.path.expanduser(path)).read_bytes()
     except OSError as error:
-        raise ValueError(f"{name} cannot be read ({error.strerror}). Pass {FORMS}.") from error
+        raise ValueError(
+            f"{name} cannot be read ({error.strerror}). Pass the path of a file with {FORMS}."
+        ) from error
     if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         content = content.decode("utf-16", errors="replace").encode()
     content = content.removeprefix(b"\xef\xbb\xbf")
@@ -108,7 +110,8 @@ def _pajek(content: bytes) -> nx.Graph:
                 graph.add_edge(*words[1::-1])
         elif words:
             raise ValueError(
-                f"the section {part or words[0]} is not supported. Use *edges or *arcs."
+                f"the section {part or words[0]} is not supported. Use *edges or *arcs, with one "
+                "pair of vertices per line."
             )
     return nx.relabel_nodes(graph, names)
 
@@ -208,7 +211,9 @@ def _rows(name: str, content: bytes) -> list[Row]:
     try:
         text = content.decode()
     except UnicodeDecodeError as error:
-        raise ValueError(f"{name} is not a text file in UTF-8. Pass {FORMS}.") from error
+        raise ValueError(
+            f"{name} is not a text file in UTF-8. Save the graph in UTF-8, as {FORMS}."
+        ) from error
     rows = []
     for number, line in enumerate(text.splitlines(), start=1):
         # Spreadsheets write #N/A and #REF! where a value is missing: no comments.

@@ -196,6 +196,11 @@ def generated(
             f"{', '.join(_GENERATORS)}."
         )
     types, make = _GENERATORS[generator]
+    if len(arguments) != len(types):
+        form = ":".join(["networkx", generator, *(kind.__name__.upper() for kind in types)])
+        raise ValueError(
+            f"networkx:{generator} has the wrong number of arguments ({len(arguments)}). Write {form}."
+        )
     try:
         values = [kind(text) for kind, text in zip(types, arguments, strict=True)]
         return edge_counts(make(agents, seed, *values))

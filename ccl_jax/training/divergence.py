@@ -25,7 +25,8 @@ def explain_last(row: Row) -> str | None:
 
 
 _TOO_FAST = (
-    "The learning rate is probably too high. Lower --lr, or clip gradients with --clip_norm."
+    "The learning rate is probably too high. Lower --lr, or clip gradients with --clip_norm. If you use "
+    "--compression, lower --gossip_rate first."
 )
 
 

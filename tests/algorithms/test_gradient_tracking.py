@@ -53,5 +53,10 @@ def test_the_mean_of_update_tracking_takes_mean_steps(momentum, eps):
 def test_needs_doubly_stochastic_mixing(name):
     method = algorithms.get(name)
     method.check(graphs.make("star", 5, weights="metropolis"))
-    with pytest.raises(ValueError, match="Use --weights=metropolis, or ring"):
+    advice = r"Use --weights=metropolis, another graph \(ring\) or another algorithm"
+    with pytest.raises(ValueError, match=advice):
         method.check(graphs.make("star", 5))
+    # Metropolis weights are not defined for a directed graph.
+    directed = graphs.from_matrix("directed", [[0.5, 0.5, 0], [0, 0.5, 0.5], [0.4, 0.3, 0.3]])
+    with pytest.raises(ValueError, match=r"Use another graph \(ring"):
+        method.check(directed)

@@ -47,7 +47,7 @@ def test_a_model_at_distance_d_arrives_after_d_steps(tree, fill, overlap, eps):
 
 @pytest.mark.parametrize("graph", ["ring", "full", "one-peer-exponential", "random-matching:4"])
 def test_needs_a_tree(graph):
-    with pytest.raises(ValueError, match=r"Use chain or star|static graph"):
+    with pytest.raises(ValueError, match=r"Use another graph \(chain or star\)|static graph"):
         algorithms.get("relaysgd").check(graphs.make(graph, 8))
 
 
