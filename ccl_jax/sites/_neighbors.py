@@ -35,7 +35,7 @@ _MODEL = "rejoin"
 _INVALID_MESSAGE_ADVICE = (
     "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
     "--compression, a lower --gossip_rate). Otherwise check that all sites use the same version, and "
-    "start the stopped sites again."
+    "start the stopped sites again. If the error recurs, start all sites with a new --workdir."
 )
 
 # A site that fails at the start has no run directory to resume.
