@@ -31,8 +31,8 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
     name, bears = method.name, method.capabilities
     if bears is None:
         raise ValueError(
-            f"{name} does not declare support for {', '.join(asked)}. Remove what it does not "
-            "support, or register it with capabilities=ccl_jax.algorithms.Capabilities(...)."
+            f"{name} does not declare support for {', '.join(asked)}. Remove any unsupported "
+            "setting, or register the algorithm with capabilities=ccl_jax.algorithms.Capabilities(...)."
         )
     if wanted["local_steps"] and not bears.rarely:
         raise ValueError(

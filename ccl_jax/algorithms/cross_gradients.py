@@ -20,7 +20,7 @@ from ccl_jax.network import compression
 
 # Why the network leaves these methods' messages alone.
 UNCOMPRESSED = "also sends gradients, which the network does not compress. Use its comp- variant"
-NOISELESS = "compresses its own replies, but noise must be added before compression"
+NOISELESS = "compresses its cross-gradients itself, but noise must be added before compression"
 
 
 class CrossGradientState(NamedTuple):

@@ -156,7 +156,7 @@ def corrected(
 
 @base.register(
     "ed",
-    summary="exact diffusion in D2's lr-safe form, for any undirected graph",
+    summary="exact diffusion for any undirected graph, safe when the learning rate changes",
     reference="Yuan et al., IEEE TSP 2019, arXiv:1702.05122",
     capabilities=base.EVERY_STEP,
     form="lr-safe",

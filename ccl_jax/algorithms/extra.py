@@ -53,7 +53,7 @@ class ExtraState(NamedTuple):
 )
 @base.register(
     "extra",
-    summary="gossip SGD with its bias corrected, gradient at the unmixed models",
+    summary="DSGD with bias correction; the gradient is computed before mixing",
     reference="Shi et al., SIAM J. Optim. 2015, arXiv:1404.6264",
     capabilities=base.EVERY_STEP,
     correction_rate=0.5,

@@ -98,7 +98,7 @@ class UpdateTrackingState(NamedTuple):
 
 @base.register(
     "update-tracking",
-    summary="gradient tracking of whole local steps",
+    summary="gradient tracking applied to updates, including learning rate and momentum",
     reference="code of Vogels et al., arXiv:2110.04175",
     capabilities=base.TRACKING,
     **graph_checks.DOUBLY_STOCHASTIC,

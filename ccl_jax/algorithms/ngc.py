@@ -21,7 +21,7 @@ _REFERENCE = "Aketi et al., TMLR 2023, arXiv:2209.14390"
 
 @base.register(
     "ngc",
-    summary="mean of own and cross-gradients",
+    summary="averages the local gradient and the cross-gradients",
     reference=_REFERENCE,
     capabilities=base.Capabilities(uncompressed=cross_gradients.UNCOMPRESSED),
     graph="undirected",

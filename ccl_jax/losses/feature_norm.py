@@ -22,7 +22,7 @@ from ccl_jax.losses.base import Distance, Own
 
 @base.register(
     "feature_norm",
-    summary="small features",
+    summary="penalizes the squared norm of the features",
     reference="Nguyen et al. (FedSR), NeurIPS 2022",
 )
 @accepts_old_form("heard")

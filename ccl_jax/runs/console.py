@@ -192,7 +192,7 @@ class Reporter:
         if not self._shown or seconds < self._next_line:
             return
         long = left > _LONG_SECONDS and self._run.config.dataset in HAVE_QUICK
-        hint = "; --preset=quick in place of your training flags gives a first curve within minutes"
+        hint = "; for first results within minutes, replace your training flags with --preset=quick"
         hint *= long and self._next_line == _FIRST_SECONDS
         self._next_line = seconds + max(_LINE_SECONDS, (seconds + left) / _MOST_LINES)
         if hint or self._bar.disable:  # A bar has the time itself.

@@ -123,8 +123,9 @@ class Objective(LossSettings, _Classes):
             remedy = "Pass --hparam=gradient_at=mixed, or remove" if choosable else "Remove"
             names = [name for name in self.weights if "mixed_features" in self.needs_of(name)]
             raise ValueError(
-                f"local_steps is {self.local_steps}, so {', '.join(names)} compares with the mixed "
-                f"model, but {method.name} takes its gradient before mixing. {remedy} the loss."
+                f"With local_steps={self.local_steps}, the feature loss {', '.join(names)} requires the "
+                f"features of the mixed model, but {method.name} computes its gradient before mixing. "
+                f"{remedy} the loss."
             )
 
     def on(self, network: Network) -> "Objective":

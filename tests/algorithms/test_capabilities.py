@@ -126,8 +126,9 @@ def test_who_declares_nothing_is_refused_with_what_needs_a_declaration(setting, 
     with pytest.raises(ValueError) as error:
         capabilities.check_network(register(), network)
     assert str(error.value) == (
-        f"stranger does not declare support for {CALLED.get(setting, setting)}. Remove what it does "
-        "not support, or register it with capabilities=ccl_jax.algorithms.Capabilities(...)."
+        f"stranger does not declare support for {CALLED.get(setting, setting)}. Remove any "
+        "unsupported setting, or register the algorithm with "
+        "capabilities=ccl_jax.algorithms.Capabilities(...)."
     )
 
 

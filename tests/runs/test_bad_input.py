@@ -119,12 +119,12 @@ REFUSED = [
             "--local_steps=2",
             "--feature_loss=moon:1",
         ],
-        "moon compares with the mixed model",
+        "moon requires the features of the mixed model",
         "gradient_at=mixed",
     ),
     (
         ["--algorithm=dsgt", "--local_steps=2", "--feature_loss=moon:1"],
-        "dsgt takes its gradient before mixing",
+        "dsgt computes its gradient before mixing",
         "Remove the loss",
     ),
     (

@@ -64,8 +64,8 @@ def test_a_run_of_hours_is_told_of_a_quick_one_in_its_first_epoch(tmp_path, caps
     opening, _, _, estimate = capsys.readouterr().err.splitlines()
     assert "; 3 virtual devices (" in opening
     said = (
-        r"step 1 of 45; \d\d:\d\d, \d\d:\d\d left; --preset=quick in place of your training flags "
-        "gives a first curve within minutes"
+        r"step 1 of 45; \d\d:\d\d, \d\d:\d\d left; for first results within minutes, replace your "
+        "training flags with --preset=quick"
     )
     assert re.fullmatch(said, estimate)
 
