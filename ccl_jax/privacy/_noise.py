@@ -8,6 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.scipy.special import ndtri
 
+from ccl_jax import lowering
+from ccl_jax.privacy import _threefry
+
 PyTree = Any
 
 KEY_WORDS = 4
@@ -39,11 +42,13 @@ def add_gaussian(tree: PyTree, std: float, key: jax.Array) -> PyTree:
 
 
 def _standard_normal(key: jax.Array, size: int) -> jax.Array:
-    # A Threefry key has only 64 bits, which a neighbour could search through. The XOR of two streams
-    # reveals nothing about either key alone.
-    keys = jax.random.wrap_key_data(key.reshape(2, 2), impl="threefry2x32")
-    first, second = jax.vmap(lambda key: jax.random.bits(key, (size,), jnp.uint32))(keys)
-    bits = first ^ second
+    def draw_bits(key: jax.Array) -> jax.Array:
+        # A Threefry key has only 64 bits, which a neighbour could search through. The XOR of two
+        # streams reveals nothing about either key alone.
+        return _threefry.bits(key[:2], size) ^ _threefry.bits(key[2:], size)
+
+    # Otherwise XLA would repeat Threefry's rounds in every operation that reads the bits.
+    bits = lowering.unfused(draw_bits, key)
     # jax.random.normal uses 23 bits, which cuts off the tails at 5.3 standard deviations. All 32 bits
     # reach 6.3, beyond which a Gaussian has a mass of 2e-10.
     tail_probability = ((bits >> 1).astype(jnp.float32) + 0.5) * 2.0**-32

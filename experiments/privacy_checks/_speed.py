@@ -4,6 +4,7 @@ import contextlib
 import functools
 import itertools
 import os
+import shutil
 import statistics
 import subprocess
 import time
@@ -21,7 +22,7 @@ from ccl_jax.runs.summary import text_table
 Timer = Callable[[], float]
 """Runs one round, and returns the processor time per step in seconds."""
 
-_ROUNDS = 5
+_ROUNDS = 15
 # The ways in which Opacus computes per-example gradients. The fastest one is reported.
 _OPACUS_MODES = ("hooks", "ew", "ghost")
 
@@ -123,6 +124,10 @@ def _model(name: str) -> tuple[Any, Any, tuple[int, ...], int]:
 @contextlib.contextmanager
 def _opacus(python: str) -> Iterator[tuple[str, Callable[[str, int, int], float]]]:
     """Starts the process that times Opacus; yields its versions and `time(mode, batch size, steps)`."""
+    if shutil.which(python) is None:
+        raise ValueError(
+            f"{python} was not found. Pass the path of a Python that has Opacus as --torch_python."
+        )
     command = [python, str(Path(__file__).with_name("_opacus.py"))]
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, **pipes) as process:
