@@ -33,6 +33,11 @@ UNSTABLE_RELAYED_LAMBDA = 0.01
 CORRECTED = ("d2", "ed", "edm", "exact-diffusion", "nids")
 CORRECTED_FRACTION, CORRECTED_RATE = 0.3, 0.5
 
+# Gossip rates that train with top-k, in units of the fraction (docs/network.md). On digits, these
+# methods diverge or stay at chance level at their default rate with fractions up to _STRONG_TOP_K.
+_TOP_K_RATES = {"qg-dsgdm": 1, "qg-dsgdm-n": 1, "choco-sgd": 3}
+_STRONG_TOP_K = 0.1
+
 # Methods whose momentum also has what gossip moves.
 MOVED_BY_GOSSIP = ("qg-dsgdm", "qg-dsgdm-n", "gut", "qg-gutm", "decentlam")
 
@@ -43,7 +48,12 @@ LARGE_SHARE = 2.0
 
 def of(config: Config) -> list[str]:
     """Warnings for a run with these settings, one line each."""
-    return [*_of_settings(config), *_of_compression(config), *_of_losses(config)]
+    return [
+        *_of_settings(config),
+        *_of_compression(config),
+        *_of_gossip_rate(config),
+        *_of_losses(config),
+    ]
 
 
 def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[str]:
@@ -98,6 +108,18 @@ def _of_compression(config: Config) -> Iterator[str]:
         f"{config.algorithm} corrects the full gossip bias, and has diverged with strong top-k "
         f"compression. Use {stable}, or --algorithm=led or beer."
     )
+
+
+def _of_gossip_rate(config: Config) -> Iterator[str]:
+    kind, _, fraction = config.compression.partition(":")
+    if kind != "top-k" or config.algorithm not in _TOP_K_RATES or float(fraction) > _STRONG_TOP_K:
+        return
+    if config.gossip_rate is None:
+        rate = _TOP_K_RATES[config.algorithm] * float(fraction)
+        yield (
+            f"With {config.compression}, {config.algorithm} is likely to diverge at its default gossip "
+            f"rate. Start with --gossip_rate={rate:g}."
+        )
 
 
 def _of_losses(config: Config) -> Iterator[str]:

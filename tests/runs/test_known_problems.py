@@ -49,6 +49,21 @@ def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, sa
 
 
 @pytest.mark.parametrize(
+    "chosen, rates",
+    [
+        ({"compression": "top-k:0.05"}, ["0.05."]),
+        ({"compression": "top-k:0.1", "algorithm": "choco-sgd"}, ["0.3."]),
+        ({"compression": "top-k:0.05", "gossip_rate": 0.05}, []),
+        ({"compression": "top-k:0.5"}, []),
+        ({"compression": "int8"}, []),
+    ],
+)
+def test_strong_top_k_at_the_default_gossip_rate_suggests_a_rate(chosen, rates):
+    notes = known_problems.of(Config(model="digits-cnn", **chosen))
+    assert [note.partition("--gossip_rate=")[2] for note in notes] == rates
+
+
+@pytest.mark.parametrize(
     "chosen, said",
     [
         ({"lambda_m": 0.01}, True),
