@@ -304,11 +304,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Whole lines, to be copied.
         print(f"load it:\n{load.format(str(path.absolute()))}")
         if form == "pretrained":
-            print("predict, for a list of PIL images:")
+            print("To predict from a list of PIL images:")
             print(predict)
         elif form != "pytorch" and not everybody:
             shape = ", ".join(map(str, run.dataset.image_shape))
-            print(f"predict, for pixels [n, {shape}] from 0 to {run.dataset.scale:g}:")
+            print(f"To predict from pixels [n, {shape}] with values 0 to {run.dataset.scale:g}:")
             print(how_to_predict(run))
 
     return commands.run(body, values, argv, __doc__)

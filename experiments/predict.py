@@ -261,7 +261,7 @@ def _show(
         print(f"class of each image: {output}")
     elif are_own and number > MOST_ROWS and sys.stdout.isatty():
         print(class_counts(run, found))
-        notes.append("--output=FILE.csv writes the class of each image")
+        notes.append("pass --output=FILE.csv to save the predicted class of each image")
     elif are_own:
         write_csv(sys.stdout, run, images, found)
     for note in notes:

@@ -46,7 +46,7 @@ class ExtraState(NamedTuple):
     summary="EXTRA with the full bias correction in every step",
     reference="team-decent/decent-bench",
     capabilities=dataclasses.replace(
-        base.EVERY_STEP, uncompressed="does not damp compression errors. Use extra"
+        base.EVERY_STEP, uncompressed="does not damp compression errors. Use --algorithm=extra"
     ),
     correction_rate=1.0,
     **graph_checks.ONE_GRAPH,

@@ -306,7 +306,8 @@ def _check_outputs(model: Model, outputs: Any, batch_size: int) -> None:
         if not fits or not jnp.issubdtype(jnp.result_type(x), jnp.floating):
             raise ValueError(
                 f"{name} returns {what} {trees.form(x)}; a model must return (features, logits), "
-                f"features [{batch_size}, F] and logits [{batch_size}, {classes or 'classes'}]"
+                f"which are floating-point arrays: features [{batch_size}, F] and logits "
+                f"[{batch_size}, {classes or 'classes'}]"
             )
 
 

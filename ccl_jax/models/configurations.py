@@ -141,7 +141,8 @@ def _read_timm(config: Mapping[str, Any]) -> Description:
         average_pooling = argument == "global_pool" and value in ("avg", "")
         if argument not in _HARMLESS_MODEL_ARGS and not average_pooling:
             raise ValueError(
-                f"model_args have {argument}={value!r}, but only the standard {name} is supported"
+                f"the configuration sets {argument}={value!r} in model_args, but only the standard "
+                f"{name} is supported"
             )
     images = config.get("pretrained_cfg", config)  # Early versions of timm wrote a flat file.
     channels = arguments.get("in_chans") or images["input_size"][0]

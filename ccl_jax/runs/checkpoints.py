@@ -173,7 +173,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         there = f"the saved steps are {', '.join(map(str, steps))} (best: {self.best()})"
         if chosen not in steps:
             raise ValueError(
-                f"checkpoint {which!r} is not in {self.path}; pass last, best or a step: {there}"
+                f"checkpoint {which!r} is not in {self.path}. Pass last, best or a step; {there}."
             )
         if (damage := self._damage(chosen)) is not None:
             intact = ", ".join(str(step) for step in steps if self._damage(step) is None)

@@ -190,7 +190,7 @@ class LoadedRun:
         ):
             return ""
         command = shlex.join([*launcher.words("predict"), f"--run={self.directory}"])
-        return f", or use `{command} --images=PATH`, which does so"
+        return f", or use `{command} --images=PATH`, which converts images automatically"
 
     def logits(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
         """As `predict`, before the softmax: `[n, classes]` float32."""

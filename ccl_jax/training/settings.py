@@ -37,7 +37,7 @@ class TrainingSettings:
         ranges.RATE,
     )
     hparam: tuple[str, ...] = of_method(
-        (), "other hyperparameter of the method, NAME=VALUE; repeatable"
+        (), "a hyperparameter that has no flag, as NAME=VALUE; repeatable"
     )
     feature_loss: tuple[str, ...] = of_method(
         (),

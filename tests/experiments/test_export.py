@@ -87,7 +87,7 @@ def test_what_is_loaded_is_a_model(saved, tmp_path):
 def test_the_lines_that_are_printed_predict(saved, capsys):
     assert export.main(["export", f"--run={saved}", "--format=npz", "--agent=1"]) == 0
     *_, load, shape, predict = capsys.readouterr().out.splitlines()
-    assert shape == "predict, for pixels [n, 8, 8, 1] from 0 to 255:"
+    assert shape == "To predict from pixels [n, 8, 8, 1] with values 0 to 255:"
     pixels = np.random.default_rng(0).integers(0, 256, (5, 8, 8, 1), np.uint8)
     namespace = {"pixels": pixels}
     exec(load, namespace)
@@ -243,7 +243,7 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--run={saved}", "--format=tflite"], "'tflite'"),
         (["--run={empty}", "--format=npz"], "is not a run directory (no config.json)"),
         (["--run={bare}", "--format=npz"], "has no checkpoint yet"),
-        (["--run={saved}", "--format=npz", "--checkpoint=7"], "pass last, best or a step"),
+        (["--run={saved}", "--format=npz", "--checkpoint=7"], "Pass last, best or a step"),
         (["--run={saved}", "--format=npz", "--agent=3"], "Pass consensus or a number from 0 to 2"),
         (["--run={saved}", "--format=npz", "--agent=-1"], "Pass consensus or a number from 0 to 2"),
         (["--run={saved}", "--format=pytorch"], "no mapping to PyTorch's parameter names"),

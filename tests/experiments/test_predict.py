@@ -224,7 +224,7 @@ def test_a_terminal_shows_the_classes_of_many_images(trained, tmp_path, monkeypa
     out, err = capsys.readouterr()
     found = {name: int(number) for name, number in table(out, "class")}
     assert len(classes) == 101 and found == collections.Counter(classes)
-    assert err == "note: --output=FILE.csv writes the class of each image\n"
+    assert err == "note: pass --output=FILE.csv to save the predicted class of each image\n"
     np.savez(tmp_path / "x.npz", images=digits[:100])
     assert run(trained, f"--images={tmp_path}/x.npz") == 0
     assert len(capsys.readouterr().out.splitlines()) == 101

@@ -156,7 +156,7 @@ def test_any_checkpoint_can_be_chosen(saved):
     }
     assert not np.array_equal(kernels[10], kernels[20])
     for which in ("first", 11, "-10", ""):
-        with pytest.raises(ValueError, match=r"not in .*pass last, best or a step: .* 10, 20, 30"):
+        with pytest.raises(ValueError, match=r"not in .*Pass last, best or a step; .* 10, 20, 30"):
             ccl_jax.load_run(saved, which)
 
 

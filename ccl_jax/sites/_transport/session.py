@@ -166,7 +166,7 @@ class Session:
             raise Refused("frames in the wrong order")
         if isinstance(frame, Chunk):
             if not self._is_ready:
-                raise Refused("a message before it was asked for one")
+                raise Refused("a message before this site was ready to receive it")
             self._link.deliver(frame, self)
             return
         handlers: dict[Kind, Callable[..., None]] = {
