@@ -149,7 +149,9 @@ def test_timm_arguments():
     arguments = {"in_chans": 1, "num_classes": 2, "drop_rate": 0.1, "global_pool": "avg"}
     grey = configurations.read(config | {"model_args": arguments}, None)
     assert (grey.mean, grey.std) == (pytest.approx((0.3,)), (0.5,))
-    with pytest.raises(ValueError, match="output_stride=8, but only the standard resnet18"):
+    with pytest.raises(
+        ValueError, match="output_stride=8 in model_args, but only the standard resnet18"
+    ):
         configurations.read(config | {"model_args": {"output_stride": 8}}, None)
 
 
