@@ -321,8 +321,8 @@ def register(
         unknown = sorted(set(fixed) - set(inspect.signature(build).parameters))
         if unknown and not signatures.takes_any(build):
             raise ValueError(
-                f"{name} fixes {', '.join(unknown)}, which its builder does not take. Its other "
-                f"arguments are: {', '.join(options) or 'none'}."
+                f"{name} is registered with a fixed value for {', '.join(unknown)}, which its builder "
+                f"does not accept. The builder's other arguments are: {', '.join(options) or 'none'}."
             )
         REGISTRY[name] = Method(
             name, build, fixed, summary, reference, graph, checks, stochastic, capabilities

@@ -137,7 +137,7 @@ _ENTRIES = (
           over_time.peer_exponential, _fields(peers=int), "p-peer-exponential:3"),
     Graph("random-matching[:ROUNDS]", "new random pairs in each round; 64 rounds by default",
           over_time.random_matching, _fields(rounds=int)),
-    Graph("random-regular:DEGREE[:ROUNDS]", "a new random regular graph in each of 64 rounds",
+    Graph("random-regular:DEGREE[:ROUNDS]", "a new regular graph in each round; 64 rounds by default",
           over_time.random_regular, _fields(degree=int, rounds=int), "random-regular:3"),
     Graph("alternating:GRAPH+GRAPH+...", "cycles through the listed graphs, one per round",
           over_time.alternating, _names, "alternating:ring+star"),

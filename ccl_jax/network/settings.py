@@ -27,7 +27,7 @@ class NetworkSettings:
     drop_burst: float | None = setting(
         None, "mean length of a link failure in steps; default: independent steps"
     )
-    drop_one_way: bool = setting(False, "independent failures in the two directions of a link")
+    drop_one_way: bool = setting(False, "with --drop, each direction of a link fails independently")
     offline: str | None = setting(
         None,
         "fraction of time that agents are offline and mean length in steps, SHARE:LENGTH, for "

@@ -97,7 +97,9 @@ class Objective(LossSettings, _Classes):
                 look_up("need of a feature loss", need, losses.NEEDS)
             ranges.check_range(f"the weight of feature loss {name}", weight, ranges.NOT_NEGATIVE)
             if name in LAMBDAS:
-                raise ValueError(f"feature loss {name} has a setting of its own: {LAMBDAS[name]}")
+                raise ValueError(
+                    f"{name} cannot be listed as a feature loss. Set its weight with {LAMBDAS[name]}."
+                )
             if names.count(name) > 1:
                 raise ValueError(f"feature loss {name} is given twice. List it only once.")
         for name, options in self.loss_options.items():

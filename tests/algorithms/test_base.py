@@ -169,7 +169,8 @@ def test_one_check_of_the_graph_needs_no_tuple(registries):
         ({"check": "star"}, "check of own is 'star'; it must be a function"),
         (
             {"momentun": 0.5},
-            "own fixes momentun, which its builder does not take. Its other arguments are: momentum",
+            "own is registered with a fixed value for momentun, which its builder does not accept. "
+            "The builder's other arguments are: momentum",
         ),
     ],
 )

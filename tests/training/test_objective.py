@@ -69,8 +69,14 @@ def test_weights_rise_linearly(steps, done, part):
         ),
         ((("prototype", float("inf")),), "weight of feature loss prototype is inf"),
         (PROTOTYPE * 2, "prototype is given twice. List it only once"),
-        ((("model_variant", 1.0),), "model_variant has a setting of its own: lambda_m"),
-        ((("data_variant", 0.0),), "data_variant has a setting of its own: lambda_d"),
+        (
+            (("model_variant", 1.0),),
+            "model_variant cannot be listed as a feature loss. Set its weight with lambda_m",
+        ),
+        (
+            (("data_variant", 0.0),),
+            "data_variant cannot be listed as a feature loss. Set its weight with lambda_d",
+        ),
     ],
 )
 def test_feature_losses_that_are_refused(losses, says):
