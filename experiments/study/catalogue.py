@@ -49,7 +49,7 @@ _TUNE_KEYS: dict[str, Any] = {
 }
 _FIGURE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["kind", "title", "x", "y", "metric"], str),
-    **{"log": bool, "difference": bool},
+    **{"log": bool, "difference": bool, "metrics": list},
 }
 
 
@@ -244,6 +244,8 @@ def _figure(table: Any) -> dict[str, Any]:
         raise ValueError(f"figures.{table['kind']}: {error}") from error
     for key in options.keys() & {"x", "y", "metric"}:
         look_up(f"{key} of a figure", options[key], dict.fromkeys([*comparable(), *_DECLARED]))
+    for metric in options.get("metrics", ()):
+        look_up_own("metric of a figure", str(metric), dict.fromkeys(comparable()))
     return table
 
 

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 MOST_CELLS = 8
 """Cells of which curves and partitions are drawn; more would be a wall of pictures."""
 
+# Lighter than the grey among the colours of methods.
+_BASELINE_COLOR = "#B8B8B8"
+
 Panel = tuple[str, Callable[["Axes"], None]]
 """Its title, and what draws it."""
 
@@ -154,19 +157,55 @@ def dots(outcome: Outcome, metric: str = "") -> Drawing:
 
     def draw(method: str, axes: "Axes") -> None:
         for row, cell in enumerate(study.cells):
-            for shift, each in ((-0.13, study.reference_of(method) or ""), (0.13, method)):
+            for shift, each, color in (
+                (-0.13, study.reference_of(method) or "", _BASELINE_COLOR),
+                (0.13, method, _color(outcome, method)),
+            ):
                 values = [scale(metric) * x for x in outcome.values(cell, each, metric).values()]
                 if values:
                     _, mean, std = statistics.spread(values)
-                    _mark(axes, row + shift, _color(outcome, each), values, mean, std)
+                    _mark(axes, row + shift, color, values, mean, std)
         _name_rows(axes, list(map(", ".join, study.cells)))
         axes.set_xlabel(heading(metric))
 
     compared = dict.fromkeys(row.method for row in outcome.comparisons(average=True))
-    panels = [(f"{m}\nagainst {study.reference_of(m)}", partial(draw, m)) for m in compared]
+    panels = [
+        (f"{m}\nagainst {study.reference_of(m)} (light grey)", partial(draw, m)) for m in compared
+    ]
     caption = "Ticks mark individual seeds. Dots and bars show their mean and standard deviation."
     height = 1.1 + (0.28 if len(study.cells) <= 12 else 0.2) * len(study.cells)
     return Drawing("dots", f"{_title(metric)} by seed", caption, panels, height, shared="xy")
+
+
+def seeds(outcome: Outcome, metrics: Sequence[str] = ()) -> Drawing:
+    """Every run of a study: a panel for each cell and metric, and a row for each method.
+
+    Lines join the runs of a seed, which shows how much of the spread is common to all methods.
+    """
+    study = outcome.study
+    metrics = metrics or study.metrics
+
+    def draw(cell: Cell, metric: str, axes: "Axes") -> None:
+        methods = [method for method in study.methods if outcome.runs(cell, method)]
+        by_row = [outcome.values(cell, method, metric) for method in methods]
+        for seed in sorted(set().union(*by_row)):
+            values = [scale(metric) * by_seed.get(seed, math.nan) for by_seed in by_row]
+            axes.plot(values, range(len(methods)), ".-", color=_BASELINE_COLOR, linewidth=0.8)
+        for row, method in enumerate(methods):
+            mean = scale(metric) * outcome.spread(cell, method, metric).mean
+            axes.plot(mean, row, "o", color=_color(outcome, method), markersize=8)
+        _name_rows(axes, [method + lost(outcome.runs(cell, method).values()) for method in methods])
+        axes.tick_params(labelleft=metric == metrics[0])
+        axes.set_xlabel(heading(metric))
+
+    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)][:MOST_CELLS]
+    panels = [
+        (", ".join(cell), partial(draw, cell, metric))
+        for cell, metric in itertools.product(cells, metrics)
+    ]
+    caption = "Small dots are runs, and lines join runs with the same seed. Large dots are means."
+    height = 1.4 + 0.35 * len(study.methods)
+    return Drawing("seeds", "Results of every seed", caption, panels, height, columns=len(metrics))
 
 
 def lines(outcome: Outcome, x: str, metric: str = "", log: bool = False) -> Drawing:
@@ -239,7 +278,7 @@ def heatmap(
 
 
 KINDS: dict[str, Callable[..., Drawing]] = {
-    draw.__name__: draw for draw in (dots, lines, heatmap, scatter)
+    draw.__name__: draw for draw in (dots, seeds, lines, heatmap, scatter)
 }
 
 

@@ -129,14 +129,25 @@ class Outcome:
         rows = []
         for method, cells, found in comparisons:
             reference = self.study.reference_of(method) or ""
-            where = ", ".join(cells[0]) if len(cells) == 1 else f"mean of {len(cells)}"
-            row = {"grid point": where, "method": method, "baseline": reference}
+            row = {"grid point": _describe_cells(cells), "method": method, "baseline": reference}
             baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
             for name, each in ((heading(self.metric), method), (baseline_heading, reference)):
                 means = self._means(cells, each, self.metric).values()
                 row[name] = show_spread(statistics.spread([*means]), self.metric)
             rows.append(row | said(found, self.metric) | {"seeds": str(found.n)})
         return as_table(rows)
+
+    def table_of_other_metrics(self) -> Table:
+        """Each method's difference from its baseline in every metric but the first."""
+        rows = []
+        for method, cells, _ in self.comparisons(average=True):
+            row = {"grid point": _describe_cells(cells), "method": method}
+            row["baseline"] = self.study.reference_of(method) or ""
+            for name in self.study.metrics[1:]:
+                difference = self._difference(cells, method, name)
+                row[heading(name, of_share="points")] = show_difference(difference, name)
+            rows.append(row)
+        return as_table(rows if len(self.study.metrics) > 1 else [])
 
     def headline(self) -> str:
         """All comparisons in short."""
@@ -197,6 +208,10 @@ class Outcome:
         ]
         there = [x for x in when if x is not None]
         return Reached(len(there), len(runs), sum(there) / len(there) if there else math.nan)
+
+
+def _describe_cells(cells: Sequence[Cell]) -> str:
+    return ", ".join(cells[0]) if len(cells) == 1 else f"mean of {len(cells)}"
 
 
 _HEADINGS = {

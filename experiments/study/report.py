@@ -42,6 +42,7 @@ _READING = (
     "metric. Worst local accuracy is the minimum over agents. Disagreement is the root mean squared "
     "distance of the agents' models from their average. MB sent is the traffic per agent."
 )
+_OTHER_METRICS = "Method minus baseline, paired by seed: the mean and its 95% confidence interval."
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
 _MEGABYTES = (
     "Mean local accuracy, interpolated between evaluations. The budget is the traffic per agent in a "
@@ -96,6 +97,10 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         (
             "Differences by method",
             _table(outcome.table_of(outcome.comparisons(True)), caution(outcome)),
+        ),
+        (
+            "Differences in the other metrics",
+            _table(outcome.table_of_other_metrics(), _OTHER_METRICS),
         ),
         ("All results", _table(every, _READING)),
         ("Other published metrics", _table(beside_published.others(outcome))),

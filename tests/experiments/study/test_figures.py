@@ -5,6 +5,7 @@ import re
 import matplotlib.image
 import numpy as np
 import pytest
+from matplotlib.figure import Figure
 
 from ccl_jax.plots import COLORS
 from experiments.study import catalogue, figures, outcome
@@ -80,6 +81,40 @@ def test_an_interval_that_would_hide_the_others_is_cut_off(study):
     assert low < left < 0 < mean < right < high and right < 1.2 * mean
 
 
+def test_dots_show_the_baseline_in_grey_and_the_method_in_its_colour(found):
+    panel = panels(figures.dots(found))["ccl"]
+    assert np.mean(panel.row(COLORS[1], 0.13)) == pytest.approx(83.01, abs=0.05)
+    assert panel.row(COLORS[0], -0.13) is None
+    x, y = panel.where(figures._BASELINE_COLOR).T
+    assert np.any((np.abs(x - 81.01) < 0.02) & (np.abs(y + 0.13) < 0.01))
+
+
+def test_seeds_have_a_panel_for_each_grid_point_and_metric(found):
+    drawing = figures.seeds(found, ["consensus_accuracy", "local_accuracy_min"])
+    assert [title for title, _ in drawing.panels] == ["alpha 0.1"] * 2 + ["alpha 1"] * 2
+    consensus, worst, with_diverged, _ = (Panel(draw) for _, draw in drawing.panels)
+    assert "worst local accuracy (%)" in worst.words
+    for panel, plain in ((consensus, 81.01), (worst, 71.01)):
+        assert np.mean(panel.row(COLORS[0], 0)) == pytest.approx(plain, abs=0.05)
+        assert np.mean(panel.row(COLORS[1], 1)) == pytest.approx(plain + 2, abs=0.05)
+    assert "far, 1 diverged" in with_diverged.words
+
+
+def test_seeds_are_joined_only_where_both_runs_exist(study):
+    jobs = [
+        job
+        for job in study.jobs()
+        if job.cell == ("alpha 0.1",)
+        and (job.method, job.config.seed) in {("plain", 0), ("plain", 1), ("ccl", 1), ("ccl", 2)}
+    ]
+    found = outcome.Outcome(study, [(job, made_up(job)) for job in jobs])
+    ((_, draw),) = figures.seeds(found, ["consensus_accuracy"]).panels
+    axes = Figure().subplots()
+    draw(axes)
+    runs = [line.get_xdata() for line in axes.lines if line.get_marker() == "."]
+    np.testing.assert_allclose(runs, [[80, np.nan], [81.01, 83.01], [np.nan, 84.02]])
+
+
 def test_runs_with_one_evaluation_are_seen_in_the_curves(study):
     def last(job, record):
         record["rows"] = {name: values[-1:] for name, values in record["rows"].items()}
@@ -129,7 +164,7 @@ def test_names_are_text_and_the_ending_chooses_the_format(tmp_path):
     with matplotlib.rc_context({"svg.fonttype": "none"}):
         figures.write(figures.dots(found), tmp_path / "dots.svg", [])
     texts = re.findall(r">([^<>]+)</text>", (tmp_path / "dots.svg").read_text())
-    assert f"against {name}" in texts and "$5 or $6" in texts
+    assert f"against {name} (light grey)" in texts and "$5 or $6" in texts
     figures.write(figures.curves(found), tmp_path / "curves.png", list(found.study.methods))
     image = matplotlib.image.imread(tmp_path / "curves.png")
     assert image.shape[1] == 1170 and image.std() > 0 and (image[0, 0] == 1).all()

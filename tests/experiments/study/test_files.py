@@ -115,6 +115,11 @@ from tests.support.studies import SMALL
             'seeds = [0]\n[[figures]]\nkind = "lines"\nx = "aplha"',
             "unknown x of a figure 'aplha': did you mean 'alpha'",
         ),
+        (
+            "seeds = [0, 1]",
+            'seeds = [0]\n[[figures]]\nkind = "seeds"\nmetrics = ["consensus_acuracy"]',
+            "unknown metric of a figure 'consensus_acuracy': did you mean 'consensus_accuracy'",
+        ),
         ("seeds = [0, 1]", "seeds = [0]\nfigures = [1]", "figures must be a table, but is 1"),
         (
             "seeds = [0, 1]",

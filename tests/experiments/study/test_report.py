@@ -76,6 +76,7 @@ def test_what_is_folded(found):
     assert list(parts) == [
         *(
             "Differences by method",
+            "Differences in the other metrics",
             "All results",
             "Cost to reach the target accuracy",
             "Runs that diverged",
@@ -110,6 +111,25 @@ def test_what_is_folded(found):
         "run time: 24 runs in 24 min",
     ):
         assert f"- {fact}\n" in parts["Settings and environment"] + "\n"
+
+
+def test_the_other_metrics_have_intervals_of_their_own(study):
+    plan = dataclasses.replace(study, metrics=("consensus_accuracy", "local_accuracy_mean"))
+    runs = [(job, made_up(job)) for job in plan.jobs()]
+    for job, record in runs:
+        if job.method == "ccl":
+            record["summary"]["local_accuracy_mean"] += 0.01 * record["seed"]
+    parts = folded(page(outcome.Outcome(plan, runs)))
+    # The differences are 2, 3 and 4 points, and t(0.975, 2) / sqrt(3) is 2.48.
+    assert parts["Differences in the other metrics"].startswith(
+        "| grid point | method | baseline | mean local accuracy (points) |\n"
+        "|---|---|---|---|\n"
+        "| mean of 2 | ccl | plain | +3.00 [+0.52, +5.48] |\n"
+    )
+    assert "| +2.00 [+2.00, +2.00] |" in parts["Differences by method"]
+
+    one_metric = dataclasses.replace(study, metrics=("consensus_accuracy",))
+    assert "Differences in the other metrics" not in folded(page(outcome.Outcome(one_metric, runs)))
 
 
 def test_the_figures_of_the_page_are_beside_it(found, tmp_path):
