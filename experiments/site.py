@@ -104,6 +104,8 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         )
     elif file is not None:
         connection = _connection_flags.connection(file, config, connecting)
+        if not connecting.get("check"):
+            _data_dir(config)  # Report a missing flag before the backbone is downloaded.
         action = _check if connecting.get("check") else _train_with_site_file
         action(_with_defaults(config, given.keys()), connection, "epochs" not in given)
     else:
@@ -112,6 +114,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
             check_private(config.coordinator or "")
         folder = connecting.get("certificates")
         certificates = authority.read(Path(folder)) if folder else None
+        _data_dir(config)  # Report a missing flag before the backbone is downloaded.
         _join(
             _with_defaults(config, given.keys()), _CHOSEN - given.keys(), certificates, connecting
         )
@@ -176,6 +179,8 @@ def _simulate_seed(
     expected_names: Sequence[str] | None,
     suggest_commands: bool = True,
 ) -> dict[str, Any]:
+    # Choosing the defaults may download the backbone, so a mistyped path is reported first.
+    _site_images.check_not_empty(config)
     config = _with_defaults(config, given)
     images = _site_images.read_several(config)
     found = [name if config.dataset == "folder" else Path(name).stem for name in images]

@@ -41,7 +41,8 @@ def read_folder(config: Config) -> dict[str, Dataset]:
 def read_several(config: Config) -> dict[str, Dataset]:
     """Reads the sites of a simulation, by name. Raises ValueError if there are fewer than two."""
     root, layout = Path(config.data_dir or ""), run_data.layout(config)
-    if config.dataset != "folder" or not any(root.glob("[!.]*")):
+    check_not_empty(config)
+    if config.dataset != "folder":
         return {place.name: read_site(config, place) for place in places(config)}
     try:
         found = _sites.find_sites(root, layout)
@@ -53,6 +54,12 @@ def read_several(config: Config) -> dict[str, Dataset]:
     if len(found) < 2:
         found = _sites.find_in_folders(places(config), layout)
     return _decode_all(config, found)
+
+
+def check_not_empty(config: Config) -> None:
+    """Raises the ValueError of `places` if the folder of a simulation is missing or empty."""
+    if not any(Path(config.data_dir or "").glob("[!.]*")):
+        places(config)
 
 
 def places(config: Config) -> list[Path]:

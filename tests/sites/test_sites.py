@@ -94,12 +94,25 @@ REFUSED = {
     ),
     "no images": (["--coordinator=127.0.0.1:1"], "Pass the folder with this site's images"),
     "partition": (["--partition=iid"], "Unknown command line flag 'partition'"),
+    "no folder": (["--simulate=missing"], "missing contains 0 folders"),
     "no sites": (["--simulate=."], ". contains 0 folders, but a simulation needs at least two"),
 }
 
 
+@pytest.fixture
+def no_backbone(tmp_path_factory, monkeypatch):
+    """An empty download cache, whatever this machine has downloaded before."""
+    cache = tmp_path_factory.mktemp("hub")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
+
+
+def test_without_the_default_backbone_a_model_is_trained_from_scratch(no_backbone, capsys):
+    assert site._with_defaults(site.USUAL, given=()).model == "resnet8"
+    assert "warning: The default backbone is not available" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("flags, says", REFUSED.values(), ids=REFUSED)
-def test_refused_in_one_line(flags, says, tmp_path, monkeypatch, capsys):
+def test_refused_in_one_line(flags, says, no_backbone, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert site.main(["site", *flags]) == 2
     (line,) = capsys.readouterr().err.splitlines()
