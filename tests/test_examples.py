@@ -10,7 +10,9 @@ import sys
 from pathlib import Path
 
 import jax
+import numpy as np
 import pytest
+from scipy import stats
 
 from ccl_jax import algorithms, graphs, losses, models
 from ccl_jax.data import datasets
@@ -214,8 +216,35 @@ def rows(text: str) -> list[tuple[str, ...]]:
     return [tuple(re.split(r" *\| *", line)) for line in lines]
 
 
+def readme_table(heading: str) -> list[tuple[str, ...]]:
+    """The numbers in the table of one section of the README."""
+    section = README.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    return [row[1:] for row in rows(section) if NUMBER.fullmatch(row[-1])]
+
+
+def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_records():
+    runs = records.read(ROOT / "experiments/results/cifar10_small-cifar10/runs.jsonl")
+    runs = sorted(runs, key=lambda run: run["seed"])
+    expected, intervals = [], []
+    for metric in ("consensus_accuracy", "local_accuracy_mean"):
+        plain, ccl = (
+            100
+            * np.array([r["summary"][metric] for r in runs if ("lambda_m" in r["settings"]) == on])
+            for on in (False, True)
+        )
+        intervals.append((np.mean(ccl - plain), *stats.ttest_rel(ccl, plain).confidence_interval()))
+        spreads = [f"{x.mean():.2f} ± {x.std(ddof=1):.2f}" for x in (plain, ccl)]
+        difference = "{:+.2f} [{:+.2f}, {:+.2f}]".format(*intervals[-1])
+        expected.append((*spreads, difference.replace("-", "−")))
+    assert readme_table("CIFAR-10") == expected
+    notebook = (ROOT / "experiments/notebooks/cifar10_tpu.ipynb").read_text()
+    assert all(" | ".join(row) in notebook for row in expected)
+    sentence = "{:+.1f} points (95% interval {:+.1f} to {:+.1f})".format(*intervals[0])
+    assert sentence.replace("-", "−") in " ".join(README.read_text().split())
+
+
 def test_the_readmes_table_is_that_of_the_site_report():
-    table = [row[1:] for row in rows(README.read_text()) if NUMBER.fullmatch(row[-1])]
+    table = readme_table("Your own photographs")
     report = " ".join((ROOT / "docs/site_report.md").read_text().replace("−", "-").split())
     (alone, together, difference), (alone_elsewhere, together_elsewhere, _) = table
     local = re.escape(f"{alone} {together} {difference.replace('−', '-')}")
