@@ -239,7 +239,7 @@ def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_reco
     assert readme_table("CIFAR-10") == expected
     notebook = (ROOT / "experiments/notebooks/cifar10_tpu.ipynb").read_text()
     assert all(" | ".join(row) in notebook for row in expected)
-    sentence = "{:+.1f} points (95% interval {:+.1f} to {:+.1f})".format(*intervals[0])
+    sentence = "{:+.1f} percentage points (95% interval {:+.1f} to {:+.1f})".format(*intervals[0])
     assert sentence.replace("-", "−") in " ".join(README.read_text().split())
 
 
