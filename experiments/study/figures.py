@@ -198,12 +198,14 @@ def seeds(outcome: Outcome, metrics: Sequence[str] = ()) -> Drawing:
         axes.tick_params(labelleft=metric == metrics[0])
         axes.set_xlabel(heading(metric))
 
-    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)][:MOST_CELLS]
+    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)]
     panels = [
         (", ".join(cell), partial(draw, cell, metric))
-        for cell, metric in itertools.product(cells, metrics)
+        for cell, metric in itertools.product(cells[:MOST_CELLS], metrics)
     ]
     caption = "Small dots are runs, and lines join runs with the same seed. Large dots are means."
+    if (more := len(cells) - MOST_CELLS) > 0:
+        caption += f" Grid points not shown: {more}; their runs are in runs.jsonl."
     height = 1.4 + 0.35 * len(study.methods)
     return Drawing("seeds", "Results of every seed", caption, panels, height, columns=len(metrics))
 

@@ -100,6 +100,14 @@ def test_seeds_have_a_panel_for_each_grid_point_and_metric(found):
     assert "far, 1 diverged" in with_diverged.words
 
 
+def test_seeds_report_the_grid_points_that_are_left_out(found, monkeypatch):
+    assert "not shown" not in figures.seeds(found).caption
+    monkeypatch.setattr(figures, "MOST_CELLS", 1)
+    drawing = figures.seeds(found, ["consensus_accuracy"])
+    assert [title for title, _ in drawing.panels] == ["alpha 0.1"]
+    assert "Grid points not shown: 1;" in drawing.caption
+
+
 def test_seeds_are_joined_only_where_both_runs_exist(study):
     jobs = [
         job
