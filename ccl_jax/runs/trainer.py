@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import functools
-import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,13 +10,10 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import algorithms, models, privacy, training
+from ccl_jax import privacy, training
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.data import datasets
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
-from ccl_jax.devices.parallel import Step
 from ccl_jax.runs import (
     _arrays,
     _objects,
@@ -27,35 +23,39 @@ from ccl_jax.runs import (
     loading,
     preparation,
     provenance,
-    run_data,
+)
+from ccl_jax.runs._components import (  # noqa: F401 (public names of this module)
+    CHUNK_STEPS,
+    SMALL_STEP,
+    ModelsOf,
+    chunk_steps,
+    count_parameters,
+    epochs_between_evaluations,
+    fetch_models,
+    first_state,
+    loop_options,
+    make_data_step,
+    make_feed,
+    make_models_of,
+    make_step,
 )
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
-from ccl_jax.runs.config import AUTO, Config
+from ccl_jax.runs.config import Config
 from ccl_jax.runs.console import Reporter
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run, more_epochs, precision
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
 from ccl_jax.runs.summary import Trained, write_data, write_results
 from ccl_jax.runs.trackers import Trackers
-from ccl_jax.training import evaluation, loop, programs
+from ccl_jax.training import evaluation, loop
 from ccl_jax.training.divergence import Diverged
-from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
-from ccl_jax.training.merge import make_merge
-from ccl_jax.training.progress import LAST_EPOCHS, Progress
-
-# Steps in one program where dispatching one takes longer than a small model's step.
-CHUNK_STEPS = 50
-
-# On a CPU that is so where the forward passes of all agents make fewer bytes: the digits' steps take a
-# third less time in one program, and LeNet-5's as long as alone.
-SMALL_STEP = 1 << 24
+from ccl_jax.training.progress import Progress
 
 # How often --on_divergence=rollback goes back, each time with a tenth of the learning rate.
 ROLLBACKS = 3
 
 Result = dict[str, Any] | Diverged
-ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
 
 
 @accepts_old_form("prepared_run", config=Config)
@@ -386,131 +386,3 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
     # A shared file system may show a new checkpoint to some of the processes later than to others.
     hosts.agree({"the step of the newest checkpoint": progress.step})
     return state, progress
-
-
-def first_state(run: Run) -> training.TrainState:
-    """The state of a run before its first step."""
-    model, dataset = run.seen
-    return training.step.init_state(
-        model,
-        run.algorithm,
-        run.network,
-        run.objective,
-        dataset.image_shape,
-        jax.random.key(run.config.seed),
-        params=run.kind.initial_params(run.config, run.seen, run.data),
-        gossip_batch_stats=run.config.gossip_batch_stats,
-    )
-
-
-def count_parameters(state: training.TrainState) -> int:
-    """Numbers in one agent's model."""
-    return sum(math.prod(x.shape[1:]) for x in jax.tree.leaves(state.params))
-
-
-def make_models_of(run: Run) -> ModelsOf:
-    """Makes a function of a state that returns the parameters and statistics in use."""
-    in_use = jax.jit(run.algorithm.models)
-    return lambda state: (in_use(state.params, state.algorithm), state.model_state)
-
-
-def fetch_models(run: Run, models: tuple[Any, Any]) -> dict[str, Any]:
-    """The agents' models in the memory of each process, by flax's collections; {} of sites."""
-    return run.data.location.fetch_models(run.plan, models)
-
-
-def make_feed(run: Run) -> Feed:
-    """What training is fed from; its constants end with a pretrained network's frozen parameters."""
-    data = dataclasses.replace(run.data, dataset=run.seen.dataset)
-    feed = run_data.make_feed(data, run.config, run.plan.agents_here(run.config.agents))
-    return run.kind.wrap_feed(feed, run.seen)
-
-
-def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
-    """`make_step` with the way from a feed's items to a batch in front of it."""
-    step, dataset = make_step(run, rollbacks), run.seen.dataset
-    augmentation = run.kind.augmentation(run.seen, run.augmentation)
-
-    def data_step(state, constants, item):
-        frozen = run.kind.step_arguments(constants)
-        whole = lambda state, batch: step(state, privacy.with_noise_key(batch, item), *frozen)
-        return programs.make_data_step(whole, feed, dataset, augmentation)(state, constants, item)
-
-    return data_step
-
-
-def make_step(run: Run, rollbacks: int = 0) -> Step:
-    """`step(state, batch) -> (state, metrics)` of all agents of a run, over its devices.
-
-    Of a pretrained network, what is frozen is one more argument of the step. For each rollback, the
-    learning rate is a tenth.
-    """
-    model, schedule = run.seen.model, run.schedule
-    if rollbacks:
-        schedule = lambda step: run.schedule(step) * 0.1**rollbacks
-
-    def step(state, batch, *frozen):
-        own = run.kind.bind(model, *frozen)
-        parts = (own, run.algorithm, run.network, run.objective, schedule)
-        gossip = run.config.gossip_batch_stats
-        return training.step.make_step(*parts, gossip_batch_stats=gossip)(state, batch)
-
-    return run.plan.wrap(step)
-
-
-def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
-    """How a run trains."""
-    config, topology, plan = run.config, run.network.topology, run.plan
-    capabilities = algorithms.get(config.algorithm).capabilities
-    location = run.data.location
-    evaluator = location.make_evaluator(config, *run.seen, plan)
-    evaluate_gossiped = None
-    if location.shares_models and (capabilities is None or capabilities.how == "gossip"):
-        gossip = make_gossip(topology, plan, min(feed.steps, MOST_ROUNDS))
-        evaluate_gossiped = lambda state: evaluator(
-            *gossip(models_of(state), state.step), with_mean=False
-        )
-    return loop.Options(
-        epochs=config.epochs,
-        evaluate=lambda state: evaluator(*models_of(state)),
-        evaluate_gossiped=evaluate_gossiped,
-        eval_every=epochs_between_evaluations(run, feed),
-        eval_first=config.eval_every == AUTO,
-        # In a shorter run they would cost more than a tenth of it.
-        eval_last=LAST_EPOCHS if config.epochs >= 10 * LAST_EPOCHS else 1,
-        plan=plan,
-        skip_divergence=config.on_divergence == "skip",
-        chunk_steps=chunk_steps(run),
-        loss_weights=run.objective.weights,
-        merge=make_merge(topology, plan) if config.final_merge else None,
-    )
-
-
-def chunk_steps(run: Run) -> int:
-    """Steps in one program: as asked for, or what suits the device and the data."""
-    config, (model, dataset) = run.config, run.seen
-    if config.chunk_steps:
-        return config.chunk_steps
-    if isinstance(dataset, datasets.StreamedDataset):
-        return 1
-    if jax.default_backend() == "cpu":
-        of_agent = models.forward_bytes(model, dataset.image_shape, run.data.padded_batch_size)
-        if config.agents * of_agent >= SMALL_STEP:
-            return 1
-    # What is left of an epoch would be a program of its own, for which a TPU's compiler takes minutes.
-    steps = run.steps // config.epochs
-    without_rest = (n for n in range(CHUNK_STEPS, CHUNK_STEPS // 2, -1) if steps % n == 0)
-    return next(without_rest, CHUNK_STEPS)
-
-
-def epochs_between_evaluations(run: Run, feed: Feed) -> int:
-    """As asked for, or so that they cost under a tenth of training; the same for all methods.
-
-    So methods that are compared have the same epochs evaluated, whatever a step of each costs.
-    """
-    config = run.config
-    if config.eval_every != AUTO:
-        return config.eval_every
-    shown = (config.agents + 1) * len(run.dataset.test_labels)
-    # A gradient is worth three forward passes.
-    return evaluation.interval(3 * feed.steps * config.agents * run.data.padded_batch_size, shown)

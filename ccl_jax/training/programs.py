@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax import randomness
 from ccl_jax.data import augment
-from ccl_jax.data.datasets import Dataset
+from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.losses import Batch
@@ -23,7 +23,7 @@ BeginChunk = Callable[[TrainState, list[Any]], tuple[TrainState, Callable[[], li
 def make_data_step(
     step: Callable[[TrainState, Batch], tuple[TrainState, StepMetrics]],
     feed: Feed,
-    dataset: Dataset,
+    dataset: Dataset | StreamedDataset,
     augmentation: augment.Augmentation,
 ) -> Step:
     """Puts fetching, augmenting and normalising in front of a step.
