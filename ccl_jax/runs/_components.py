@@ -24,11 +24,11 @@ from ccl_jax.training.merge import make_merge
 from ccl_jax.training.progress import LAST_EPOCHS
 from ccl_jax.training.step import StepMetrics
 
-# Steps in one program where dispatching one takes longer than a small model's step.
+# Steps per compiled program when dispatching a program takes longer than one training step.
 CHUNK_STEPS = 50
 
-# On a CPU that is so where the forward passes of all agents make fewer bytes: the digits' steps take a
-# third less time in one program, and LeNet-5's as long as alone.
+# On a CPU, steps are chunked only if the forward passes of all agents produce fewer bytes than this.
+# Chunking saves a third of the time per step on digits, and nothing with LeNet-5.
 SMALL_STEP = 1 << 24
 
 ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
@@ -50,7 +50,7 @@ def first_state(run: Run) -> training.TrainState:
 
 
 def count_parameters(state: training.TrainState) -> int:
-    """Numbers in one agent's model."""
+    """Returns the number of parameters in one agent's model."""
     return sum(math.prod(x.shape[1:]) for x in jax.tree.leaves(state.params))
 
 
@@ -61,12 +61,12 @@ def make_models_of(run: Run) -> ModelsOf:
 
 
 def fetch_models(run: Run, models: tuple[Any, Any]) -> dict[str, Any]:
-    """The agents' models in the memory of each process, by flax's collections; {} of sites."""
+    """Copies the agents' models to host memory, by Flax collection. Returns {} in a run of sites."""
     return run.data.location.fetch_models(run.plan, models)
 
 
 def make_feed(run: Run) -> Feed:
-    """What training is fed from; its constants end with a pretrained network's frozen parameters."""
+    """Builds the data feed. With a pretrained model, its constants end with the frozen parameters."""
     data = dataclasses.replace(run.data, dataset=run.seen.dataset)
     here = run.plan.agents_here(run.config.agents)
     feed = run_data.make_feed(data, run.config, None if here is None else here.tolist())
@@ -74,7 +74,7 @@ def make_feed(run: Run) -> Feed:
 
 
 def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
-    """`make_step` with the way from a feed's items to a batch in front of it."""
+    """Like `make_step`, but first converts an item of the feed to an augmented batch."""
     step, dataset = make_step(run, rollbacks), run.seen.dataset
     augmentation = run.kind.augmentation(run.seen, run.augmentation)
 
@@ -91,8 +91,8 @@ def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
 def make_step(run: Run, rollbacks: int = 0) -> Step:
     """`step(state, batch) -> (state, metrics)` of all agents of a run, over its devices.
 
-    Of a pretrained network, what is frozen is one more argument of the step. For each rollback, the
-    learning rate is a tenth.
+    With a pretrained model, the frozen parameters are an additional argument of the step. Each
+    rollback divides the learning rate by 10.
     """
     model, schedule = run.seen.model, run.schedule
     if rollbacks:
@@ -110,7 +110,7 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
 
 
 def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
-    """How a run trains."""
+    """Returns the options of the training loop for a run."""
     config, topology, plan = run.config, run.network.topology, run.plan
     capabilities = algorithms.get(config.algorithm).capabilities
     location = run.data.location
@@ -138,7 +138,7 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
 
 
 def chunk_steps(run: Run) -> int:
-    """Steps in one program: as asked for, or what suits the device and the data."""
+    """Returns the steps per compiled program: the configured number, or one chosen for the run."""
     config, (model, dataset) = run.config, run.seen
     if config.chunk_steps:
         return config.chunk_steps
@@ -155,9 +155,9 @@ def chunk_steps(run: Run) -> int:
 
 
 def epochs_between_evaluations(run: Run, feed: Feed) -> int:
-    """As asked for, or so that they cost under a tenth of training; the same for all methods.
+    """Returns the configured interval, or one at which evaluation costs under 10% of training.
 
-    So methods that are compared have the same epochs evaluated, whatever a step of each costs.
+    The interval does not depend on the method, so compared methods are evaluated at the same epochs.
     """
     config = run.config
     if config.eval_every != AUTO:
