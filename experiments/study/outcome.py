@@ -131,11 +131,24 @@ class Outcome:
             reference = self.study.reference_of(method) or ""
             row = {"grid point": _describe_cells(cells), "method": method, "baseline": reference}
             baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
-            for name, each in ((heading(self.metric), method), (baseline_heading, reference)):
-                means = self._means(cells, each, self.metric).values()
-                row[name] = show_spread(statistics.spread([*means]), self.metric)
+            own, baseline = self._paired_spreads(cells, method, reference)
+            row[heading(self.metric)] = show_spread(own, self.metric)
+            row[baseline_heading] = show_spread(baseline, self.metric)
             rows.append(row | said(found, self.metric) | {"seeds": str(found.n)})
         return as_table(rows)
+
+    def _paired_spreads(self, cells: Sequence[Cell], method: str, reference: str) -> list[Spread]:
+        """Summarizes a method and its baseline over the seeds that both have completed.
+
+        The paired difference uses the same seeds, so it equals the difference of the two means even if
+        some runs are missing or have diverged. If the methods have no seed in common, there is no paired
+        difference, and each summary covers all seeds of its method.
+        """
+        own, baseline = (self._means(cells, each, self.metric) for each in (method, reference))
+        if common := sorted(own.keys() & baseline.keys()):
+            own = {seed: own[seed] for seed in common}
+            baseline = {seed: baseline[seed] for seed in common}
+        return [statistics.spread(list(means.values())) for means in (own, baseline)]
 
     def table_of_other_metrics(self) -> Table:
         """Each method's difference from its baseline in every metric but the first."""

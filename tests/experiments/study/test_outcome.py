@@ -52,6 +52,32 @@ def test_over_all_cells_by_hand(found):
     assert rows[2][-2:] == ["cannot tell", "2"]
 
 
+@pytest.mark.parametrize(
+    ("seeds", "expected"),
+    [
+        # At alpha 0.1, `plain` reaches 80, 81.01 and 82.02, and `ccl` is 2 points higher on each seed.
+        ({"plain": [0, 1, 2], "ccl": [0, 1]}, [82.505, 80.505]),
+        ({"plain": [1, 2], "ccl": [0, 1, 2]}, [83.515, 81.515]),
+        ({"plain": [0, 1], "ccl": [1, 2]}, [83.01, 81.01]),
+    ],
+)
+def test_means_beside_a_difference_cover_only_the_paired_seeds(study, seeds, expected):
+    jobs = [job for job in study.jobs() if job.config.seed in seeds.get(job.method, [])]
+    partial = outcome.Outcome(study, [(job, made_up(job)) for job in jobs])
+    _, (row, _) = partial.table_of(partial.comparisons())
+    assert [float(cell.split()[0]) for cell in row[3:5]] == pytest.approx(expected, abs=0.006)
+    assert row[5].startswith("+2.00")
+
+
+def test_the_baseline_is_shown_when_every_run_of_a_method_diverged(study):
+    jobs = [job for job in study.jobs() if job.method in ("plain", "ccl")]
+    status = {"plain": "done", "ccl": "diverged"}
+    runs = [(job, made_up(job) | {"status": status[job.method]}) for job in jobs]
+    found = outcome.Outcome(study, runs)
+    _, (row, _) = found.table_of(found.comparisons())
+    assert (row[4], row[-1]) == ("81.01 ± 1.01", "0")
+
+
 def test_comparisons_of_the_same_runs_count_once(tmp_path):
     path = tmp_path / "mine.toml"
     # Two methods that have an alpha of their own, so that one run stands in both cells.

@@ -49,7 +49,7 @@ Mean and 95% confidence interval. Ticks mark individual grid points. Very wide i
 | alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [+0.00, +0.00] | no difference seen | 3 |
 | alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] | higher | 3 |
 | alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower | 3 |
-| alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.10 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
+| alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.56 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
 
 Mean ± standard deviation over seeds. Differences are paired by seed. If a study has more than 8 \
 comparisons, the table shows the 8 most significant.
