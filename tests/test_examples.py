@@ -243,6 +243,24 @@ def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_reco
     assert sentence.replace("-", "−") in " ".join(README.read_text().split())
 
 
+def test_the_full_size_cifar10_table_follows_from_the_records():
+    (run,) = records.read(ROOT / "experiments/results/main_table-cifar10/runs.jsonl")
+    page = (ROOT / "docs/results.md").read_text()
+    section = page.partition("### The full-size experiment\n")[2].partition("\n## ")[0]
+    metrics = (
+        "consensus_accuracy",
+        "local_accuracy_mean",
+        "local_accuracy_last5",
+        "local_accuracy_after_gossip",
+    )
+    expected = [f"{100 * run['summary'][metric]:.2f}" for metric in metrics]
+    assert [row[1] for row in rows(section)[-len(metrics) :]] == expected
+
+    for metric in ("consensus_accuracy", "local_accuracy_mean"):
+        last_five = run["rows"][metric][-5:]
+        assert f"ranges from {min(last_five):.1%} to {max(last_five):.1%}" in section
+
+
 def test_the_readmes_table_is_that_of_the_site_report():
     table = readme_table("Your own photographs")
     report = " ".join((ROOT / "docs/site_report.md").read_text().replace("−", "-").split())
