@@ -244,7 +244,8 @@ def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_reco
 
 
 def test_the_full_size_cifar10_table_follows_from_the_records():
-    (run,) = records.read(ROOT / "experiments/results/main_table-cifar10/runs.jsonl")
+    runs = records.read(ROOT / "experiments/results/main_table-cifar10/runs.jsonl")
+    plain, ccl = sorted(runs, key=lambda run: "lambda_m" in run["settings"])
     page = (ROOT / "docs/results.md").read_text()
     section = page.partition("### The full-size experiment\n")[2].partition("\n## ")[0]
     metrics = (
@@ -253,12 +254,18 @@ def test_the_full_size_cifar10_table_follows_from_the_records():
         "local_accuracy_last5",
         "local_accuracy_after_gossip",
     )
-    expected = [f"{100 * run['summary'][metric]:.2f}" for metric in metrics]
-    assert [row[1] for row in rows(section)[-len(metrics) :]] == expected
+    expected = []
+    for metric in metrics:
+        without_ccl, with_ccl = (100 * run["summary"][metric] for run in (plain, ccl))
+        difference = f"{with_ccl - without_ccl:+.2f}".replace("-", "−")
+        expected.append((f"{without_ccl:.2f}", f"{with_ccl:.2f}", difference))
+    assert [row[1:4] for row in rows(section)[-len(metrics) :]] == expected
 
-    for metric in ("consensus_accuracy", "local_accuracy_mean"):
-        last_five = run["rows"][metric][-5:]
-        assert f"ranges from {min(last_five):.1%} to {max(last_five):.1%}" in section
+    text = " ".join(section.split())
+    for run, label in ((plain, "without CCL"), (ccl, "with CCL")):
+        for metric in ("consensus_accuracy", "local_accuracy_mean"):
+            last_five = run["rows"][metric][-5:]
+            assert f"from {min(last_five):.1%} to {max(last_five):.1%} {label}" in text
 
 
 def test_the_readmes_table_is_that_of_the_site_report():
