@@ -243,23 +243,31 @@ def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_reco
     assert sentence.replace("-", "−") in " ".join(README.read_text().split())
 
 
-def test_the_full_size_cifar10_table_follows_from_the_records():
+def test_the_full_size_cifar10_tables_follow_from_the_records():
     runs = records.read(ROOT / "experiments/results/main_table-cifar10/runs.jsonl")
-    plain, ccl = sorted(runs, key=lambda run: "lambda_m" in run["settings"])
+    runs = sorted(runs, key=lambda run: run["seed"])
+    baselines = [run for run in runs if "lambda_m" not in run["settings"]]
+    (ccl,) = [run for run in runs if "lambda_m" in run["settings"]]
+    (plain,) = [run for run in baselines if run["seed"] == ccl["seed"]]
     page = (ROOT / "docs/results.md").read_text()
     section = page.partition("### The full-size experiment\n")[2].partition("\n## ")[0]
+    paired_table, baseline_table = (
+        rows(paragraph)[2:] for paragraph in section.split("\n\n") if paragraph.startswith("|")
+    )
     metrics = (
         "consensus_accuracy",
         "local_accuracy_mean",
         "local_accuracy_last5",
         "local_accuracy_after_gossip",
     )
-    expected = []
-    for metric in metrics:
+    for metric, paired_row, baseline_row in zip(metrics, paired_table, baseline_table, strict=True):
         without_ccl, with_ccl = (100 * run["summary"][metric] for run in (plain, ccl))
         difference = f"{with_ccl - without_ccl:+.2f}".replace("-", "−")
-        expected.append((f"{without_ccl:.2f}", f"{with_ccl:.2f}", difference))
-    assert [row[1:4] for row in rows(section)[-len(metrics) :]] == expected
+        assert paired_row[1:] == (f"{without_ccl:.2f}", f"{with_ccl:.2f}", difference)
+        # The last two columns contain the published results.
+        assert baseline_row[1:-2] == tuple(
+            f"{100 * run['summary'][metric]:.2f}" for run in baselines
+        )
 
     text = " ".join(section.split())
     for run, label in ((plain, "without CCL"), (ccl, "with CCL")):
