@@ -177,10 +177,12 @@ def centre_crop(images: jax.Array, size: tuple[int, int]) -> jax.Array:
 def make(name: str, size: tuple[int, int] | None = None) -> Augmentation:
     """Makes an augmentation by name, one of `NAMES`.
 
-    "flip-crop" is that for CIFAR, "resized-crop-flip" for Imagenette and ImageNet. The images it returns
-    have a size (H', W') of at most the given one; None keeps it. "resized-crop-flip" scales its random
-    crops to it, the others take the middle. "flip-turn" is for images without an upper side, as from
-    above or through a microscope.
+    "flip-crop" is the usual augmentation for CIFAR, with shifts of up to 4 pixels. "flip-crop-2" shifts
+    by up to 2 pixels, for smaller images and short runs. "resized-crop-flip" is for Imagenette and
+    ImageNet, and "flip-turn" for images without a fixed orientation, such as aerial or microscope images.
+
+    The augmented images have the given size (H', W'); None keeps the size. "resized-crop-flip" scales
+    its random crops to that size, and the others crop the centre.
 
     Raises:
       ValueError: There is no such augmentation, or it does not fit the size.
@@ -214,6 +216,9 @@ FLIP_TURN = "flip-turn"
 _AUGMENTATIONS: dict[str, Callable[[tuple[int, int] | None], Augmentation]] = {
     "none": lambda size: _cropped(lambda key, images: images, size),
     "flip-crop": lambda size: _cropped(_then(flip, padded_crop), size),
+    "flip-crop-2": lambda size: _cropped(
+        _then(flip, functools.partial(padded_crop, padding=2)), size
+    ),
     FLIP_TURN: lambda size: _cropped(flip_turn, size),
     "resized-crop-flip": lambda size: _then(
         lambda key, images: random_resized_crop(key, images, size), flip

@@ -21,6 +21,7 @@ import numpy as np
 
 from ccl_jax import signatures
 from ccl_jax.data import fetch, images
+from ccl_jax.data._downsampling import downsample
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.names import check_free, look_up_own
 
@@ -180,7 +181,8 @@ def load(
       data_dir: The directory that holds the files, or to which they are downloaded. By default the
         usual locations are searched, and downloads go to the user's cache.
       image_size: The height and width in pixels to which image files are resized; None for the
-        dataset's default. Datasets that are stored as arrays have a fixed size.
+        dataset's default. Published datasets that are stored as arrays, such as CIFAR-10, are
+        downsampled by averaging, so it must divide their size. Other arrays have a fixed size.
       labels: The source of the labels of your own images: a label file, "folders", or a pattern of
         folder levels such as "site/class". By default it is detected.
       label_column: The column of a label file that holds the labels. By default it is detected.
@@ -208,8 +210,9 @@ def load(
     """
     source, kind = look_up_source(name), name.partition(":")[0]
     checked = [key for key, other in REGISTRY.items() if other.checksums]
+    resizable = [key for key, other in REGISTRY.items() if other.sized or other.published]
     for option, value, takers in (
-        ("image_size", image_size, sized()),
+        ("image_size", image_size, resizable),
         ("labels", labels, ("folder", "folder-full")),
         ("label_column", label_column, ("folder", "folder-full", "table", "hub")),
         ("group_column", group_column, ("folder", "folder-full")),
@@ -232,7 +235,7 @@ def load(
             )
         place.mkdir(exist_ok=True)
     request = Request(
-        *(name, place, image_size, verify_checksums),
+        *(name, place, image_size if source.sized else None, verify_checksums),
         labels=labels,
         label_column=label_column,
         download=allowed,
@@ -261,6 +264,8 @@ def load(
             f"The loader of {name} returned {type(found).__name__}; it must return a Dataset or a "
             "StreamedDataset."
         )
+    if image_size is not None and not source.sized and isinstance(found, Dataset):
+        return downsample(found, image_size)
     return found
 
 

@@ -78,7 +78,8 @@ class DataSettings:
     image_size: int | None = setting(
         None,
         "height and width in pixels to which image files are resized; default: 32, 224 for "
-        "streamed datasets, or the input size of a pretrained model",
+        "streamed datasets, or the input size of a pretrained model; CIFAR and Fashion-MNIST are "
+        "downsampled by averaging",
     )
     verify_checksums: bool = setting(
         False, "compare dataset files with their published checksums", may_differ=True
