@@ -113,7 +113,7 @@ def define(defaults: Config) -> flags.FlagValues:
     flags.DEFINE_bool("helpfull", False, "show all flags", flag_values=values)
     values.define_texts(
         flagfile="read flags from this file",
-        preset="quick, or a published setting",
+        preset="quick, a tuned setting such as fast/ring16/0.01, or a published setting",
         slurm='submit the run to Slurm with these options of sbatch: "--gpus=1"',
     )
     define_settings(values, defaults, [field.name for field in dataclasses.fields(defaults)])
@@ -171,6 +171,6 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     parts += [f"{group}:\n{flag_list(values, names)}" for group, names in groups.items()]
     last = f"""\
 Defaults are in brackets. --noNAME turns off a flag whose default is True.
---preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists published settings.
+--preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists all presets.
 --flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset."""
     return "\n\n".join([*parts, last if full else f"--helpfull shows all flags.\n{last}"])

@@ -1,6 +1,8 @@
-"""Lists the presets: a quick one, and published settings.
+"""Lists the presets: a quick one, tuned ones, and published settings.
 
     python -m experiments.cifar10 --preset=quick                   # with and without CCL, in minutes
+    python -m experiments.cifar10 --preset=small/tree-all-reduce   # one method on a small task
+    python -m experiments.cifar10 --preset=fast/ring16/0.01        # our most accurate ResNet-20
     python -m experiments.presets                                  # all names
     python -m experiments.presets --preset=cifar10/ring16/0.1      # its settings and its cost
     python -m experiments.cifar10 --preset=ring16/0.1 --data_dir=DIR
@@ -8,7 +10,9 @@
 
 DATASET/GRAPH/ALPHA is CCL as published (arXiv:2310.15890): five datasets with their models, on the
 authors' four graphs, at two values of alpha. PAPER/EXPERIMENT/METHOD is a run from another paper and is
-listed with its published accuracy; dpa2026 is arXiv:2611.16871. Flags take precedence over a preset.
+listed with its published accuracy; dpa2026 is arXiv:2611.16871. small/METHOD is a method of the study
+which_method with its tuned learning rate, and small is the task of that study alone. Flags take
+precedence over a preset.
 """
 
 import sys
@@ -20,7 +24,7 @@ import jax
 from ccl_jax import algorithms, graphs, models, signatures
 from ccl_jax.names import look_up
 from ccl_jax.runs import console
-from experiments import commands, flops, published
+from experiments import _tuned_presets, commands, flops, published
 from experiments.commands import FlagValues
 
 EPOCHS, BATCH_SIZE = 200, 32
@@ -111,6 +115,8 @@ def load(name: str, main: str) -> dict[str, Any]:
     if name.startswith(published.PAPERS):
         run = published.get(name)
         of_preset, settings = run.dataset, run.settings | {"method_name": run.method}
+    elif _tuned_presets.is_tuned(name):
+        of_preset, settings = _tuned_presets.DATASET, _tuned_presets.get(name)
     elif main not in [setting.main for setting in SETTINGS]:
         raise ValueError(f"there are no presets for {main}; omit --preset")
     else:
@@ -163,6 +169,8 @@ def describe(name: str) -> str:
         return f"A short run with and without CCL, for {mains}: {published.as_flags(QUICK)}"
     if name.startswith(published.PAPERS):
         return published.describe(name)
+    if _tuned_presets.is_tuned(name):
+        return _tuned_presets.describe(name)
     preset = look_up("preset", name, PRESETS)
     main, _, short = name.partition("/")
     setting = next(setting for setting in SETTINGS if setting.main == main)
@@ -197,7 +205,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if values.preset is not None:
             print(describe(values.preset))
         else:
-            print("\n".join(["quick", *PRESETS, *published.lines()]))
+            print("\n".join(["quick", *_tuned_presets.names(), *PRESETS, *published.lines()]))
 
     return commands.run(body, values, argv, __doc__)
 

@@ -94,7 +94,8 @@ def make_train_step(
       learning_rate: A number or an Optax schedule. It is required, except with an Optax optimizer,
         which has its own.
       gossip_rate: γ in (0, 1], or a schedule. The default is the algorithm's, usually 1.
-      hyperparameters: Hyperparameters of a registered algorithm, such as `{"momentum": 0.9}`.
+      hyperparameters: Hyperparameters of a registered algorithm, such as `{"momentum": 0.9}`. For
+        "tree-all-reduce", `{"optimizer": ...}` is a name such as "muon", or an Optax optimizer.
       lambda_m: The weight of CCL's model-variant loss. A loss with weight 0 is not computed.
       lambda_d: The weight of CCL's data-variant loss.
       distance: The distance between features: "mse", "l1", "huber" or "cosine".
@@ -147,7 +148,7 @@ def make_train_step(
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
     built_algorithm = _build_algorithm(algorithm, options)
-    schedule = _make_schedule(learning_rate, algorithm)
+    schedule = _make_schedule(learning_rate, options.get("optimizer", algorithm))
     graph = _topology_for(method, topology)
     ranges.check_range("seed", seed, ranges.SEED)
 

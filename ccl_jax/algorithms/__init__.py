@@ -42,6 +42,7 @@ from ccl_jax.algorithms import (
     quasi_global,
     quasi_global_adam,
     relay,
+    tree_all_reduce,
 )
 
 __all__ = [
@@ -82,4 +83,5 @@ __all__ = [
     "quasi_global_adam",
     "register",
     "relay",
+    "tree_all_reduce",
 ]

@@ -144,7 +144,7 @@ class Capabilities:
     follows the algorithm's name in that error; an empty string means that there is no restriction.
 
     Attributes:
-      how: "gossip" if it mixes, "average" for an all-reduce, "relay" along a tree, or "none".
+      how: "gossip" if it mixes, "average" for an exact mean, "relay" along a tree, or "none".
       rarely: Whether it supports local steps between exchanges.
       by_chance: Whether these exchanges happen at random steps.
       uncompressed: The reason why its messages must not be compressed.
@@ -226,6 +226,12 @@ class Method:
     def hyperparameters(self) -> dict[str, Any]:
         """The hyper-parameters a user may set, with their defaults."""
         return signatures.options(self.name, self.build, given=self.fixed)
+
+    @property
+    def ignores_graph(self) -> bool:
+        """Whether the method sends nothing, or sends between agents that need not be neighbours."""
+        how = self.capabilities.how if self.capabilities else "gossip"
+        return how in ("average", "none") and not self.checks
 
     def check(self, topology: Topology, **hyperparameters: Any) -> None:
         """Makes sure that the method works on a graph.

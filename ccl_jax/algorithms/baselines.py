@@ -31,10 +31,10 @@ class LocalState(NamedTuple):
 
 @base.register(
     "all-reduce",
-    summary="upper bound: centralized SGD, exact mean of all gradients",
+    summary="upper bound that ignores the graph: centralized SGD, exact mean of all gradients",
     reference="e.g. Goyal et al., arXiv:1706.02677",
     capabilities=base.Capabilities("average", rarely=False, lossless=EXACT),
-    graph="not used: exact averages",
+    graph="ignored",
 )
 def all_reduce(
     *, momentum: float = 0.9, nesterov: bool = True, weight_decay: float = 1e-4

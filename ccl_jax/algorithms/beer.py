@@ -97,7 +97,8 @@ def compressed_tracking(
         m = trees.where(first, optax.tree.zeros_like(u) if from_zero else u, average)
         v = jax.tree.map(lambda v, new, old: v + new - old, state.tracker, m, state.momentum)
         v = trees.where(first, u, v)
-        tracker, _ = base.gossip(talk, talk.send("tracker", v, alike=False), gossip_rate)
+        message = talk.send("tracker", v, alike=False, after_mix=False)
+        tracker, _ = base.gossip(talk, message, gossip_rate)
         params = trees.axpy(-lr, v, state.mixed)
         return params, CompressedTrackingState(tracker, m, state.mixed, state.step + 1)
 

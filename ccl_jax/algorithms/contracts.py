@@ -3,10 +3,11 @@
 What functions return is checked while a step is traced, at no cost to what runs.
 """
 
-from typing import Any
+from typing import Any, get_args
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from ccl_jax import ranges, signatures, trees
 from ccl_jax.network import Message
@@ -129,4 +130,7 @@ def check_value(method: str, name: str, value: Any, default: Any, annotation: An
     """A hyper-parameter is of the kind of its default, and a number is in its range."""
     if name == "gossip_rate" and callable(value):
         return  # a schedule, which has checked its numbers
+    is_optimizer = isinstance(value, optax.GradientTransformation)
+    if is_optimizer and optax.GradientTransformation in get_args(annotation):
+        return
     ranges.check_option(method, name, value, default, annotation)

@@ -63,6 +63,11 @@ def undirected(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     _need(not topology.directed, topology, "an undirected graph", "ring or torus")
 
 
+def connected(topology: Topology, hyperparameters: dict[str, Any]) -> None:
+    """Refuses graphs in which some agent cannot reach another."""
+    _need(topology.connected, topology, "a connected graph", "ring or torus")
+
+
 def doubly_stochastic(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses matrices whose columns do not sum to 1."""
     what = "a doubly stochastic mixing matrix"

@@ -78,7 +78,16 @@ def from_optax(
       ValueError: optax has no such optimizer, it does not take the options, needs more than
         gradients, or its step is not proportional to the learning rate (fromage).
     """
-    build = getattr(optax, optimizer, None)
+    return _from_transformation(_by_name(optimizer, options), gossip_rate)
+
+
+def _by_name(
+    optimizer: str,
+    options: dict[str, Any],
+    build: Callable[..., optax.GradientTransformation] | None = None,
+) -> optax.GradientTransformation:
+    """Builds an optimizer with a learning rate of 1; by default with Optax's function of that name."""
+    build = build or getattr(optax, optimizer, None)
     parameters = inspect.signature(build).parameters if inspect.isfunction(build) else {}
     if "learning_rate" not in parameters:
         raise ValueError(
@@ -100,8 +109,7 @@ def from_optax(
         if plain and isinstance(parameters[name].default, bool):
             raise ValueError(f"{name} of optax.{optimizer} is {value!r}; it must be true or false")
     _check_linear(optimizer, functools.partial(build, **options))
-    # With a rate of 1 its updates are the negative directions.
-    return _from_transformation(build(learning_rate=1.0, **options), gossip_rate)
+    return build(learning_rate=1.0, **options)
 
 
 def _from_transformation(

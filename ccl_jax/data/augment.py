@@ -179,7 +179,8 @@ def make(name: str, size: tuple[int, int] | None = None) -> Augmentation:
 
     "flip-crop" is the usual augmentation for CIFAR, with shifts of up to 4 pixels. "flip-crop-2" shifts
     by up to 2 pixels, for smaller images and short runs. "resized-crop-flip" is for Imagenette and
-    ImageNet, and "flip-turn" for images without a fixed orientation, such as aerial or microscope images.
+    ImageNet, and "flip-turn" for images without a fixed orientation, such as aerial or microscope
+    images.
 
     The augmented images have the given size (H', W'); None keeps the size. "resized-crop-flip" scales
     its random crops to that size, and the others crop the centre.

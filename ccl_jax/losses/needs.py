@@ -206,6 +206,8 @@ def collect(
     chex.assert_rank([batch.labels, batch.mask], 2)
     received = dict(received or {})
     features = lambda model, images: forward(model, images)[0]
+    if "neighbor_prototypes" in needs:  # They are sent first, to share a round with the models.
+        prototypes = talk.send("prototypes", kept["prototypes"], compress=False, after_mix=False)
     if "neighbor_logits" in needs:
         z, logits = talk.cross(forward, models, batch.images, per_sample=per_sample)
         received["neighbor_features"] = NeighborFeatures(z, talk.mask)
@@ -226,7 +228,7 @@ def collect(
         counts = jnp.round(talk.reply("class counts", counts, compress=False)).sum(axis=1)
         received["class_sums"] = ClassSums(sums, counts)
     if "neighbor_prototypes" in needs:
-        sums, counts = talk.gather(talk.send("prototypes", kept["prototypes"], compress=False))
+        sums, counts = talk.gather(prototypes)
         counts = jnp.round(counts)
         received["neighbor_prototypes"] = NeighborPrototypes(class_means(sums, counts), counts > 0)
     return jax.lax.stop_gradient(received)

@@ -76,6 +76,11 @@ class Links:
         """Gives every agent the exact mean over all agents."""
         return jax.tree.map(lambda x: jnp.broadcast_to(self.block.mean(x)[None], x.shape), tree)
 
+    def sum(self, tree: PyTree) -> PyTree:
+        """Gives every agent the exact sum over all agents."""
+        totals = self.block.sum(tree)
+        return jax.tree.map(lambda total, x: jnp.broadcast_to(total[None], x.shape), totals, tree)
+
     def gather(self, tree: PyTree) -> PyTree:
         """Returns the values of each agent's neighbours, `[agents, degree, ...]`."""
         return self._take(tree, self.tables.incoming)

@@ -134,6 +134,11 @@ class Block:
         mean = x.mean(axis=0)
         return mean if self._schedule.devices == 1 else jax.lax.pmean(mean, AXIS)
 
+    def sum(self, tree: PyTree) -> PyTree:
+        """Returns the sum over all agents of every leaf `[block, ...]`."""
+        sums = jax.tree.map(lambda x: x.sum(axis=0, dtype=x.dtype), tree)
+        return sums if self._schedule.devices == 1 else jax.lax.psum(sums, AXIS)
+
 
 def _together(move: Callable[[jax.Array], jax.Array], tree: PyTree) -> PyTree:
     """Moves leaves `[rows, ...]` as one buffer per dtype; `move` may change the number of rows."""

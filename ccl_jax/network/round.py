@@ -7,7 +7,8 @@ Algorithms and losses do all their talking through the `Round` of a step, which 
   gather   the neighbours' messages as each agent knows them,
   cross    neighbours' messages, such as their models, applied to each agent's own data,
   reply    values that each agent made for its neighbours, returned to them,
-  average  the exact mean over all agents (an all-reduce, for the methods that assume one).
+  average  the exact mean over all agents (an all-reduce, for the methods that assume one),
+  tree_sum the exact sum over all agents, computed along a spanning tree of the graph.
 
 A message is paid for once, when it is sent, and goes through the channel once; so one exchange of models
 serves gossip and cross-features alike, and both see what receivers know. What a channel remembers from
@@ -15,7 +16,7 @@ step to step it remembers by the message's name. Bytes are those of the *protoco
 is not traffic, and what the simulation moves can be different and is not counted (see `cross`).
 
 The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels, faults and
-byte counts to it.
+the counts of bytes and communication rounds to it.
 
 All arrays are stacked: they lead with the agents axis. Values made for or received from neighbours are
 `[agents, degree, ...]`, in the order of the topology's tables, and 0 where a table is padded.
@@ -33,13 +34,21 @@ import optax
 
 from ccl_jax import trees
 from ccl_jax._deprecation import accepts_old_form
+from ccl_jax.graphs._spanning_tree import shallowest_tree
+from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network.channels import Channel, Feedback, Moment
 from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
 from ccl_jax.network.setup import Setup
-from ccl_jax.network.traffic import Ledger, Traffic, all_reduce_bytes, message_bytes
+from ccl_jax.network.traffic import (
+    Ledger,
+    Traffic,
+    all_reduce_bytes,
+    all_reduce_rounds,
+    message_bytes,
+)
 
 PyTree = Any
 
@@ -58,6 +67,8 @@ class Round:
       incoming: `[agents, degree]` tables of the edges over which an agent receives.
       outgoing: `[agents, out_degree]` tables of the edges over which it sends.
       exact: A scalar bool, whether `mix` is the mean over all agents; None if it never is.
+      batch_sizes: `[agents]` int32, the number of samples in each agent's batch. The sizes are 1
+        outside a training step, and in a private step, which must not reveal them.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -100,7 +111,10 @@ class Round:
         # Bytes and counts, by name, of messages that exact averages did without, not received yet.
         self._unheard: dict[str, tuple[int, jax.Array]] = {}
         self._ledger = Ledger(len(self.ids), network.faults.any)
+        has_edges = bool(network.topology.mask.any())
+        self._counter = RoundCounter(int(has_edges), network.gossip_steps, agents)
         self._measuring = False
+        self.batch_sizes = jnp.ones_like(self.ids)
 
     @property
     def agents(self) -> int:
@@ -142,8 +156,11 @@ class Round:
         compress: bool = True,
         noise: bool = True,
         alike: bool = True,
+        after_mix: bool = True,
     ) -> Message:
         """Sends every agent's value to its neighbours, and returns the `Message`.
+
+        Messages that are sent before any of them is read count as one communication round.
 
         Args:
           name: The name of the message. It must be unique within a step, and the same in every step.
@@ -152,6 +169,8 @@ class Round:
           noise: Whether the network's noise applies to values that are not compressed.
           alike: Whether all agents send the same value in the first step, as they do with their
             models. Pass False for values that depend on gradients.
+          after_mix: Whether the values may depend on an earlier `mix` of this step. If False, the
+            message shares a communication round with the one that was mixed.
 
         Raises:
           ValueError: If the name was already used in this step, or differs from the previous step's.
@@ -173,6 +192,7 @@ class Round:
         message = Message(tree, known, channel, name, (name,))
         if not self._measuring:
             self._sent.append(message)
+        self._counter.send(name, after_mix)
         return message
 
     def sent(self, tree: PyTree) -> Message | None:
@@ -196,6 +216,7 @@ class Round:
             used different channels.
         """
         gossiped = self._gossip(message)
+        self._counter.mix(message.sources)
         if self.exact is None:
             return gossiped
         when = self.exact & self.active
@@ -221,6 +242,7 @@ class Round:
           Leaves `[agents, degree, ...]`, zero where there is no neighbour.
         """
         self._pay_if_owed(message)
+        self._counter.receive(message.sources)
         return self._links.gather(message.known)
 
     @accepts_old_form("bare_arrays", message=Message)
@@ -249,6 +271,7 @@ class Round:
           of i's d-th neighbour and the data of i. It is zero where there is no neighbour.
         """
         self._pay_if_owed(message)
+        self._counter.receive(message.sources)
         if self._network.sites:
             return self._links.cross_at_receivers(fn, message.known, data)
         return self._links.cross(fn, message.known, data, per_sample)
@@ -292,6 +315,7 @@ class Round:
         sent = asking.sum(axis=1, dtype=jnp.int32)
         reached = self._delivery.replies_reach.sum(axis=1, dtype=jnp.int32)
         self._pay(size, sent, sent - reached)
+        self._counter.reply()
         is_compressed = isinstance(channel, Feedback) or message_bytes is not None
         tree = self._return(name, tree, is_compressed and not self._measuring)
         return self._links.reply(tree, self._delivery.replies_arrive)
@@ -300,6 +324,8 @@ class Round:
         self, tree: PyTree, *, when: jax.Array | bool = True, over_hub: bool = False
     ) -> PyTree:
         """Gives every agent the exact mean over all agents, counted as a ring all-reduce.
+
+        This ignores the graph. `tree_sum` uses only its edges.
 
         Args:
           tree: Leaves `[agents, ...]`.
@@ -315,14 +341,40 @@ class Round:
         else:
             size = all_reduce_bytes(size, self.agents)
         self._network.sizes["mean of all agents"] = size
+        self._counter.collective(2 if over_hub else all_reduce_rounds(self.agents), when)
         when = self.active & jnp.asarray(when)
         self._pay(size, jnp.where(when, messages, 0))
         return trees.where(when, self._mean(tree, when), tree)
+
+    def tree_sum(self, name: str, tree: PyTree) -> PyTree:
+        """Gives every agent the exact sum over all agents, using only the edges of the graph.
+
+        Partial sums travel up a spanning tree of least depth, and the total travels back down. Each
+        edge of the tree carries one message in each direction, and the number of communication
+        rounds is twice the depth. Compression, noise and faults do not apply.
+
+        Args:
+          name: The name of the message.
+          tree: Leaves `[agents, ...]`.
+
+        Returns:
+          Leaves `[agents, ...]`. In a local step, the tree is returned unchanged.
+
+        Raises:
+          ValueError: If the graph is not static, undirected and connected.
+        """
+        spanning_tree = shallowest_tree(self._network.topology)
+        size = self._network.sizes[name] = message_bytes(tree, lead=1)
+        messages = jnp.asarray(spanning_tree.degrees)[self.ids]
+        self._pay(size, jnp.where(self.active, messages, 0))
+        self._counter.collective(2 * spanning_tree.depth)
+        return trees.where(self.active, self._sum(name, tree), tree)
 
     def measuring(self) -> Self:
         """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
         other = copy.copy(self)
         other._measuring, other._mixed, other._reduced = True, {}, []
+        other._counter = RoundCounter(0, 0, 1)  # Its count is discarded.
         return other
 
     def memory(self) -> Memory:
@@ -333,7 +385,8 @@ class Round:
 
     def traffic(self) -> Traffic:
         """Returns the `Traffic` of this round so far."""
-        return self._ledger.traffic()
+        rounds = self._counter.total(self.active, self.exact)
+        return self._ledger.traffic()._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
 
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""
@@ -392,7 +445,7 @@ class Round:
         )
         return links, delivery
 
-    # The next five methods are the points at which values move. The round of a site overrides them.
+    # The next six methods are the points at which values move. The round of a site overrides them.
 
     def _restrict(self, conditions: Conditions | Perfect) -> Conditions | Perfect:
         """Adds real failures to the simulated ones."""
@@ -413,6 +466,10 @@ class Round:
     def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
         """Returns the mean over all agents. The result is not used unless `when` is True."""
         return self._links.mean(tree)
+
+    def _sum(self, name: str, tree: PyTree) -> PyTree:
+        """Returns the sum over all agents. The result is not used in a local step."""
+        return self._links.sum(tree)
 
     def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
         """Runs further gossip steps, in a loop that compiles as quickly as one step."""

@@ -20,17 +20,23 @@ class Traffic(NamedTuple):
       message_bytes: `[agents, exchanges]` int32, the size of one message in each exchange.
       messages: `[agents, exchanges]` int32, the number of such messages that each agent sent.
       lost: `[agents, exchanges]` int32, the number that were dropped; None without faults.
+      rounds: `[agents]` int32, the number of communication rounds, which is the same for all agents.
+        Messages that do not depend on each other share a round.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("star", 4)).round(0)
       >>> message = comm.send("x", jnp.zeros((4, 10)))
       >>> print(comm.traffic().bytes_sent())
       [120  40  40  40]
+      >>> mixed = comm.mix(message)
+      >>> print(comm.traffic().rounds)
+      [1 1 1 1]
     """
 
     message_bytes: jax.Array
     messages: jax.Array
     lost: jax.Array | None = None
+    rounds: jax.Array | None = None
 
     def bytes_sent(self) -> np.ndarray | jax.Array:
         """Returns the number of bytes that each agent sent, `[..., agents]`.
@@ -76,6 +82,11 @@ class Ledger:
 def all_reduce_bytes(size: int, agents: int) -> int:
     """Bytes that an agent sends in a ring all-reduce of `size` bytes."""
     return 2 * size * (agents - 1) // agents
+
+
+def all_reduce_rounds(agents: int) -> int:
+    """Returns the number of sequential messages in a ring all-reduce."""
+    return 2 * (agents - 1)
 
 
 def message_bytes(tree: PyTree, lead: int) -> int:

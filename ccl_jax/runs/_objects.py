@@ -15,7 +15,7 @@ from flax import linen as nn
 
 from ccl_jax import algorithms, graphs, models
 from ccl_jax._library.train_step import _topology_for
-from ccl_jax.algorithms import optimizers
+from ccl_jax.algorithms import optimizers, tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import _nnx
 from ccl_jax.runs.config import Config
@@ -23,6 +23,7 @@ from ccl_jax.runs.config import Config
 PLACEHOLDER = "object"
 _MODEL_PREFIX = f"{PLACEHOLDER}:"
 _OPTIMIZER_HPARAM = (f"optimizer={PLACEHOLDER}",)
+_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,6 +49,8 @@ class Objects:
         options = config.hyperparameters(epoch_steps)
         if self.optimizer is None:
             return algorithms.get(config.algorithm).make(**options)
+        if config.algorithm == tree_all_reduce.NAME:
+            return algorithms.create(config.algorithm, **options | {"optimizer": self.optimizer})
         return optimizers._from_transformation(self.optimizer, options.get("gossip_rate", 1.0))
 
 
@@ -55,7 +58,7 @@ def placeholders(config: Config) -> list[str]:
     """Returns the arguments of `train` for which the settings hold a placeholder."""
     is_placeholder = {
         "model": config.model.startswith(_MODEL_PREFIX),
-        "optimizer": config.algorithm == "optax" and config.hparam == _OPTIMIZER_HPARAM,
+        "optimizer": config.algorithm in _WITH_OPTIMIZER and config.hparam == _OPTIMIZER_HPARAM,
         "schedule": config.schedule == PLACEHOLDER,
         "topology": config.topology == PLACEHOLDER,
     }
@@ -133,7 +136,7 @@ def _check_unset(config: Config, argument: str, names: tuple[str, ...], fix: str
 
 
 def _with_optimizer(config: Config, optimizer: Any) -> Config:
-    """The settings of gossip followed by an Optax optimizer, whose updates are not rescaled."""
+    """The settings of a run with an Optax optimizer, whose updates are not rescaled."""
     if not isinstance(optimizer, optax.GradientTransformation):
         raise ValueError(
             f"optimizer is a {type(optimizer).__name__}. Pass an Optax optimizer such as "
@@ -142,14 +145,17 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
     _check_needs_only_gradients(optimizer)
     if "optimizer" in placeholders(config):
         return config
-    if config.algorithm not in (Config.algorithm, "optax"):
+    if config.algorithm not in (Config.algorithm, *_WITH_OPTIMIZER):
         raise ValueError(
             f"algorithm={config.algorithm!r} has its own update rule, which an Optax optimizer "
             "would replace. Remove either the algorithm or the optimizer."
         )
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
     _check_unset(config, "optimizer", ignored, "Set it in the optimizer")
-    return config.replace(algorithm="optax", hparam=_OPTIMIZER_HPARAM, lr=1.0, schedule="constant")
+    algorithm = config.algorithm if config.algorithm in _WITH_OPTIMIZER else "optax"
+    return config.replace(
+        algorithm=algorithm, hparam=_OPTIMIZER_HPARAM, lr=1.0, schedule="constant"
+    )
 
 
 def _check_needs_only_gradients(optimizer: optax.GradientTransformation) -> None:

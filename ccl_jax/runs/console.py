@@ -262,9 +262,10 @@ def opening(run: Run, parameters: int) -> str:
     # A CPU stands for several, with a thread each.
     device = "virtual device" if devices > 1 and jax.default_backend() == "cpu" else "device"
     count = lambda number, what: f"{number:,} {what}{'' if number == 1 else 's'}"
-    capabilities = algorithms.get(config.algorithm).capabilities
-    uses_graph = capabilities is None or capabilities.how not in ("average", "none")
-    graph = f" on {run.network.topology.name}" if uses_graph else ""
+    method = algorithms.get(config.algorithm)
+    graph = f" on {run.network.topology.name}"
+    if method.ignores_graph:
+        graph = " (ignores the graph)"
     return (
         f"{config.label}{graph}, {count(config.agents, 'agent')}; "
         f"{config.model}, {count(parameters, 'parameter')}; {config.dataset}; "

@@ -2,6 +2,7 @@
 
     1  2e3e69d
     2  66217f7, 26427b1   more settings; dataset.json; what losses and the network remember has names
+    3  after 49ae896d     checkpoints, metrics and records count the communication rounds
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -14,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 2
+FORMAT = 3
 
 Arrays = dict[str, np.ndarray]
 
@@ -40,7 +41,8 @@ def progress(value: Mapping[str, Any]) -> dict[str, Any]:
         # A sum of NaN stood for a loss that was not computed, and 0 for an epoch without steps.
         computed = {name: x for name, x in sums.items() if totals["steps"] and np.isfinite(x)}
         totals |= {"losses": computed, "runaway": "model_variant" if totals["runaway"] else ""}
-    return {**value, "totals": totals}
+    # The rounds before a checkpoint of format 1 or 2 are unknown.
+    return {"communication_rounds": None, **value, "totals": totals}
 
 
 def arrays(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:

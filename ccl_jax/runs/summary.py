@@ -264,6 +264,7 @@ ACCURACIES = (
 BALANCED = Column("local balanced", "local_balanced_accuracy_mean")
 DISAGREEMENT = Column("disagreement", "consensus_distance", 1, ".4f", "")
 MEGABYTES = Column("MB sent", "bytes_sent_per_agent", 1e-6, ".2f", "")
+ROUNDS = Column("rounds", "communication_rounds", 1, ".0f", "")
 
 
 def _accuracy_columns(summaries: Sequence[Mapping[str, Any]]) -> tuple[Column, ...]:
@@ -274,16 +275,16 @@ def _accuracy_columns(summaries: Sequence[Mapping[str, Any]]) -> tuple[Column, .
 
 def results_table(summaries: list[dict[str, Any]]) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
-    columns = (*_accuracy_columns(summaries), DISAGREEMENT, MEGABYTES)
-    rows = [[s["label"], *(c.cell([s[c.metric]]) for c in columns)] for s in summaries]
+    columns = (*_accuracy_columns(summaries), DISAGREEMENT, MEGABYTES, ROUNDS)
+    rows = [[s["label"], *(c.cell([s.get(c.metric)]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
 
 
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
-    columns = (*_accuracy_columns([each for own in methods for each in own]), MEGABYTES)
+    columns = (*_accuracy_columns([each for own in methods for each in own]), MEGABYTES, ROUNDS)
     rows = [
-        [own[0]["label"], str(len(own)), *(c.cell([s[c.metric] for s in own]) for c in columns)]
+        [own[0]["label"], str(len(own)), *(c.cell([s.get(c.metric) for s in own]) for c in columns)]
         for own in methods
     ]
     return text_table(["mean ± standard deviation", "seeds", *(c.title for c in columns)], rows)

@@ -14,6 +14,7 @@ from ccl_jax import privacy, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
+from ccl_jax.network.traffic import all_reduce_rounds
 from ccl_jax.runs import (
     _arrays,
     _objects,
@@ -84,7 +85,8 @@ def train(
         `(features [batch, F], logits [batch, classes])`. A Linen module is initialized from
         `config.seed`. An NNX module starts from its own parameters, and is not modified.
       optimizer: An Optax optimizer, which every agent applies after gossip. It replaces the algorithm
-        and the learning rate of `config`; the metric "lr" is then 1, the factor of its updates.
+        and the learning rate of `config`; the metric "lr" is then 1, the factor of its updates. With
+        `algorithm="tree-all-reduce"`, it is applied to the exact mean gradient instead.
       schedule: An Optax schedule, which maps the step to the learning rate of `config.algorithm`.
       topology: A networkx graph, a mixing matrix `[agents, agents]` or a `Topology`. It also sets the
         number of agents. A networkx graph gets the mixing weights that `config.weights` names.
@@ -375,7 +377,10 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
     state, progress = first_state(run), Progress()
     # Agents may have fitted the first classifier together.
     if sent := run.start_bytes:
-        progress = Progress(bytes_sent=(sent,) * run.config.agents)
+        agents = run.config.agents
+        progress = Progress(
+            bytes_sent=(sent,) * agents, communication_rounds=all_reduce_rounds(agents)
+        )
     if saved.steps():
         state, progress = saved.restore(state)
         hosts.note(f"Resuming {run.directory.path} after step {progress.step}.")

@@ -7,12 +7,14 @@ computes exactly what the real sites compute.
 
 import abc
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import networkx as nx
 import numpy as np
 
+from ccl_jax.graphs._spanning_tree import centre
 from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 
 Edge = tuple[int, int]
@@ -132,14 +134,28 @@ class Exchange(abc.ABC):
         pairs = zip(totals, values[self.here[0]], strict=True)
         return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
 
+    def tree_sum(self, name: str, values: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
+        """Sums arrays `[agents, ...]` over the agents of all sites, along a tree of least depth."""
+        sums = {
+            site: [np.asarray(x.sum(axis=0, dtype=x.dtype)) for x in arrays]
+            for site, arrays in values.items()
+        }
+        return self._total_over(self.graph, name, sums, all_present=True, root=self._centre)
+
+    @functools.cached_property
+    def _centre(self) -> int:
+        return centre(self.graph)
+
     def _total_over(
         self,
         graph: nx.Graph,
         name: str,
         values: Mapping[int, Sequence[np.ndarray]],
         all_present: bool,
+        root: int | None = None,
     ) -> list[np.ndarray]:
-        root = min(nx.node_connected_component(graph, self.here[0]))
+        if root is None:
+            root = min(nx.node_connected_component(graph, self.here[0]))
         parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
         depths = nx.single_source_shortest_path_length(graph, root)
         # Sites may disagree about who is absent, but they must agree on the number of swaps.

@@ -174,7 +174,7 @@ class RealSite(Training):
         first = step if self.is_restored else START
         for neighbor, link in neighbors.links.items():
             link.start(first, *logs.get(neighbor, (Key(first, REJOIN), [])))
-        averages = any(x.kind == "mean" for requests in self.step.requests for x in requests)
+        averages = any(x.needs_all_sites for requests in self.step.requests for x in requests)
         self._may_continue = tolerates_loss(self.run) and not averages
         # Connected sites are at most one exchange apart per edge. Random exchanges need the margin.
         catch_up_steps = 4 * len(self.sites.all) * self.run.network.local_steps

@@ -109,14 +109,10 @@ class SiteRound(Round):
         return self._exchange(Request(name, "reply", is_compressed), tree, hop=0)
 
     def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
-        leaves, structure = jax.tree.flatten(tree)
-        if not leaves:
-            return tree
-        shapes = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in leaves]
-        request = Request("mean of all agents", "mean")
-        means = _stages.call_host(request, [ANY_ROUND, when, *leaves], shapes)
-        stacked = [jnp.broadcast_to(mean, x.shape) for mean, x in zip(means, leaves, strict=True)]
-        return jax.tree.unflatten(structure, stacked)
+        return _reduce(Request("mean of all agents", "mean"), tree, when)
+
+    def _sum(self, name: str, tree: PyTree) -> PyTree:
+        return _reduce(Request(name, "sum"), tree, self.active)
 
     def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
         # A loop of JAX cannot be split into stages.
@@ -127,6 +123,17 @@ class SiteRound(Round):
     def _exchange(self, request: Request, tree: PyTree, hop: int) -> PyTree:
         graph_round = (self._first_hop + hop) % self._network.topology.rounds
         return self._block.exchange(request, tree, graph_round, self.active)
+
+
+def _reduce(request: Request, tree: PyTree, when: jax.Array) -> PyTree:
+    """Gives each agent of this site the mean or the sum over the agents of all sites."""
+    leaves, structure = jax.tree.flatten(tree)
+    if not leaves:
+        return tree
+    shapes = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in leaves]
+    results = _stages.call_host(request, [ANY_ROUND, when, *leaves], shapes)
+    stacked = [jnp.broadcast_to(result, x.shape) for result, x in zip(results, leaves, strict=True)]
+    return jax.tree.unflatten(structure, stacked)
 
 
 def _concatenate(own: PyTree, foreign: PyTree) -> PyTree:

@@ -29,13 +29,18 @@ class Request:
     Attributes:
       name: The name of the message.
       kind: "send" broadcasts arrays `[agents, ...]` to neighbours, "reply" returns one entry of arrays
-        `[agents, degree, ...]` to each neighbour, and "mean" averages over all agents.
+        `[agents, degree, ...]` to each neighbour, and "mean" and "sum" reduce over all agents.
       is_compressed: Whether the arrays are outputs of a compressor.
     """
 
     name: str
-    kind: Literal["send", "reply", "mean"]
+    kind: Literal["send", "reply", "mean", "sum"]
     is_compressed: bool = False
+
+    @property
+    def needs_all_sites(self) -> bool:
+        """Whether every site must take part, and not only the neighbours."""
+        return self.kind in ("mean", "sum")
 
 
 class Transfer(NamedTuple):
@@ -111,16 +116,19 @@ class Router:
         return self._tables[site]._replace(reachable=~np.isin(self._site_of_agent, absent))
 
     def communicate(self, transfers: Sequence[Transfer]) -> list[ArraysBySite]:
-        """Carries out transfers together, and returns the foreign rows, or the mean, of each."""
-        is_mean = [transfer.request.kind == "mean" for transfer in transfers]
-        waiting = {k: self._send(x) for k, x in enumerate(transfers) if not is_mean[k]}
+        """Carries out transfers together, and returns the foreign rows, the mean or the sum of each."""
+        waiting = {
+            k: self._send(x) for k, x in enumerate(transfers) if not x.request.needs_all_sites
+        }
         results = {k: receive() for k, receive in waiting.items()}
-        return [self._mean(x) if is_mean[k] else results[k] for k, x in enumerate(transfers)]
+        return [results[k] if k in results else self._reduce(x) for k, x in enumerate(transfers)]
 
-    def _mean(self, transfer: Transfer) -> ArraysBySite:
+    def _reduce(self, transfer: Transfer) -> ArraysBySite:
         request, _, is_active, arrays = transfer
         if not is_active:
             return {site: [x[0] for x in own] for site, own in arrays.items()}
+        if request.kind == "sum":
+            return dict.fromkeys(arrays, self._exchange.tree_sum(request.name, arrays))
         return dict.fromkeys(arrays, self._exchange.mean(request.name, arrays, all_present=True))
 
     def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:

@@ -14,7 +14,7 @@ import numpy as np
 
 from ccl_jax.devices import hosts
 from ccl_jax.network import Traffic
-from ccl_jax.network.traffic import all_reduce_bytes, message_bytes
+from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
 from ccl_jax.runs import console, signals, summary, trainer
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints
 from ccl_jax.runs.preparation import Run, precision
@@ -177,4 +177,6 @@ class Training:
         params, model_state = jax.tree.map(lambda m, x: np.broadcast_to(m, x.shape), mean, models)
         size = all_reduce_bytes(message_bytes(models, lead=1), self.run.config.agents)
         each: Any = np.ones((len(self.sites.agents_here), 1), np.int64)
-        return state._replace(params=params, model_state=model_state), Traffic(size * each, each)
+        rounds = all_reduce_rounds(self.run.config.agents) * each[:, 0]
+        traffic = Traffic(size * each, each, rounds=rounds)
+        return state._replace(params=params, model_state=model_state), traffic

@@ -7,7 +7,7 @@ and divided once, so every test image counts exactly once whatever the batch siz
 registered (`metrics`) are given the logits of all of them.
 
 It runs where training does: each device shows the test set to its own agents, and the consensus model
-its share of it. Models never come to the host.
+its share of it. Models never come to the host. If all agents have the same model, it is evaluated once.
 """
 
 import functools
@@ -201,7 +201,9 @@ class Evaluator:
             share, average = programs(*key)
         except TypeError:  # The model has an array among its attributes, which cannot be looked up.
             share, average = programs.__wrapped__(*key)
-        mean, squares = average(stacked)
+        mean, distances = average(stacked)
+        squares, squares_with_state = plan.fetch(distances)
+        are_identical = not np.any(squares_with_state)
 
         shape = (plan.blocks, plan.batch_devices, together)
         shares = math.prod(shape)
@@ -209,7 +211,7 @@ class Evaluator:
         # them.
         several = np.int32(plan.blocks * together)
         all_shares = np.broadcast_to(several * np.arange(shape[1])[None, :, None], shape)
-        each_one, of_mean = np.arange(shares), np.int32(with_mean)
+        each_one, of_mean = np.arange(shares), np.int32(with_mean or are_identical)
         classes = self._dataset.num_classes
         hits, losses = np.zeros((plan.blocks, block, classes)), np.zeros((plan.blocks, block))
         whole, sizes = np.full(2, 0.0 if with_mean else np.nan), np.zeros(classes, np.int64)
@@ -218,7 +220,7 @@ class Evaluator:
             first = plan.each(all_shares.ravel())
             found = {
                 start: share(stacked, self._frozen, chunk, start, first, several)
-                for start in range(0, block, together)
+                for start in range(0, 0 if are_identical else block, together)
             }
             found_mean = share(mean, self._frozen, chunk, 0, plan.each(each_one), of_mean)
             found, found_mean = plan.fetch((found, found_mean))
@@ -227,13 +229,17 @@ class Evaluator:
                 by_device = [np.asarray(x, np.float64).reshape(*shape, -1) for x in sums[:2]]
                 hits[:, models] += by_device[0].sum(axis=1)
                 losses[:, models] += by_device[1].sum(axis=(1, 3))
+            if are_identical:
+                hits += np.asarray(found_mean[0], np.float64).sum(axis=0)
+                losses += np.asarray(found_mean[1], np.float64).sum()
             whole += [np.asarray(x, np.float64).sum() for x in found_mean[:2]]
             real = labels != feeds.PADDING
             sizes += np.bincount(labels[real], minlength=classes)
             if metrics.REGISTRY and with_mean:
-                logits.append((_in_order([*found.values()], found_mean, shape)[real], labels[real]))
+                by_model = _in_order([*found.values()], found_mean, shape, agents)
+                logits.append((by_model[real], labels[real]))
         size, hits = sizes.sum(), hits.reshape(agents, classes)
-        distance = math.sqrt(np.asarray(plan.fetch(squares), np.float64).mean())
+        distance = math.sqrt(np.asarray(squares, np.float64).mean())
         return Evaluation(
             hits.sum(axis=1) / size,
             losses.reshape(agents) / size,
@@ -277,18 +283,21 @@ class Evaluator:
         return [(labels, self._chunks[shares])]
 
 
-def _in_order(own: list[Any], mean: Any, shape: tuple[int, int, int]) -> np.ndarray:
+def _in_order(own: list[Any], mean: Any, shape: tuple[int, int, int], count: int) -> np.ndarray:
     """`[images, agents + 1, classes]`: the logits in what `share` returns, the mean model's last.
 
     Args:
-      own: Of the agents' own models, some of each device at a time.
+      own: Of the agents' own models, some of each device at a time; empty if they equal the mean.
       mean: Of the mean model.
       shape: Blocks of agents, devices for each block, models at once.
+      count: The number of agents.
     """
     # Where a device has not shown a share to a model, there are zeros.
     by_device = lambda found: found[2].reshape(*shape, -1, found[2].shape[-1])
-    agents = np.concatenate([by_device(each).sum(axis=1) for each in own], axis=1)
     consensus = by_device(mean).sum(axis=(0, 1, 2))
+    if not own:
+        return np.stack([consensus] * (count + 1), axis=1)
+    agents = np.concatenate([by_device(each).sum(axis=1) for each in own], axis=1)
     return np.stack([*agents.reshape(-1, *consensus.shape), consensus], axis=1)
 
 
@@ -360,13 +369,17 @@ def programs(
         numbers = x.reshape(len(x), -1)
         padded = jnp.pad(numbers, [(0, 0), (0, -numbers.shape[1] % mesh.shape[AXIS])])
         part = jax.lax.all_to_all(padded, AXIS, split_axis=1, concat_axis=0, tiled=True)
-        mean = jax.lax.all_gather(part.mean(axis=0), AXIS, tiled=True)
+        # The mean of equal numbers can round to another, which would hide that models are identical.
+        mean = part.mean(axis=0)
+        mean = jnp.where((part == part[:1]).all(axis=0), part[0].astype(mean.dtype), mean)
+        mean = jax.lax.all_gather(mean, AXIS, tiled=True)
         return mean[: numbers.shape[1]].reshape(x.shape[1:])
 
     def average(stacked):
         mean = jax.tree.map(mean_over_agents, stacked)
         again = jax.tree.map(lambda m, x: jnp.broadcast_to(m[None], x.shape), mean, stacked)
-        return again, _squared_distances(stacked[0], mean[0])
+        as_floats = jax.tree.map(lambda x, m: x.astype(m.dtype), stacked, mean)
+        return again, (_squared_distances(stacked[0], mean[0]), _squared_distances(as_floats, mean))
 
     spread, each = PartitionSpec(AXIS), PartitionSpec((AXIS, BATCH))
     options = dict(mesh=mesh, check_vma=False)

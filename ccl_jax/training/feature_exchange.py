@@ -53,7 +53,7 @@ class KnownModels:
         """
         if self._pair is not None:
             return self._pair
-        params = talk.send("models", self._params) if sent is None else sent
+        params = talk.send("models", self._params, after_mix=False) if sent is None else sent
         if jax.tree.leaves(self._model_state):
             pair = params.join(self._stats or self._send_stats(talk))
         else:
@@ -65,7 +65,9 @@ class KnownModels:
 
     def _send_stats(self, talk: Round) -> Message:
         # Exactly: a compressor or noise could make a variance negative.
-        return talk.send("batch statistics", self._model_state, compress=False, noise=False)
+        return talk.send(
+            "batch statistics", self._model_state, compress=False, noise=False, after_mix=False
+        )
 
 
 def exchange_for_losses(

@@ -23,6 +23,9 @@ PyTree = Any
 _FEWEST_IMAGES = 8
 _TIMES_PARAMETERS = 12
 
+# On every platform, larger batches are split, so that memory does not grow with the batch size.
+_MOST_SAMPLES = 256
+
 
 class Seen(NamedTuple):
     """What one agent's forward pass tells beside its loss.
@@ -99,7 +102,7 @@ def _classification_loss(
 
 
 def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
-    """The gradient of `make_loss_fn` by the parameters; on CPUs accumulated over microbatches.
+    """The gradient of `make_loss_fn` by the parameters, accumulated over microbatches where that helps.
 
     Only the cross-entropy is a mean of what each sample gives by itself: with feature losses or batch
     statistics the batch stays whole.
@@ -108,7 +111,7 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
       `gradient_fn(params, model_state, batch, received, rise, key) -> (grads, Seen)`.
     """
     gradient_fn = jax.grad(make_loss_fn(model, objective), has_aux=True)
-    if objective.reported or not as_functional(model).per_sample or lowering.platform() != "cpu":
+    if objective.reported or not as_functional(model).per_sample:
         return gradient_fn
 
     def accumulated(params, model_state, batch, received, rise=1.0, key=None):
@@ -125,7 +128,7 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
             return (means, total[1] + seen.correct), None
 
         none = jax.tree.map(jnp.zeros_like, (params, jnp.zeros((), trees.sum_type(params))))
-        parts = jax.tree.map(lambda x: x.reshape(count, -1, *x.shape[1:]), batch)
+        parts = _split(batch, count)
         keys = None if key is None else jax.random.split(key, count)
         ((grads, cross_entropy), correct), _ = jax.lax.scan(
             add, (none, jnp.int32(0)), (parts, keys)
@@ -135,13 +138,25 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
     return accumulated
 
 
+def _split(batch: needs.Batch, count: int) -> needs.Batch:
+    """Splits a batch into equal parts, and pads the last ones with masked copies of a sample."""
+    if padding := -len(batch.mask) % count:
+
+        def pad(x: jax.Array) -> jax.Array:
+            return jnp.pad(x, [(0, padding)] + [(0, 0)] * (x.ndim - 1), mode="edge")
+
+        batch = jax.tree.map(pad, batch)._replace(mask=jnp.pad(batch.mask, (0, padding)))
+    return jax.tree.map(lambda x: x.reshape(count, -1, *x.shape[1:]), batch)
+
+
 def _microbatches(
     model: Model | FunctionalModel, params: PyTree, inputs: PyTree, model_state: PyTree = None
 ) -> int:
-    """The number of equal parts in which a batch is fastest; `model_state` has no leaves."""
+    """Returns the number of parts in which to compute a batch; `model_state` has no leaves."""
     batch_size = jax.tree.leaves(inputs)[0].shape[0]
-    most = batch_size // _FEWEST_IMAGES
-    if most < 2:
+    fewest = math.ceil(batch_size / _MOST_SAMPLES)
+    most = batch_size // _FEWEST_IMAGES if lowering.platform() == "cpu" else 1
+    if max(fewest, most) < 2:
         return 1
     variables = (params, {} if model_state is None else model_state)
     activations = _activation_bytes(as_functional(model), variables, inputs)
@@ -149,7 +164,8 @@ def _microbatches(
         return 1
     parameters = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     most = min(most, activations // (_TIMES_PARAMETERS * max(parameters, 1)))
-    return max(n for n in range(1, max(1, most) + 1) if batch_size % n == 0)
+    fastest = max(n for n in range(1, max(1, most) + 1) if batch_size % n == 0)
+    return max(fastest, fewest)
 
 
 def _activation_bytes(

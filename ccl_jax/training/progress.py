@@ -137,6 +137,8 @@ class Progress(NamedTuple):
       rollbacks: How often the run went back to a checkpoint with a lower learning rate.
       rows: The rows of metrics of all finished epochs.
       unreadable: Positions in the training set of the images that could not be read so far.
+      communication_rounds: The number of sequential messages so far; None if the run was started by a
+        release that did not count them.
     """
 
     step: int = 0
@@ -149,6 +151,7 @@ class Progress(NamedTuple):
     rollbacks: int = 0
     rows: tuple[Row, ...] = ()
     unreadable: tuple[int, ...] = ()
+    communication_rounds: int | None = 0
 
     def after_step(self, metrics: StepMetrics, seconds: float) -> "Progress":
         """One step later. A step that was not taken counts, but its numbers do not."""
@@ -166,7 +169,10 @@ class Progress(NamedTuple):
     def after_sending(self, traffic: Traffic) -> "Progress":
         """With what has been sent besides; `traffic` is on the host."""
         sent = traffic.bytes_sent() + np.asarray(self.bytes_sent or 0, np.int64)
-        return self._replace(bytes_sent=tuple(sent.tolist()))
+        rounds = None
+        if self.communication_rounds is not None and traffic.rounds is not None:
+            rounds = self.communication_rounds + int(traffic.rounds.max())
+        return self._replace(bytes_sent=tuple(sent.tolist()), communication_rounds=rounds)
 
     def knowing(self, unreadable: Collection[int]) -> "Progress":
         """With the images that could not be read so far."""
@@ -182,6 +188,7 @@ class Progress(NamedTuple):
             # An int where the number is whole, as it mostly is.
             "bytes_sent_per_agent": int(mean) if mean.is_integer() else mean,
             "bytes_sent_per_agent_max": max(self.bytes_sent, default=0),
+            "communication_rounds": self.communication_rounds,
             "seconds_training": self.seconds_training,
             **({"rollbacks": self.rollbacks} if self.rollbacks else {}),
         }

@@ -245,8 +245,9 @@ def make_step(
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
         comm = network.round(state.step, state.memory)
+        if objective.privacy is None:  # The size of a Poisson sample is private.
+            comm.batch_sizes = batch.mask.sum(axis=1, dtype=jnp.int32)
         keys = _dropout_keys(state, comm)
-        known = KnownModels(comm, state.params, state.model_state, gossip_batch_stats)
 
         # 1. Send the parameters to the neighbours and mix.
         # 2. Update the algorithm's state, for example the quasi-global momentum.
@@ -255,6 +256,7 @@ def make_step(
         )
 
         # 3. Compute cross-features with the models as received, before mixing.
+        known = KnownModels(comm, state.params, state.model_state, gossip_batch_stats)
         received, stored_models = exchange_for_losses(
             objective,
             comm,

@@ -44,7 +44,7 @@ _KEYS: dict[str, Any] = {
 _TUNE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["lr", "lr_times", "seeds", "each", "methods"], list),
     **dict.fromkeys(["options", "same_lr", "ranges"], dict),
-    **dict.fromkeys(["epochs", "eval_every", "trials"], int),
+    **dict.fromkeys(["epochs", "eval_every", "trials", "extend"], int),
     **{"validation": float | int, "keep": float | int, "sampler": str},
 }
 _FIGURE_KEYS: dict[str, Any] = {
@@ -210,10 +210,17 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         )
     if trials:
         _ends("tune.lr", rates)
+    extend = table.get("extend", 0)
+    ranges.check_range("tune.extend", extend, ranges.at_least(0))
+    if extend and (trials or len(rates) < 2):
+        raise ValueError(
+            "tune.extend requires a grid of at least two learning rates. Add rates, or remove it."
+        )
     return Tune(
         *(rates, held_out, _seeds("tune.seeds", table.get("seeds", [])), each, options, same),
         *(table.get("epochs"), table.get("eval_every"), keep, "lr_times" in table, tuned, trials),
         {method: _ranges(f"tune.ranges.{method}", own) for method, own in wide.items()},
+        extend=extend,
     )
 
 

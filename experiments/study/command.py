@@ -70,6 +70,7 @@ def called_for(study: Study, results: Path, known: tuning.Known) -> dict[str, li
     if study.tune is None:
         return {"": study.jobs()}
     tuning.recall(study, folder(study, results))
+    tuning.extend_grids(study, known)
     return {
         "tuning": tuning.wanted(study, known),
         "runner-up": tuning.runner_up_jobs(study, known),

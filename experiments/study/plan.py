@@ -22,7 +22,7 @@ METRICS = ("consensus_accuracy", "local_accuracy_mean", "local_accuracy_min")
 CURVES = (
     *("epoch", "step", "local_accuracy_mean", "local_accuracy_min", "local_accuracy_max"),
     *("local_accuracy_std", "consensus_accuracy", "consensus_distance", "cross_entropy"),
-    "bytes_sent_per_agent_max",
+    *("bytes_sent_per_agent_max", "communication_rounds"),
 )
 """What is recorded of every evaluation."""
 SUMMARY = (
@@ -75,6 +75,8 @@ class Tune:
       methods: Those that are tuned; empty for all.
       trials: How many settings a search tries for each method; 0 for the grid.
       proposed: What a search has proposed so far for each method and cell; `tuning.propose` adds to it.
+      extend: The largest number of learning rates that may be added beyond the ends of the grid.
+      added: The rates that `tuning.extend_grids` has added for each method and cell.
     """
 
     lr: tuple[float, ...]
@@ -91,6 +93,8 @@ class Tune:
     trials: int = 0
     ranges: dict[str, dict[str, tuple[float, float]]] = dataclasses.field(default_factory=dict)
     proposed: dict[tuple[str, Cell], list[Trial]] = dataclasses.field(default_factory=dict)
+    extend: int = 0
+    added: dict[tuple[str, Cell], list[float]] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -268,10 +272,11 @@ class Study:
 
     def _rates(self, method: str, cell: Cell) -> tuple[float, ...]:
         """The learning rates of the grid, or the ends of their range."""
-        if not self.tune.multiples:
-            return self.tune.lr
-        own = self.config(method, cell).lr
-        return tuple(float(f"{own * factor:.6g}") for factor in self.tune.lr)
+        rates = self.tune.lr
+        if self.tune.multiples:
+            own = self.config(method, cell).lr
+            rates = tuple(float(f"{own * factor:.6g}") for factor in rates)
+        return (*rates, *self.tune.added.get((method, cell), ()))
 
     def candidates(self, method: str, cell: Cell) -> dict[str, Trial]:
         """What tuning tries for a method in a cell: the grid, or what a search has proposed so far."""

@@ -220,6 +220,11 @@ def _how_tuned(tune: Tune) -> str:
         sentences.append(
             f"After each seed, the best {tune.keep:.0%} of a method's candidates (at least two) advance."
         )
+    if tune.extend:
+        sentences.append(
+            f"If the best learning rate is at an end of the grid, up to {tune.extend} more are tried "
+            "beyond that end."
+        )
     sentences += [
         "A diverged run counts as chance accuracy.",
         "If the winner's lead is within the standard deviation over seeds, the runner-up is also "

@@ -4,7 +4,8 @@ Every method has its candidates: the learning rates of the grid, with each of it
 with the first seed; from one seed to the next goes the best part `keep` of them, at least two
 (successive halving over seeds). Of those with all seeds the one with the best mean is chosen. Its lead
 over the runner-up is compared with the seeds' spread: the standard deviation of that difference, paired
-by seed.
+by seed. With `extend`, a grid whose best rate is its lowest or highest one grows by one rate at that
+end.
 
 With a search there is no grid: Optuna proposes candidates from what the first seed gave with earlier
 ones, a few at a time. Which ones it proposes does not depend on who runs them. They are kept beside the
@@ -79,6 +80,21 @@ def race(study: Study, known: Known, method: str, cell: Cell) -> tuple[list[Job]
         if count < len(tune.seeds):
             left = left[: max(2, math.ceil(tune.keep * len(left)))]
     return jobs, left
+
+
+def extend_grids(study: Study, known: Known) -> None:
+    """Continues each grid beyond its best learning rate, as far as the finished runs require."""
+    tune = study.tune
+    for pair in study.tuning_pairs() if tune.extend else ():
+        added = tune.added[pair] = []
+        while len(added) < tune.extend and (ranked := race(study, known, *pair)[1]):
+            candidates = study.candidates(*pair)
+            rates = sorted({trial["lr"] for trial in candidates.values()})
+            best = candidates[ranked[0]]["lr"]
+            neighbor = {rates[0]: rates[1], rates[-1]: rates[-2]}.get(best)
+            if neighbor is None:
+                break
+            added.append(float(f"{best * best / neighbor:.6g}"))
 
 
 def recall(study: Study, folder: Path) -> None:

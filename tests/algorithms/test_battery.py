@@ -89,6 +89,9 @@ EXPECTED = {
     "update-tracking": Expected("exact", NESTEROV),
     "momentum-tracking": Expected("exact", HEAVY),
     "all-reduce": Expected("exact", NESTEROV),
+    "tree-all-reduce": Expected(
+        "exact", NESTEROV, over_time=False, hyper={"momentum": BETA, "weight_decay": 0.0}
+    ),
     "fedavg": Expected("exact", HEAVY, graph="star", over_time=False, hyper={"nesterov": False}),
     "relaysgd": Expected(
         "exact", NESTEROV, graph="chain", over_time=False, keeps_mean=False, full_graph=False

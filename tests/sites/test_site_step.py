@@ -30,20 +30,30 @@ CASES = {
     "noise and stale messages": {"message_noise": 0.01, "straggle": "0.5:2"},
     "dropped messages": {**CCL, "drop": 0.3},
     "batch statistics": {**CCL, "model": "resnet8", "norm": "batch", "gossip_batch_stats": True},
+    "prototypes": {"feature_loss": ("prototype:0.1",)},
+    "ccl and cross-gradients": {**CCL, "algorithm": "ngc"},
+    "ccl and relaying": {**CCL, "algorithm": "relaysgd"},
+    "ccl and a second message": {**CCL, "algorithm": "demuon"},
+    "ccl and an independent second message": {**CCL, "algorithm": "beer"},
+    "ccl and prototypes": {**CCL, "feature_loss": ("prototype:0.1",)},
+    "ccl and gossip steps": {**CCL, "gossip_steps": 3},
+    "spanning tree of a chain": {"algorithm": "tree-all-reduce", "topology": "chain"},
+    "spanning tree of several agents per site": {"algorithm": "tree-all-reduce", "agents": 2},
     "augmentation": {"augment": "flip-turn"},
     **{name: {"algorithm": name} for name in algorithms.REGISTRY},
 }
 
 
 class Recording(InMemory):
-    """Counts the bytes of the payloads by name."""
+    """Counts the exchanges and the bytes of their payloads by name."""
 
     def __init__(self, graph):
         super().__init__(graph)
-        self.bytes = collections.Counter()
+        self.bytes, self.calls = collections.Counter(), collections.Counter()
 
     def send(self, name, outgoing):
         assert all(self.graph.has_edge(*edge) for edge in outgoing)
+        self.calls[name] += 1
         self.bytes[name] += sum(len(format.encode(x)) for format, x in outgoing.values())
         return super().send(name, outgoing)
 
@@ -63,7 +73,7 @@ def prepare(data, **settings):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("settings", CASES.values(), ids=CASES)
-def test_sites_compute_the_stacked_step_and_send_the_reported_bytes(settings, digits):
+def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(settings, digits):
     run = prepare(digits("abcd"), **settings)
     site_of_agent = run.data.sites.of_agents
     exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
@@ -73,7 +83,7 @@ def test_sites_compute_the_stacked_step_and_send_the_reported_bytes(settings, di
         jax.jit(trainer.make_data_step(run, feed)),
     )
     step.copies = step.zero_copies()
-    wanted, reported = found, 0
+    wanted, reported, rounds = found, 0, []
     for item in list(feed.epoch(1))[:4]:
         # From the same state each time, because compression turns rounding errors into other choices.
         wanted, metrics = stacked_step(found, feed.constants, item)
@@ -82,9 +92,15 @@ def test_sites_compute_the_stacked_step_and_send_the_reported_bytes(settings, di
             np.testing.assert_allclose(x, y, atol=2e-4)
         np.testing.assert_allclose(site_metrics.cross_entropy, metrics.cross_entropy, rtol=1e-3)
         reported += int(site_metrics.traffic.bytes_sent().sum())
+        rounds.append(int(site_metrics.traffic.rounds[0]))
     # Each wait takes half a round trip.
     assert len(step.requests) <= (4 if run.config.lambda_d else 3) * run.config.gossip_steps
     sent = sum(exchange.bytes.values())
+    if not any(request.needs_all_sites for pause in step.requests for request in pause):
+        # The sites find their pauses from the data flow, and the round from the order of the calls.
+        assert max(rounds) == len(step.requests)
+    elif run.config.algorithm == "tree-all-reduce" and "agents" not in settings:
+        assert sum(rounds) == exchange.calls["gradients"]
     if "agents" in settings:  # Messages within a site are counted, but not sent.
         assert 0 < sent <= reported
     else:

@@ -1,0 +1,53 @@
+"""The CIFAR-10 presets that were tuned in this project: `small`, `small/METHOD` and `fast/...`."""
+
+import functools
+import tomllib
+from importlib import resources
+from typing import Any
+
+from ccl_jax.names import look_up
+from ccl_jax.settings import as_given
+from experiments import published
+
+DATASET = "cifar10"
+
+_DESCRIPTIONS = {
+    "small": "The small CIFAR-10 task of the study which_method",
+    "fast": "The CCL paper's CIFAR-10 problem, solved with exact averages and Muon",
+}
+
+
+def is_tuned(name: str) -> bool:
+    """Whether a name belongs to these presets, even if it is misspelled after its first part."""
+    return name.partition("/")[0] in _DESCRIPTIONS
+
+
+def names() -> list[str]:
+    """Returns the names of all tuned presets."""
+    return list(_read())
+
+
+def get(name: str) -> dict[str, Any]:
+    """Returns the settings of a preset by the names of the flags."""
+    return {key: as_given(value) for key, value in look_up("preset", name, _read()).items()}
+
+
+def describe(name: str) -> str:
+    """Returns the purpose, the command and the settings of a preset."""
+    flags = published.as_flags(get(name))
+    return (
+        f"{_DESCRIPTIONS[name.partition('/')[0]]}:\n"
+        f"  python -m experiments.{DATASET} --preset={name}\n"
+        f"Settings: {flags}"
+    )
+
+
+@functools.cache
+def _read() -> dict[str, dict[str, Any]]:
+    file = tomllib.loads((resources.files("experiments") / "tuned_presets.toml").read_text("utf-8"))
+    task = file["small"]["task"]
+    presets = {f"fast/{name}": settings for name, settings in file["fast"].items()}
+    presets["small"] = task
+    for name, settings in file["small"]["methods"].items():
+        presets[f"small/{name}"] = task | {"algorithm": name} | settings
+    return presets
