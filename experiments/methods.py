@@ -5,8 +5,9 @@
     python -m experiments.methods --feature_loss=moon
 
 P is the number of model parameters, S the size of the class sums (C x F + C numbers for C classes and F
-features), and d the number of neighbours of an agent. Traffic is measured by running one step of each
-method on a small graph. One gradient costs a forward and a backward pass.
+features), d the number of neighbours of an agent, N the number of agents and R the radius of the graph.
+A round is one message between neighbours for which the step waits. Rounds and traffic are measured by
+running one step of each method on a small graph. One gradient costs a forward and a backward pass.
 """
 
 import sys
@@ -18,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms, graphs, losses
+from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.algorithms.base import Method
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import NEEDS, FeatureLoss, needs
@@ -38,7 +40,7 @@ class Cost(NamedTuple):
     """What a step of a method costs an agent.
 
     Attributes:
-      exchanges: Exchanges a step.
+      exchanges: The communication rounds of a step.
       model_sizes: What is sent, in model sizes P, over the number of neighbours d.
       sends_models: Whether neighbours know each other's models by what is sent.
       gradients: How many are computed.
@@ -73,9 +75,9 @@ def measure(method: Method, topology: Topology) -> Cost:
 
     sent = traffic(params)
     sizes = sent.bytes_sent() / topology.mask[0].sum(axis=1) / (4 * _SIZE)
-    used = int((np.asarray(sent.messages).sum(axis=0) > 0).sum())
+    rounds = int(np.max(np.asarray(sent.rounds)))
     gradients = "1" if algorithm.combine is None else "1 + d"
-    return Cost(used, float(sizes.max()), any(received), gradients)
+    return Cost(rounds, float(sizes.max()), any(received), gradients)
 
 
 def what_they_are(entries: Sequence[Method | FeatureLoss], kind: str) -> str:
@@ -110,16 +112,19 @@ def _facts(method: Method) -> dict[str, str]:
     """What a method costs and needs, in words."""
     topology = fitting_graph(method)
     if topology is None:  # A method of a user's own, for graphs of its own.
-        costs = dict.fromkeys(("exchanges", "sends", "gradients", "CCL adds"), "not measured")
+        costs = dict.fromkeys(("rounds", "sends", "gradients", "CCL adds"), "not measured")
     else:
         cost = measure(method, topology)
         sends = f"{cost.model_sizes:.2f}".rstrip("0").rstrip(".") + " P d"
-        if method.capabilities and method.capabilities.how == "average" and not method.checks:
-            sends = "2 P (N-1)/N"
+        rounds = str(cost.exchanges)
+        if method.ignores_graph and cost.exchanges:
+            rounds, sends = "2 (N-1)", "2 P (N-1)/N"
+        elif method.name == tree_all_reduce.NAME:
+            rounds, sends = "2 R", f"at most {sends}"
         models = [] if cost.sends_models else ["P"]
         more = " + ".join([*models, *filter(None, (NEEDS[need].sends for need in _CCL.needs))])
         costs = {
-            "exchanges": str(cost.exchanges),
+            "rounds": rounds,
             "sends": sends if cost.exchanges else "nothing",
             "gradients": cost.gradients,
             "CCL adds": f"d forward, {f'({more})' if models else more} d",
@@ -189,7 +194,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(what_they_are(methods, "method"), end="\n\n")
             print(what_they_are(entries, "feature loss"), end="\n\n")
             print(table(methods))
-            print("\nP: model size; S: size of the class sums; d: number of neighbours\n")
+            print("\nP: model size; S: size of the class sums; d: number of neighbours")
+            print("N: number of agents; R: radius of the graph\n")
             print(table_of_losses(entries))
 
     return commands.run(body, values, argv, __doc__)

@@ -132,19 +132,22 @@ def _sgd(
 def _muon(
     learning_rate: float, momentum: float = 0.9, nesterov: bool = True, weight_decay: float = 1e-4
 ) -> optax.GradientTransformation:
-    """Muon with decoupled weight decay for matrices and convolution kernels, and Adam for the rest."""
+    """Muon with decoupled weight decay for kernels; Adam for vectors and for a layer named "head"."""
     return optax.contrib.muon(
         learning_rate,
         beta=momentum,
         nesterov=nesterov,
         weight_decay=weight_decay,
-        muon_weight_dimension_numbers=functools.partial(jax.tree.map, _as_matrix),
+        muon_weight_dimension_numbers=functools.partial(jax.tree.map_with_path, _as_matrix),
     )
 
 
-def _as_matrix(parameter: jax.Array) -> "optax.contrib.MuonDimensionNumbers | None":
-    """Treats a kernel `[..., outputs]` as a matrix whose rows are all of its other axes."""
-    if parameter.ndim < 2:
+def _as_matrix(
+    path: tuple[Any, ...], parameter: jax.Array
+) -> "optax.contrib.MuonDimensionNumbers | None":
+    """Treats a hidden kernel `[..., outputs]` as a matrix whose rows are all of its other axes."""
+    names = jax.tree_util.keystr(path, simple=True, separator="/").split("/")
+    if parameter.ndim < 2 or "head" in names:
         return None
     last = parameter.ndim - 1
     return optax.contrib.MuonDimensionNumbers(tuple(range(last)), last)

@@ -38,8 +38,9 @@ _DECLARED = {k: kinds for k, kinds in settings.kinds(Config).items() if k not in
 _KEYS: dict[str, Any] = {
     **dict.fromkeys(["title", "claim", "question", "reference", "main"], str),
     **dict.fromkeys(["seeds", "metrics", "figures"], list),
-    **dict.fromkeys(["settings", "axes", "methods", "against", "tune", "data"], dict),
-    **{"cell_by_cell": bool, "target": float | int | list, "budgets": float | int | list},
+    **dict.fromkeys(["settings", "axes", "methods", "against", "tune", "data", "overrides"], dict),
+    **dict.fromkeys(["cell_by_cell", "ranking"], bool),
+    **{"target": float | int | list, "budgets": float | int | list},
 }
 _TUNE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["lr", "lr_times", "seeds", "each", "methods"], list),
@@ -139,12 +140,17 @@ def _study(
         tuple(whole.get("seeds", [])),
         cell_by_cell=whole.get("cell_by_cell", False),
         budgets=_fractions("budgets", whole.get("budgets", [])),
+        overrides=_overrides(whole.get("overrides", {}), axes, methods),
+        ranking=whole.get("ranking", False),
     )
     for metric in study.metrics:
         look_up_own("metric", str(metric), dict.fromkeys(comparable()))
     check_distinct("metrics", study.metrics)
-    if study.tune is not None and study.metrics[0] not in METRICS:
-        raise ValueError(f"With [tune], the first entry of metrics must be {' or '.join(METRICS)}.")
+    if (study.tune is not None or study.ranking) and study.metrics[0] not in METRICS:
+        reason = "ranking" if study.tune is None else "[tune]"
+        raise ValueError(
+            f"With {reason}, the first entry of metrics must be {' or '.join(METRICS)}."
+        )
     for axis, labels in axes.items():
         _check_different(f"axes.{axis}", labels)
     controls = study.tune.same_lr if study.tune else {}
@@ -154,6 +160,45 @@ def _study(
     )
     _any_jobs(study)  # Building their Configs has checked them.
     return study
+
+
+def add_methods(study: Study, texts: Sequence[str]) -> Study:
+    """Returns the study with further methods, each given as ALGORITHM[,SETTING=VALUE...].
+
+    A name that is not a setting is a hyperparameter of the algorithm. The text is the method's label.
+
+    Raises:
+      ValueError: If a text is malformed, or is already the label of a method.
+    """
+    methods = dict(study.methods)
+    for text in texts:
+        algorithm, *assignments = text.split(",")
+        if text in methods:
+            raise ValueError(
+                f"--add={text}: the study already has this method. Remove the flag, or add a setting, "
+                f"as in --add={text},weight_decay=0."
+            )
+        if not all("=" in assignment for assignment in assignments):
+            raise ValueError(
+                f"--add={text} is not of the form ALGORITHM,SETTING=VALUE, such as --add=mine,lr=0.01."
+            )
+        table: Settings = {"algorithm": algorithm}
+        for assignment in assignments:
+            name, _, value = assignment.partition("=")
+            if name in _DECLARED and name != "hparam":
+                is_list = tuple[str, ...] in _DECLARED[name]
+                table[name] = [value] if is_list else _from_text(value, _DECLARED[name])
+            else:
+                table.setdefault("hparam", []).append(assignment.removeprefix("hparam="))
+        methods[text] = _settings(f"--add={text}", table)
+    tune = study.tune
+    if tune is not None and tune.methods:
+        tune = dataclasses.replace(tune, methods=(*tune.methods, *texts))
+    return dataclasses.replace(study, methods=methods, tune=tune, added=tuple(texts))
+
+
+def _from_text(text: str, kinds: Sequence[Any]) -> Any:
+    return text if str in kinds else settings.literal(text)
 
 
 def check(study: Study) -> None:
@@ -222,6 +267,23 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         {method: _ranges(f"tune.ranges.{method}", own) for method, own in wide.items()},
         extend=extend,
     )
+
+
+def _overrides(
+    table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, Any]
+) -> dict[str, dict[str, Settings | None]]:
+    """The settings of single methods at single axis labels; None where the plan says "skip"."""
+    labels = {label: dict | str for labels in axes.values() for label in labels}
+    overrides: dict[str, dict[str, Settings | None]] = {}
+    for method, by_label in table.items():
+        look_up("method", method, methods)
+        where = f"overrides.{method}"
+        _check_table(where, by_label, labels)
+        overrides[method] = {
+            label: None if value == "skip" else _settings(f"{where}.{label}", value)
+            for label, value in by_label.items()
+        }
+    return overrides
 
 
 def _ranges(where: str, table: Any) -> dict[str, tuple[float, float]]:

@@ -6,6 +6,7 @@
     python -m experiments.study --study=first_three --data=digits,fmnist --epochs=5
     python -m experiments.study --study=main_table --only="ring 16" --only="alpha 0.01" --hours=12
     python -m experiments.study --study=main_table --slurm="--gpus=1 --time=4:00:00" --jobs=20
+    python -m experiments.study --study=which_method --data=cifar10 --extension=mine.py --add=mine
 
 Results are written to RESULTS/STUDY-DATA/runs.jsonl (with --epochs=5, to RESULTS/STUDY-DATA-5-epochs).
 RESULTS is set by --results; it defaults to experiments/results in the root of a checkout and to results
@@ -37,10 +38,12 @@ from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import pool, provenance, trackers
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.signals import stop_signals
+from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments import commands, extensions, slurm
 from experiments.commands import FlagValues
-from experiments.study import catalogue, claims, records, search, tuning
+from experiments.study import catalogue, claims, ranking, records, search, tuning
+from experiments.study.outcome import Outcome
 from experiments.study.plan import Job, Study
 from experiments.study.records import Record
 
@@ -283,6 +286,10 @@ def define() -> flags.FlagValues:
         'keep only the grid points or methods whose label contains this text, such as "ring 16"; '
         "repeatable: a grid point must match all of its filters, a method any one"
     )
+    add = (
+        "add an algorithm to the methods of the study, as NAME or NAME,SETTING=VALUE,...; it is tuned "
+        "like the others, starting from its lr; repeatable"
+    )
     return _add(
         FlagValues(),
         (flags.DEFINE_string, "study", None, "name of a built-in study, or path to a .toml plan"),
@@ -290,6 +297,7 @@ def define() -> flags.FlagValues:
         (flags.DEFINE_list, "seeds", [], seeds),
         (flags.DEFINE_integer, "epochs", None, epochs, 1),
         (flags.DEFINE_multi_string, "only", [], only),
+        (flags.DEFINE_multi_string, "add", [], add),
         (flags.DEFINE_string, "results", default_results(), "results directory"),
     )
 
@@ -329,6 +337,7 @@ def _study_name(values: flags.FlagValues) -> str:
 def _requested(values: flags.FlagValues, data: str, changes: Mapping[str, Any]) -> Study:
     seeds = tuple(map(literal, values["seeds"].value))
     study = catalogue.load(_study_name(values), data, seeds, **changes)
+    study = catalogue.add_methods(study, values["add"].value)
     epochs = values["epochs"].value
     study = study if epochs is None else study.of_length(epochs)
     study = dataclasses.replace(study, extensions=tuple(values["extension"].value))
@@ -393,6 +402,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         with time_limit(given["hours"]):
             for study in studies:
                 run(study, results, workers, given["tune_only"])
+                if study.ranking and (found := collect(study, results)):
+                    header, rows = ranking.table(Outcome(study, found))
+                    print(text_table(header, rows, texts=header.index("method") + 1))
 
     return commands.run(body, values, argv, __doc__)
 

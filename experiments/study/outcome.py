@@ -5,6 +5,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+import numpy as np
+
 from ccl_jax.runs import statistics
 from ccl_jax.runs.statistics import Difference, Spread
 from experiments.study import records
@@ -14,7 +16,7 @@ from experiments.study.wall_clock import Cost, Link
 
 # What a curve can be drawn against.
 AXES = {
-    "rounds": "rounds",
+    "rounds": "communication rounds",
     "megabytes": "megabytes sent per agent",
     "seconds": "modelled seconds",
 }
@@ -194,15 +196,18 @@ class Outcome:
                 if {one == other for one, other in self._compared(cell, method)} == {True}:
                     row["verdict"] = "identical runs"
             sent = self.spread(cell, method, "bytes_sent_per_agent")
-            rows.append(row | {"MB sent": sent._replace(std=math.nan).text(1e-6)})
+            row["MB sent"] = sent._replace(std=math.nan).text(1e-6)
+            rounds = [self.along(run, "rounds")[-1] for run in runs if run["status"] == "done"]
+            rows.append(row | {"rounds": f"{np.mean(rounds):,.0f}" if rounds else "–"})
         return as_table(rows)
 
     def along(self, record: Record, axis: str) -> list[float]:
-        """A record's evaluated epochs on one of `AXES`; time is that of the agent that sends most."""
+        """A record's evaluated epochs on one of `AXES`, or in "steps". Time is the busiest agent's."""
         steps, most = record["rows"]["step"], record["rows"]["bytes_sent_per_agent_max"]
         if axis == "rounds":
-            local_steps = records.value(record, "local_steps")
-            return [float(math.ceil(step / local_steps)) for step in steps]
+            return [float(rounds) for rounds in records.communication_rounds(record)]
+        if axis == "steps":
+            return [float(step) for step in steps]
         if axis == "megabytes":
             # The mean is known of the end: on a graph that stays it is the same part all along.
             whole = record["summary"].get("bytes_sent_per_agent_max", most[-1])

@@ -110,6 +110,9 @@ class Study:
       extensions: Files that have to be run first.
       only: What was asked of `part`.
       terms: Sets of labels; a cell has one of each.
+      overrides: By method and axis label, the settings of that method there; None if it is skipped.
+      ranking: Whether the report opens with a ranking of the methods.
+      added: The values of `--add`.
     """
 
     name: str
@@ -135,6 +138,9 @@ class Study:
     terms: tuple[frozenset[str], ...] = ()
     cell_by_cell: bool = False
     budgets: tuple[float, ...] = ()
+    overrides: dict[str, dict[str, Settings | None]] = dataclasses.field(default_factory=dict)
+    ranking: bool = False
+    added: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -148,6 +154,7 @@ class Study:
         words += [f"--data={self.data}"] * (self.data != "digits")
         words += [f"--epochs={self.epochs}"] * (self.epochs is not None)
         words += [f"--seeds={','.join(map(str, self.seeds))}"] * (self.seeds != self.own_seeds)
+        words += [f"--add={text}" for text in self.added]
         words += [f"--only={text}" for text in self.only]
         return shlex.join([*words, *(f"--extension={file}" for file in self.extensions)])
 
@@ -228,7 +235,13 @@ class Study:
     def _parts(self, method: str, cell: Cell) -> list[Settings]:
         """The settings of a cell's labels and of a method, the strongest last."""
         of_cell = zip(self.axes.values(), cell, strict=True)
-        return [*(labels[label] for labels, label in of_cell), self.methods[method]]
+        overrides = filter(None, map(self.overrides.get(method, {}).get, cell))
+        return [*(labels[label] for labels, label in of_cell), self.methods[method], *overrides]
+
+    def applies(self, method: str, cell: Cell) -> bool:
+        """Whether a method runs in a cell, or is skipped there."""
+        overrides = self.overrides.get(method, {})
+        return all(overrides.get(label, {}) is not None for label in cell)
 
     def config(self, method: str, cell: Cell, **changes: Any) -> Config:
         """The settings of a method in a cell, with changes: settings, or a trial of tuning."""
@@ -302,7 +315,8 @@ class Study:
         if self.tune is None:
             return []
         cells = dict.fromkeys(map(self.tuning_cell, self.cells))
-        return [(m, cell) for cell in cells for m in self.methods if self.tuned(m)]
+        pairs = [(m, cell) for cell in cells for m in self.methods]
+        return [(m, cell) for m, cell in pairs if self.tuned(m) and self.applies(m, cell)]
 
     def tuning_jobs(self) -> list[Job]:
         """All runs by which learning rates may be chosen; `tuning.race` says which are called for."""
@@ -324,13 +338,15 @@ class Study:
             for seed in self.seeds
             for cell in self.cells
             for method in self.methods
-            if (changes := own(method, cell)) is not None
+            if self.applies(method, cell) and (changes := own(method, cell)) is not None
         ]
 
     @property
     def total(self) -> int:
         """How many runs the study has, without those of tuning."""
-        return len(self.seeds) * len(self.cells) * len(self.methods)
+        return len(self.seeds) * sum(
+            self.applies(m, cell) for m in self.methods for cell in self.cells
+        )
 
 
 def _matching(text: str, labels: Iterable[str]) -> set[str]:

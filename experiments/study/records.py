@@ -8,7 +8,8 @@
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence
     rows       name -> list over the evaluated epochs
-    cost       floating-point operations and exchanges of a round, for `wall_clock`
+    cost       floating-point operations and communication rounds (`exchanges`) of a step, for
+               `wall_clock`; records of format 1 and 2 have an estimate of the rounds
     samples_by_agent_and_class
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"
                had changed Python or TOML files, in the oldest records any file
@@ -23,6 +24,7 @@ import datetime
 import fcntl
 import functools
 import json
+import math
 import os
 import platform
 import re
@@ -106,6 +108,8 @@ def of(directory: RunDirectory, config: Config) -> Record:
         dataset.num_classes,
         *backbones.computed(config, dataset),
     )
+    if summary.get("communication_rounds") is not None and rows[-1]["step"]:
+        cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
     split = directory.read_json("partition.json")
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
     return plain(
@@ -124,6 +128,15 @@ def of(directory: RunDirectory, config: Config) -> Record:
             | {"cpu": _processor(), "date": datetime.date.today().isoformat()},
         }
     )
+
+
+def communication_rounds(record: Record) -> list[int]:
+    """Returns the rounds until each evaluation, which older formats have only as a rate per step."""
+    if "communication_rounds" in record["rows"]:
+        return record["rows"]["communication_rounds"]
+    local_steps = value(record, "local_steps")
+    rounds_per_exchange = round(record["cost"]["exchanges"] * local_steps)
+    return [math.ceil(step / local_steps) * rounds_per_exchange for step in record["rows"]["step"]]
 
 
 def _short(number: Any) -> Any:

@@ -23,7 +23,15 @@ from ccl_jax import plots
 from ccl_jax.runs.statistics import CANNOT_TELL, FEWEST_SEEDS, NO_DIFFERENCE, WIDEST_POINTS
 from ccl_jax.runs.summary import describe_test_set
 from experiments import commands, csv_files
-from experiments.study import beside_published, command, figures, records, tuning
+from experiments.study import (
+    _ranking_figures,
+    beside_published,
+    command,
+    figures,
+    ranking,
+    records,
+    tuning,
+)
 from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, heading
 from experiments.study.plan import CURVES, Cell, Study, Tune
 from experiments.study.records import Record
@@ -40,7 +48,13 @@ _MEANS = (
 _READING = (
     "Mean ± standard deviation over the seeds that did not diverge. Differences refer to the first "
     "metric. Worst local accuracy is the minimum over agents. Disagreement is the root mean squared "
-    "distance of the agents' models from their average. MB sent is the traffic per agent."
+    "distance of the agents' models from their average. MB sent is the traffic per agent, and "
+    "rounds are sequential messages between neighbours."
+)
+_RANKING = (
+    "Mean ± standard deviation over seeds. In the first accuracy column, a run that diverged counts as "
+    "chance accuracy. Rounds are sequential messages between neighbours. MB sent is the mean "
+    "traffic per agent."
 )
 _OTHER_METRICS = "Method minus baseline, paired by seed: the mean and its 95% confidence interval."
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
@@ -54,7 +68,7 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     """Writes the page of a study of so many runs, its figures and curves.csv; returns their folder."""
     where = command.folder(outcome.study, results)
     where.mkdir(parents=True, exist_ok=True)
-    drawings = figures.of_page(outcome)
+    drawings = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
     (where / PAGE).write_text(page(outcome, drawings, results, total), encoding="utf-8")
     header, rows = figures.table_of_curves(outcome)
     if rows:
@@ -75,6 +89,9 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())
     short = outcome.short_comparisons()
+    summary = _table(outcome.table_of(short) if short or published[1] else every, _MEANS)
+    if study.ranking:
+        summary = _table(ranking.table(outcome), _RANKING)
     assumed = outcome.link._asdict().items() - Link()._asdict().items()
     times = [_time(outcome.records), *([f"{_time(tuning_runs)} for tuning"] if tuning_runs else [])]
     parts = [
@@ -83,7 +100,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         _test_images(outcome),
         *map(_image, drawings[:1]),
         _table(published, _PUBLISHED),
-        _table(outcome.table_of(short) if short or published[1] else every, _MEANS),
+        summary,
         found,
         f"Question: {escape(study.question)}" if study.question else "",
         f"Claim: {escape(study.claim)}" if study.claim else "",
@@ -201,7 +218,7 @@ def _to_target(outcome: Outcome) -> Table:
     for target, pair in itertools.product(targets, outcome.pairs):
         row = {f"target {heading(outcome.metric, unit=False)}": f"{100 * target:g}%"}
         row |= outcome.study.place(*pair)
-        for axis, name in AXES.items():
+        for axis, name in ({"steps": "steps"} | AXES).items():
             seeds, runs, mean = outcome.reached(*pair, axis, target)
             row["runs reaching the target"] = f"{seeds} of {runs}"
             # Three digits, or all before the point: 1888 rather than 1.89e+03.

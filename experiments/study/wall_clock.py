@@ -1,6 +1,6 @@
 """A model of how long a step takes on a stated network of agents, to compare methods by time.
 
-    seconds a step = flops / speed  +  exchanges * latency  +  bytes * 8 / bandwidth
+    seconds a step = flops / speed  +  rounds * latency  +  bytes * 8 / bandwidth
 
 for the slowest agent: the one with the most neighbours. Agents work side by side; computing and sending
 do not overlap. A gradient counts as three forward passes, a cross-feature as one; with SAM there are two
@@ -19,7 +19,7 @@ from experiments import flops, methods
 
 
 class Cost(NamedTuple):
-    """What a step costs the slowest agent, which waits for a message in each of its `exchanges`."""
+    """What a step costs the slowest agent, with its communication rounds as `exchanges`."""
 
     flops: float
     exchanges: float
@@ -43,10 +43,11 @@ class Link(NamedTuple):
         """The model in one sentence."""
         given, counted = self.seconds_per_step, f"computation at {self.gflops:g} GFLOP/s"
         return (
-            "The modelled time per round is the slowest agent's "
+            "The modelled time per step is the slowest agent's "
             f"{counted if given is None else f'{given:g} s of computation'}, "
-            f"plus {self.latency_ms:g} ms per exchange, plus transmission at {self.bandwidth_mbps:g} "
-            "Mbit/s. A gradient counts as three forward passes and a cross-feature as one."
+            f"plus {self.latency_ms:g} ms per communication round, plus transmission at "
+            f"{self.bandwidth_mbps:g} Mbit/s. A gradient counts as three forward passes and a "
+            "cross-feature as one."
         )
 
 
@@ -56,7 +57,10 @@ def cost(
     image_shape: tuple[int, int, int],
     model: FineTuned | None = None,
 ) -> Cost:
-    """Counts a step on images `(H, W, C)`, or on what the trained part of a pretrained `model` sees."""
+    """Counts a step on images `(H, W, C)`, or on what the trained part of a pretrained `model` sees.
+
+    The rounds are an estimate. The record of a run replaces it with the count of the run.
+    """
     topology = preparation.make_topology(config)
     neighbors = int(topology.mask.sum(axis=-1).max())
     # On a small graph the same is measured faster, and once for all runs.
@@ -86,5 +90,7 @@ def cost(
 @functools.cache
 def _measured(algorithm: str) -> methods.Cost | None:
     method = algorithms.get(algorithm)
+    if method.capabilities and method.capabilities.how == "average":
+        return None  # Its rounds depend on the graph.
     topology = methods.fitting_graph(method)
     return None if topology is None else methods.measure(method, topology)

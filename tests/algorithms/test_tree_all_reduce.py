@@ -23,12 +23,13 @@ def apply_fn(params, images):
         images, params["conv"], (1, 1), "VALID", dimension_numbers=("NHWC", "HWIO", "NHWC")
     )
     features = jnp.tanh(maps).mean(axis=(1, 2))
+    features = jnp.tanh(features @ params["dense"])
     return features, features @ params["head"] + params["bias"][None]
 
 
 def make_problem():
     rng = np.random.default_rng(0)
-    shapes = {"conv": (3, 3, 2, 5), "head": (5, 4), "bias": (4,)}
+    shapes = {"conv": (3, 3, 2, 5), "dense": (5, 6), "head": (6, 4), "bias": (4,)}
     params = {name: jnp.asarray(0.5 * rng.normal(size=shape)) for name, shape in shapes.items()}
     mask = np.arange(BATCH)[None] < SIZES[:, None]
     batches = [
@@ -80,7 +81,7 @@ def assert_all_agents_have(expected, stacked):
 
 def muon():
     numbers = optax.contrib.MuonDimensionNumbers
-    matrices = {"conv": numbers((0, 1, 2), 3), "head": numbers(0, 1), "bias": None}
+    matrices = {"conv": numbers((0, 1, 2), 3), "dense": numbers(0, 1), "head": None, "bias": None}
     return optax.contrib.muon(
         LR, beta=0.8, weight_decay=0.1, muon_weight_dimension_numbers=matrices
     )

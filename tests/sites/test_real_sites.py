@@ -26,6 +26,7 @@ RUNS = {
     "fine-tuned": FINE_TUNED,
     "two agents and a merge": (*FINE_TUNED, "--agents=2", "--final_merge"),
     "all-reduce": ("--algorithm=all-reduce", "--class_weights=balanced"),
+    "tree-all-reduce": ("--algorithm=tree-all-reduce", "--hparam=optimizer=muon", "--lr=0.02"),
 }
 
 

@@ -149,6 +149,36 @@ def test_bytes_and_round_trips(name, tmp_path):
     assert seconds <= most_round_trips * round_trip
 
 
+@pytest.mark.parametrize(
+    ("flags", "rounds_per_step"),
+    [((), 1), (CCL, 2), (("--algorithm=tree-all-reduce",), 4)],
+    ids=["qg-dsgdm-n", "ccl", "tree-all-reduce"],
+)
+def test_the_reported_rounds_are_the_delays_that_a_step_waits_for(flags, rounds_per_step, tmp_path):
+    flags = [*DIGITS, *flags, "--epochs=4", "--batch_size=32"]
+    # The delay is long, so that computation is a small part of a step.
+    with Ring(tmp_path, 4, round_trip_ms=400) as ring:
+        ring.use_digits()
+        delay = ring.round_trip_seconds() / 2
+        ring.start_sites(ring.names, flags)
+        ring.wait(400)
+        summaries = [ring.summary(name) for name in ring.names]
+        first, *_, last = RunDirectory(tmp_path / "a").read_metrics()
+        ring.assert_equal_to_simulation(flags)
+    # The first epoch includes waiting for the other sites to compile.
+    steps, rounds, seconds = (
+        last[name] - first[name] for name in ("step", "communication_rounds", "seconds_training")
+    )
+    reported = sum(summary["bytes_sent_per_agent"] for summary in summaries)
+    measured = sum(x["sent"] for summary in summaries for x in summary["measured_bytes"].values())
+    print(f"\n{seconds / delay / steps:.2f} delays per step; {measured / reported:.3f} x the bytes")
+    assert rounds == rounds_per_step * steps
+    # A site starts an epoch's first step while its neighbours still finish the one before.
+    assert seconds / delay == pytest.approx(rounds, rel=0.15)
+    # Frames have headers, and the final evaluation sends one more model along the tree.
+    assert reported <= measured <= 1.1 * reported
+
+
 @pytest.mark.parametrize("method", ["continues", "waits"])
 def test_each_site_is_killed_in_turn(method, tmp_path):
     settings = [*DIGITS, *CCL, "--epochs=100", "--checkpoint_minutes=0.05"]

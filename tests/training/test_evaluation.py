@@ -82,6 +82,35 @@ def test_every_test_image_counts_once(batch_size):
     assert result.consensus_distance == pytest.approx(float(consensus_distance(params)))
 
 
+@pytest.mark.parametrize("devices", [1, 3])
+def test_identical_models_are_evaluated_once(devices):
+    shown = []
+
+    class Counting(TinyModel):
+        def __call__(self, images):
+            jax.debug.callback(lambda x: shown.append(len(x)), images)
+            return super().__call__(images)
+
+    data, plan = dataset(test=30), Plan(devices)
+    one = jax.tree.map(lambda x: x[0], agents_params())
+    evaluate = Evaluator(Counting(), data, batch_size=5, plan=plan)
+    result = evaluate(plan.put(trees.stack(one, AGENTS)), {})
+    jax.effects_barrier()
+    assert sum(shown) == 30
+    accuracy, loss, by_class = plain(one, data)
+    np.testing.assert_allclose(result.local_accuracy, [accuracy] * AGENTS, rtol=1e-12)
+    np.testing.assert_allclose(result.local_loss, [loss] * AGENTS, rtol=1e-5)
+    np.testing.assert_allclose(result.accuracy_by_class, [by_class] * AGENTS, rtol=1e-12)
+    assert (result.consensus_accuracy, result.consensus_distance) == (accuracy, 0)
+
+    # Equal parameters with different statistics are different models.
+    shown.clear()
+    statistics = {"batch_stats": {"mean": jnp.arange(float(AGENTS))}}
+    evaluate(*plan.put((trees.stack(one, AGENTS), statistics)))
+    jax.effects_barrier()
+    assert sum(shown) == 30 * (AGENTS + 1)
+
+
 def test_one_compilation_for_all_agents_and_evaluations():
     compilations = 0
 

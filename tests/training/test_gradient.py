@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from ccl_jax import models, training
+from ccl_jax import lowering, models, training
 from ccl_jax.training import Objective, gradient
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch
 
@@ -58,6 +58,21 @@ def test_microbatches_give_the_gradient_of_the_whole_batch(samples, start, gradi
 def test_a_large_batch_is_divided_but_for_feature_losses(objective, images, start):
     _, seen = jax.eval_shape(gradient.make_gradient_fn(MODEL, objective), *start, {})
     assert SHOWN[-1] == images and seen.losses.keys() == objective.weights.keys()
+
+
+@pytest.mark.parametrize("platform", ["cpu", "gpu"])
+def test_a_huge_batch_of_prime_size_is_padded_and_divided(platform, start):
+    params, state, _ = start
+    own = jax.tree.map(lambda x: x[0], batch(1, 521, padded=3))
+    with lowering.compiled_for(platform):
+        parts, aux = jax.jit(gradient.make_gradient_fn(MODEL, PLAIN))(params, state, own, {})
+    assert SHOWN[-1] == 174
+    # `Large` computes the same function as `TinyModel`, with much more memory.
+    whole_fn = jax.grad(training.make_loss_fn(TinyModel(), PLAIN), has_aux=True)
+    whole, expected = jax.jit(whole_fn)(params, state, own, {})
+    # `Large` rounds its inputs in a mean over 16,384 copies.
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-4), parts, whole)
+    assert aux.correct == expected.correct
 
 
 def test_smoothed_labels_are_shared_among_all_classes():

@@ -27,6 +27,9 @@ def test_rounds_are_exchanges(study):
     job = study.jobs()[0]
     record = made_up(job)
     record["settings"] |= {"local_steps": 5}
+    record["cost"]["exchanges"] = 2 / 5  # An older record of CCL, without a count.
     found = outcome.Outcome(study, [(job, record)])
     # Of the steps 0, 5, 10, and then 15 and 20.
-    assert found.along(record, "rounds") == [3, 5]
+    assert found.along(record, "rounds") == [6, 10]
+    record["rows"]["communication_rounds"] = [7, 11]
+    assert found.along(record, "rounds") == [7, 11]

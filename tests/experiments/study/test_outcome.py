@@ -24,12 +24,13 @@ def test_rows_of_the_table(found):
         "verdict",
         "baseline",
         "MB sent",
+        "rounds",
     ]
     rows = {tuple(row[:2]): row[2:] for row in found.rows()}
     assert len(rows) == 8
     # 80, 81.01, 82.02 at alpha 0.1: mean 81.01, std 1.01 (in points, 0.01 + 0.0001 a seed).
     assert rows["alpha 0.1", "plain"][:2] == ["3", "81.01 ± 1.01"]
-    assert rows["alpha 0.1", "plain"][3:] == ["71.01 ± 1.01", "", "", "", "2.50"]
+    assert rows["alpha 0.1", "plain"][3:] == ["71.01 ± 1.01", "", "", "", "2.50", "24"]
     assert rows["alpha 0.1", "ccl"][4:7] == ["+2.00 [+2.00, +2.00]", "higher", "plain"]
     assert rows["alpha 1", "both"][4:7] == ["−2.00 [−2.00, −2.00]", "lower", "ccl"]
     # Of `far` at alpha 1 the seeds 0 and 2 are left: 80, 82.2.

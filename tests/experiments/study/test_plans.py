@@ -23,7 +23,7 @@ def test_all_are_there():
         "first_three main_table agents ablation lambda_alpha domain_shift rounds orthogonality"
     )
     expected += " partitions heterogeneity_measure stability claim feature_losses published"
-    expected += " finetuning cifar10_small"
+    expected += " finetuning cifar10_small ccl_verdict which_method fast"
     assert set(catalogue.names()) == set(expected.split())
     assert {"digits", "fmnist", "cifar10"} <= {data for name, data in ALL if name == "first_three"}
 
@@ -45,7 +45,7 @@ def check_method(name, hyperparameters, *of_graph):
 def test_every_study_file_expands_to_runs_that_can_be_made(name, where):
     plan = catalogue.load(name, where)
     jobs = [*plan.tuning_jobs(), *plan.jobs()]
-    assert len(jobs) >= len(plan.seeds) * len(plan.methods) * len(plan.cells)
+    assert len(jobs) >= plan.total >= len(plan.seeds) * len(plan.methods)
     if where == "digits":
         assert plan.seeds == (0, 1, 2, 3, 4)
     assert plan.title != plan.name and plan.claim and plan.question

@@ -93,7 +93,7 @@ def test_what_is_folded(found):
     assert "| alpha 1 | far | 3, 1 diverged | 81.10 ± 1.56 |" in parts["All results"]
     # 24 rounds of 0.11 s and 20 Mbit at 100 Mbit/s.
     assert (
-        "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 2.5 | 2.84 |"
+        "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 24 | 2.5 | 2.84 |"
         in parts["Cost to reach the target accuracy"]
     )
     assert (

@@ -310,3 +310,21 @@ def test_runs_of_tuning_may_have_a_length_and_a_cadence_of_their_own(load):
     assert made == {(2, 2)}
     lengths = {(job.config.epochs, job.config.eval_every) for job in plan.jobs()}
     assert lengths == {(plan.defaults.epochs, plan.defaults.eval_every)} != made
+
+
+@pytest.mark.parametrize(
+    ("grid", "extend", "tried", "best"),
+    [
+        ("[0.001, 0.01]", 3, [0.001, 0.01, 0.1, 1.0], 0.1),
+        ("[0.8, 0.4]", 5, [0.05, 0.1, 0.2, 0.4, 0.8], 0.1),
+        ("[0.8, 0.4]", 1, [0.2, 0.4, 0.8], 0.2),
+        ("[0.01, 0.1, 1.0]", 3, [0.01, 0.1, 1.0], 0.1),
+    ],
+)
+def test_a_grid_grows_until_its_best_rate_is_inside(
+    load, made, tmp_path, grid, extend, tried, best
+):
+    study = load(SMALL + TUNE.replace("[0.1, 0.03, 0.01]", grid) + f"extend = {extend}\n")
+    command.run(study, tmp_path)
+    assert sorted({config.lr for config in made.configs if config.validation}) == tried
+    assert {config.lr for config in made.configs if not config.validation} == {best}

@@ -29,7 +29,7 @@ def test_a_method_for_other_graphs_than_small_ones_is_measured_on_its_own(regist
     assert cost("even-dsgd") == cost("dsgd")
     assert "not measured" in methods.table([algorithms.get("even-dsgd")])
     details = methods.details(algorithms.get("even-dsgd")).split()
-    assert " ".join(details).startswith("even-dsgd: - exchanges: not measured")
+    assert " ".join(details).startswith("even-dsgd: - rounds: not measured")
 
 
 def test_cost_of_a_round():
@@ -62,9 +62,10 @@ def test_cost_of_a_round():
     assert passes(config.replace(algorithm="ngc", local_steps=2)) == pytest.approx(3 * (1 + 1))
     # All-reduce and RelaySGD do not send neighbours their models, which L_mv needs.
     exchanges = lambda **changes: wall_clock.cost(config.replace(**changes), *shape).exchanges
-    assert exchanges(algorithm="all-reduce") == 1
-    assert exchanges(algorithm="all-reduce", lambda_m=0.1) == 2
-    assert exchanges(algorithm="all-reduce", lambda_d=0.1) == 3
+    assert exchanges(algorithm="all-reduce") == 10  # 2 (N - 1)
+    assert exchanges(algorithm="tree-all-reduce") == 6  # Twice the radius of the ring.
+    assert exchanges(algorithm="all-reduce", lambda_m=0.1) == 11
+    assert exchanges(algorithm="all-reduce", lambda_d=0.1) == 12
     relay = {"algorithm": "relaysgd", "topology": "chain"}
     assert (exchanges(**relay), exchanges(**relay, lambda_d=0.1)) == (1, 3)
     isolated = {"algorithm": "isolated"}

@@ -1,0 +1,50 @@
+"""The table of a study that ranks its methods, with the communication that each of them needs."""
+
+import math
+from collections.abc import Sequence
+
+from ccl_jax.runs import statistics
+from experiments.study import records, tuning
+from experiments.study.outcome import Outcome, Table, as_table, heading, lost, show_spread
+from experiments.study.plan import Cell
+
+
+def score(outcome: Outcome, cell: Cell, method: str) -> statistics.Spread:
+    """Summarizes the first metric over all seeds. A run that diverged counts as chance accuracy."""
+    runs = outcome.runs(cell, method).values()
+    return statistics.spread([tuning.score(record, outcome.metric) for record in runs])
+
+
+def ranked(outcome: Outcome, cell: Cell) -> list[str]:
+    """Returns the methods that have runs at a grid point, the most accurate first."""
+    methods = [method for method in outcome.study.methods if outcome.runs(cell, method)]
+    return sorted(methods, key=lambda method: -score(outcome, cell, method).mean)
+
+
+def table(outcome: Outcome) -> Table:
+    """Returns a row for each method at each grid point, with its accuracy and its cost."""
+    study, rows = outcome.study, []
+    for cell in study.cells:
+        for method in ranked(outcome, cell):
+            runs = list(outcome.runs(cell, method).values())
+            row = study.place(cell, method) if len(study.cells) > 1 else {"method": method}
+            row[heading(outcome.metric)] = score(outcome, cell, method).text()
+            for name in study.metrics[1:]:
+                row[heading(name)] = show_spread(outcome.spread(cell, method, name), name)
+            row["learning rate"] = f"{records.value(runs[0], 'lr'):g}"
+            row["steps"] = _mean_text(list(outcome.values(cell, method, "steps").values()))
+            row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
+            row["MB sent"] = _mean_text(final_costs(outcome, cell, method, "megabytes"))
+            rows.append(row | {"runs": f"{len(runs)}{lost(runs)}"})
+    return as_table(rows)
+
+
+def final_costs(outcome: Outcome, cell: Cell, method: str, axis: str) -> list[float]:
+    """Returns the rounds or megabytes of each complete run."""
+    runs = outcome.runs(cell, method).values()
+    return [outcome.along(record, axis)[-1] for record in runs if record["status"] == "done"]
+
+
+def _mean_text(values: Sequence[float]) -> str:
+    mean = statistics.spread(values).mean
+    return "–" if math.isnan(mean) else f"{mean:,.0f}"
