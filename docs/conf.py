@@ -55,6 +55,8 @@ def navigation() -> str:
 def autodoc_directive(name: str) -> str:
     """The directive that renders the docstring of a public name."""
     target = operator.attrgetter(name.removeprefix("ccl_jax."))(ccl_jax)
+    if not callable(target):
+        return f".. py:data:: {name}\n"
     if not isinstance(target, type):
         return f".. autofunction:: {name}\n"
     # Fields are described by the Attributes section of the class.

@@ -16,9 +16,9 @@ FILES = {
 DOORS = {"ccl_jax", "ccl_jax.__main__"}
 
 
-def imports(node: ast.AST) -> Iterator[str]:
-    """Modules of ours that are imported where Python runs the code, and not for types alone."""
-    if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+def imports(node: ast.AST, with_types: bool) -> Iterator[str]:
+    """The modules of ours that are imported, optionally including those for type annotations."""
+    if not with_types and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
         return
     if isinstance(node, ast.Import):
         yield from (each.name for each in node.names if each.name in FILES)
@@ -27,10 +27,11 @@ def imports(node: ast.AST) -> Iterator[str]:
         found = {f"{node.module}.{each.name}" for each in node.names}
         yield from found & FILES.keys() or {node.module} & FILES.keys()
     for child in ast.iter_child_nodes(node):
-        yield from imports(child)
+        yield from imports(child, with_types)
 
 
-IMPORTS = {module: set(imports(ast.parse(file.read_text()))) for module, file in FILES.items()}
+TREES = {module: ast.parse(file.read_text()) for module, file in FILES.items()}
+IMPORTS = {module: set(imports(tree, with_types=True)) for module, tree in TREES.items()}
 
 
 def room(module: str) -> str:
@@ -50,4 +51,5 @@ def test_they_go_the_way_that_the_docs_say():
 
 
 def test_none_goes_in_a_circle():
-    graphlib.TopologicalSorter(IMPORTS).prepare()
+    at_run_time = {module: set(imports(tree, with_types=False)) for module, tree in TREES.items()}
+    graphlib.TopologicalSorter(at_run_time).prepare()

@@ -1,17 +1,20 @@
 """The mechanism of a run of the trainer."""
 
-import dataclasses
-from typing import TYPE_CHECKING
+from typing import Protocol, Self, TypeVar
 
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy._mechanism import Mechanism, calibrate, epoch_length
-
-if TYPE_CHECKING:
-    from ccl_jax.runs.config import Config
-    from ccl_jax.runs.preparation import Run
+from ccl_jax.privacy._settings import RunSettings
 
 
-def for_run(config: "Config", partition: Partition, secret: bool = False) -> Mechanism | None:
+class _PreparedRun(Protocol):
+    def with_secret_noise(self) -> Self: ...
+
+
+Run = TypeVar("Run", bound=_PreparedRun)
+
+
+def for_run(config: RunSettings, partition: Partition, secret: bool = False) -> Mechanism | None:
     """Calibrates the mechanism of a run; returns None for a run without a privacy budget."""
     if config.dp_epsilon is None:
         return None
@@ -38,16 +41,16 @@ def for_run(config: "Config", partition: Partition, secret: bool = False) -> Mec
     )
 
 
-def steps_per_epoch(config: "Config", partition: Partition) -> int:
+def steps_per_epoch(config: RunSettings, partition: Partition) -> int:
     """Returns the length of a private run's epochs, without calibrating its noise."""
     return epoch_length(_sampling_rate(config, partition))
 
 
-def _sampling_rate(config: "Config", partition: Partition) -> float:
+def _sampling_rate(config: RunSettings, partition: Partition) -> float:
     return config.dp_sample_rate or min(1.0, config.batch_size / int(partition.sizes.max()))
 
 
-def with_secret(run: "Run") -> "Run":
+def with_secret(run: Run) -> Run:
     """Makes a run with `dp_epsilon` private, by drawing its batches and noise from a secret source.
 
     By default, they are derived from the run's seed, so anyone who knows the seed can remove the noise.
@@ -69,23 +72,7 @@ def with_secret(run: "Run") -> "Run":
       >>> print(run.privacy.describe())
       Training is differentially private with epsilon ... and delta 1e-05 for each training image ...
     """
-    if run.privacy is None:
-        return run
-    has_begun = run.config.resume and (run.directory.path / "config.json").exists()
-    if has_begun and "privacy" not in run.directory.made_with():
-        raise ValueError(
-            f"{run.directory.path} began as a simulation, whose noise is derived from the seed, so it "
-            "cannot be made private. Start a new run."
-        )
-    mechanism = dataclasses.replace(run.privacy, secret=True)
-    return dataclasses.replace(
-        run,
-        data=dataclasses.replace(run.data, privacy=mechanism),
-        objective=dataclasses.replace(run.objective, privacy=mechanism),
-        checksums=run.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
-        # A copy would otherwise compute the features of a frozen backbone again.
-        shared_seen=vars(run).get("seen", run.shared_seen),
-    )
+    return run.with_secret_noise()
 
 
 def notes(mechanism: Mechanism | None) -> list[str]:

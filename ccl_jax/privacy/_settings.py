@@ -2,14 +2,11 @@
 
 import dataclasses
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ccl_jax import losses, ranges
 from ccl_jax.data._class_weights import BALANCED
 from ccl_jax.settings import in_group
-
-if TYPE_CHECKING:
-    from ccl_jax.runs.config import Config
 
 setting = in_group("Differential privacy")
 
@@ -49,7 +46,28 @@ class PrivacySettings:
     )
 
 
-def check_settings(config: "Config") -> None:
+@dataclasses.dataclass(frozen=True)  # Makes the members read-only, like those of a `Config`.
+class RunSettings(Protocol):
+    """The settings of a run on which its privacy depends. `Config` has all of them."""
+
+    dp_epsilon: float | None
+    dp_delta: float
+    dp_clip: float
+    dp_sample_rate: float | None
+    batch_size: int
+    epochs: int
+    lambda_d: float
+    sam_rho: float
+    measure_heterogeneity: bool
+    norm: str | None
+    class_weights: str | None
+    on_divergence: str
+    batch_devices: int
+
+    def feature_losses(self) -> tuple[tuple[str, float], ...]: ...
+
+
+def check_settings(config: RunSettings) -> None:
     """Raises ValueError if a run would release something that its guarantee does not cover."""
     if config.dp_epsilon is None:
         for field in dataclasses.fields(PrivacySettings):

@@ -90,6 +90,26 @@ class Run:
         """The same run with a `seen` that is already computed, such as a frozen backbone's features."""
         return dataclasses.replace(self, shared_seen=seen)
 
+    def with_secret_noise(self) -> "Run":
+        """The same run with secret batches and noise; see `ccl_jax.privacy.with_secret`."""
+        if self.privacy is None:
+            return self
+        has_begun = self.config.resume and (self.directory.path / "config.json").exists()
+        if has_begun and "privacy" not in self.directory.made_with():
+            raise ValueError(
+                f"{self.directory.path} began as a simulation, whose noise is derived from the seed, "
+                "so it cannot be made private. Start a new run."
+            )
+        mechanism = dataclasses.replace(self.privacy, secret=True)
+        return dataclasses.replace(
+            self,
+            data=dataclasses.replace(self.data, privacy=mechanism),
+            objective=dataclasses.replace(self.objective, privacy=mechanism),
+            checksums=self.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
+            # A copy would otherwise compute the features of a frozen backbone again.
+            shared_seen=vars(self).get("seen", self.shared_seen),
+        )
+
     @property
     def is_saved(self) -> bool:
         """Whether the run writes a run directory."""

@@ -15,7 +15,8 @@ from ccl_jax.runs import trackers
 
 PAGE = (Path(__file__).parents[2] / "docs/api.md").read_text()
 ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
-NAMES = ROW.findall(PAGE)
+# The examples of the helpers are in the guides.
+NAMES = ROW.findall(PAGE.partition("## Helpers")[0])
 IMPORTS = textwrap.dedent("\n".join(re.findall(r"^    (?:import|from) .*", PAGE, re.MULTILINE)))
 
 

@@ -3,8 +3,11 @@
 Where today's pages show the same, their own tests run it.
 """
 
+import doctest
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,7 +16,7 @@ from tests import test_examples
 from tests.experiments import test_notebooks
 from tests.experiments.test_notebooks import cifar  # noqa: F401 (a fixture)
 from tests.support import forks
-from tests.test_examples import BLOCK, registries  # noqa: F401 (a fixture)
+from tests.test_examples import BLOCK, default_promotion, registries  # noqa: F401 (fixtures)
 
 HERE = Path(__file__).parent
 TODAY = "".join(page.read_text() for page in (test_examples.README, *test_examples.PAGES))
@@ -46,14 +49,40 @@ def stored(pattern: str) -> list[Path]:
     return sorted({path.read_text(): path for path in sorted(HERE.glob(pattern))}.values())
 
 
+SESSIONS = [page for page in stored("*/*.md") if "```pycon" in page.read_text()]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("page", stored("*/*.md"), ids=named)
+@pytest.mark.parametrize("page", SESSIONS, ids=named)
+def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, default_promotion):  # noqa: F811
+    monkeypatch.chdir(tmp_path)
+    failed, attempted = doctest.testfile(str(page), module_relative=False)
+    assert attempted > 0 and failed == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", stored("*/examples/*.py"), ids=lambda path: path.stem)
+def test_example_programs_learn(file):
+    today = test_examples.ROOT / "examples" / file.name
+    if today.exists() and today.read_text() == file.read_text():
+        pytest.skip("today's example is the same")
+    environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
+    result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert min(map(int, test_examples.PERCENT.findall(result.stdout))) > 90
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "page", [page for page in stored("*/*.md") if page not in SESSIONS], ids=named
+)
 def test_examples_of_a_page_run_and_print_what_it_shows(
     page,
     tmp_path,
     monkeypatch,
     capsys,
     registries,  # noqa: F811
+    default_promotion,  # noqa: F811
 ):
     blocks = BLOCK.findall(page.read_text())
     assert blocks

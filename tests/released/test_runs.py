@@ -28,10 +28,27 @@ ENDS = {
 @pytest.fixture(params=ENDS)
 def stored(request, tmp_path):
     """A run directory, and how it ended."""
-    with tarfile.open(HERE / f"{request.param}.tar.xz") as tar:
+    return unpack(request.param, tmp_path), ENDS[request.param]
+
+
+def unpack(name: str, folder: Path) -> Path:
+    with tarfile.open(HERE / f"{name}.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-        tar.extractall(tmp_path)
-    return tmp_path / Path(request.param).name, ENDS[request.param]
+        tar.extractall(folder)
+    return folder / Path(name).name
+
+
+def test_a_finished_run_of_49ae896d_is_read_and_extended(tmp_path, capsys):
+    folder = unpack("49ae896d/ccl", tmp_path)
+    run, data = ccl_jax.load_run(folder), datasets.load("digits")
+    right = run.predict(data.test_images).argmax(axis=-1) == data.test_labels
+    assert (run.step, float(np.mean(right))) == (36, pytest.approx(run.row["consensus_accuracy"]))
+    resume = ["digits", f"--workdir={folder}", "--resume", "--quiet"]
+    assert cli.run_main(digits.main, digits.DEFAULTS, "", [*resume, "--epochs=4"]) == 0
+    summary = RunDirectory(folder).summary()
+    # Format 2 has the bytes of the first three epochs, but not their rounds.
+    assert (summary["bytes_sent_per_agent"], summary["communication_rounds"]) == (4_185_600, None)
+    assert "4.19" in capsys.readouterr().out
 
 
 def checksums(folder: Path) -> dict[str, str]:
@@ -81,10 +98,7 @@ def test_the_same_command_goes_on_although_defaults_have_changed(stored):
 
 def test_it_does_not_go_on_with_another_split(tmp_path):
     """Format 1 has no checksums of its data, but says who held how many images of each class."""
-    with tarfile.open(HERE / "2e3e69d/compressed.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-        tar.extractall(tmp_path)
-    file = tmp_path / "compressed/partition.json"
+    file = unpack("2e3e69d/compressed", tmp_path) / "partition.json"
     split = json.loads(file.read_text())
     split["samples_by_agent_and_class"][0][0] += 1
     file.write_text(json.dumps(split))
@@ -115,5 +129,5 @@ def test_a_later_format_is_refused_by_name(stored):
     settings = json.loads((folder / "config.json").read_text())
     settings["made_with"] |= {"format": formats.FORMAT + 1, "ccl_jax": "9.0"}
     (folder / "config.json").write_text(json.dumps(settings))
-    with pytest.raises(ValueError, match=r"format is 3.* up to 2; use version 9\.0 or later"):
+    with pytest.raises(ValueError, match=r"format is 4.* up to 3; use version 9\.0 or later"):
         ccl_jax.load_run(folder)
