@@ -39,6 +39,7 @@ from ccl_jax import (
     training,
 )
 from ccl_jax._library.batching import Batch, batches, private_batches
+from ccl_jax._library.equinox_models import from_equinox
 from ccl_jax._library.flax_models import from_linen, from_nnx
 from ccl_jax._library.functions import (
     CrossFeatures,
@@ -90,6 +91,7 @@ __all__ = [
     "data",
     "devices",
     "execute",
+    "from_equinox",
     "from_linen",
     "from_nnx",
     "gossip",

@@ -14,7 +14,7 @@ from ccl_jax.network.device_blocks import AXIS
 
 PyTree = Any
 Outputs = tuple[jax.Array, jax.Array]
-ApplyFn = Callable[[PyTree, PyTree], Outputs]
+ApplyFn = Callable[[PyTree, PyTree], PyTree]
 TopologyLike: TypeAlias = Topology | jax.Array | np.ndarray
 
 
@@ -77,14 +77,17 @@ def check_stacked(params: PyTree, agents: int) -> None:
 def stacked_batch(
     inputs: PyTree, labels: Any, mask: Any, agents: int
 ) -> tuple[PyTree, jax.Array, jax.Array]:
-    """Checks the batches of all agents, and returns them as JAX arrays with int32 labels and a mask."""
+    """Checks the batches of all agents, and returns them as JAX arrays with int32 labels and a mask.
+
+    Samples with a negative label are masked like padding.
+    """
     rows = agents // count_shards()
     fix = "Stack one batch per agent, for example with ccl_jax.batches."
     labels = jnp.asarray(labels)
     if labels.ndim != 2 or len(labels) != rows or not jnp.issubdtype(labels.dtype, jnp.integer):
         raise ValueError(
             f"labels are {trees.form(labels)}, but must be integer class indices of shape "
-            f"[{rows}, batch]. {fix}"
+            f"[{rows}, batch]. {fix} For other targets, pass a loss_fn to make_train_step."
         )
     check_leading_axes("inputs", inputs, (rows,), fix)
     mask = jnp.ones(labels.shape, bool) if mask is None else jnp.asarray(mask, bool)
@@ -92,7 +95,32 @@ def stacked_batch(
         raise ValueError(
             f"mask has shape {list(mask.shape)}. Pass one value per label, {list(labels.shape)}."
         )
-    return jax.tree.map(jnp.asarray, inputs), labels.astype(jnp.int32), mask
+    labels = labels.astype(jnp.int32)
+    return jax.tree.map(jnp.asarray, inputs), jnp.maximum(labels, 0), mask & (labels >= 0)
+
+
+def stacked_examples(
+    inputs: PyTree, targets: PyTree, mask: Any, agents: int
+) -> tuple[PyTree, PyTree, jax.Array]:
+    """Like `stacked_batch`, for the targets of a `loss_fn`, which are not changed."""
+    rows = agents // count_shards()
+    fix = "Stack one batch per agent, for example with ccl_jax.batches."
+    inputs, targets = jax.tree.map(jnp.asarray, (inputs, targets))
+    check_leading_axes("inputs", inputs, (rows,), fix)
+    shape = (rows, *(jax.tree.leaves(inputs)[0].shape[1:2] or (1,)))
+    check_leading_axes("targets", targets, shape, fix)
+    mask = jnp.ones(shape, bool) if mask is None else jnp.asarray(mask, bool)
+    if mask.shape != shape:
+        raise ValueError(
+            f"mask has shape {list(mask.shape)}. Pass one value per example, {list(shape)}. To ignore "
+            "single tokens, mark them in the targets and skip them in loss_fn."
+        )
+    return inputs, targets, mask
+
+
+def is_float(x: Any) -> bool:
+    """Whether an array has a floating-point or complex dtype."""
+    return jnp.issubdtype(x.dtype, jnp.inexact)
 
 
 def checked_outputs(outputs: Any) -> Outputs:
@@ -102,7 +130,7 @@ def checked_outputs(outputs: Any) -> Outputs:
         raise ValueError(
             f"The model returns {jax.tree.map(trees.form, outputs)}. It must return the pair "
             "(features [batch, F], logits [batch, classes]); the features are usually the input of "
-            "the last linear layer."
+            "the last linear layer. For other outputs, pass a loss_fn to make_train_step."
         )
     features, logits = outputs
     return features.astype(trees.sum_type(features)), logits.astype(trees.sum_type(logits))

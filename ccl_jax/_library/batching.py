@@ -1,13 +1,14 @@
 """Stacked mini-batches from arrays in memory."""
 
 import itertools
+import operator
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from ccl_jax import ranges
+from ccl_jax import _messages, ranges
 from ccl_jax._library.arguments import check_leading_axes
 from ccl_jax.data import feeds
 from ccl_jax.data.partition import Partition
@@ -22,7 +23,8 @@ class Batch(NamedTuple):
 
     Attributes:
       inputs: An array or a pytree with leaves `[agents, batch, ...]`.
-      labels: `[agents, batch]` integer class indices.
+      labels: `[agents, batch]` integer class indices; a negative label means "ignore this sample".
+        With a `loss_fn`, any pytree of targets with leaves `[agents, batch, ...]`.
       mask: `[agents, batch]` bool, False for samples that are padding. None means no padding.
 
     Example:
@@ -36,6 +38,7 @@ class Batch(NamedTuple):
     mask: Any = None
 
 
+@_messages.python_names()
 def batches(
     inputs: PyTree,
     labels: Any,
@@ -50,12 +53,13 @@ def batches(
 
     In each epoch, every agent sees each of its samples once. The order depends only on the seed, the
     epoch and the agent. All batches have the same shape: an agent that runs out of samples is padded
-    with samples whose mask is False.
+    with its first samples of the epoch, whose mask is False. Batch statistics therefore always come from
+    distinct samples.
 
     Args:
       inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`, of any dtype.
         Memory-mapped arrays are read one batch at a time.
-      labels: `[samples]`, the training labels.
+      labels: `[samples]`, the training labels; or the targets of a `loss_fn`, in the form of `inputs`.
       partition: A `Partition`, or a sequence with one array of sample indices per agent.
       batch_size: The number of samples per agent and step; at most the size of the smallest shard.
       epochs: The number of epochs to iterate over.
@@ -76,8 +80,8 @@ def batches(
       (2, 2, 2) [[True, True], [True, True]]
       (2, 2, 2) [[False, False], [True, False]]
     """
-    inputs, labels = _as_arrays(inputs, labels)
-    shards = _as_partition(partition, len(labels))
+    inputs, labels, samples = _as_arrays(inputs, labels)
+    shards = _as_partition(partition, samples)
     ranges.check_range("epochs", epochs, ranges.at_least(0))
     ranges.check_range("start_epoch", start_epoch, ranges.at_least(0))
     check_seed(seed)
@@ -86,12 +90,14 @@ def batches(
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
-            for indices in feeds.epoch_indices(shards, batch_size, epoch, seed):
-                yield _fetch(inputs, labels, shards, indices)
+            order = feeds.epoch_indices(shards, batch_size, epoch, seed)
+            for rows, mask in zip(_wrap_around(order), order != feeds.PADDING, strict=True):
+                yield Batch(*jax.tree.map(operator.itemgetter(rows), (inputs, labels)), mask)
 
     return iterate()
 
 
+@_messages.python_names()
 def private_batches(
     inputs: PyTree,
     labels: Any,
@@ -107,7 +113,7 @@ def private_batches(
 
     Args:
       inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`.
-      labels: `[samples]`, the training labels.
+      labels: `[samples]`, the training labels; or the targets of a `loss_fn`, in the form of `inputs`.
       partition: A `Partition`, or a sequence with one array of sample indices per agent.
       mechanism: The result of `privacy.calibrate`.
       seed: The seed of a simulation, whose mechanism has `secret=False`; the default is 0.
@@ -137,8 +143,8 @@ def private_batches(
             "A seed would reveal the noise of a secret mechanism. Remove the seed, or calibrate with "
             "secret=False for a simulation that is not private."
         )
-    inputs, labels = _as_arrays(inputs, labels)
-    shards = _as_partition(partition, len(labels))
+    inputs, labels, samples = _as_arrays(inputs, labels)
+    shards = _as_partition(partition, samples)
     check_seed(seed or 0)
     sampler, all_agents = Sampler(mechanism, shards, seed or 0), slice(None)
 
@@ -151,20 +157,40 @@ def private_batches(
     return itertools.islice(iterate(), mechanism.steps)
 
 
-def _as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, np.ndarray]:
-    inputs, labels = jax.tree.map(np.asarray, inputs), np.asarray(labels)
+def _as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
+    """Returns both pytrees with NumPy leaves, and the number of samples."""
+    is_tuple_of_numbers = isinstance(labels, tuple) and all(map(np.isscalar, labels))
+    if isinstance(labels, list) or is_tuple_of_numbers:
+        labels = np.asarray(labels)
+    inputs, labels = jax.tree.map(np.asarray, (inputs, labels))
+    shape = jax.tree.leaves((labels, inputs))[0].shape[:1] or (1,)
     fix = "Pass arrays, not lists, with one row per label."
-    check_leading_axes("inputs", inputs, labels.shape[:1], fix)
-    return inputs, labels
+    check_leading_axes("labels", labels, shape, fix)
+    check_leading_axes("inputs", inputs, shape, fix)
+    is_signed = isinstance(labels, np.ndarray) and labels.ndim == 1 and labels.dtype.kind == "i"
+    if is_signed and np.unique(labels).tolist() == [-1, 1]:
+        _messages.warn(
+            "The labels are -1 and 1, but the built-in loss ignores samples with a negative label. Use "
+            "the labels 0 and 1, or convert them to floats for a loss_fn of your own."
+        )
+    return inputs, labels, shape[0]
 
 
-def _fetch(inputs: PyTree, labels: np.ndarray, shards: Partition, indices: np.ndarray) -> Batch:
+def _wrap_around(order: np.ndarray) -> np.ndarray:
+    """Replaces the padding in an epoch's `[steps, agents, batch]` by each agent's first samples."""
+    steps, agents, batch_size = order.shape
+    by_agent = order.swapaxes(0, 1).reshape(agents, -1)
+    filled = [np.resize(row[row != feeds.PADDING], len(row)) for row in by_agent]
+    return np.reshape(filled, (agents, steps, batch_size)).swapaxes(0, 1)
+
+
+def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarray) -> Batch:
     mask = indices != feeds.PADDING
-    # Padding repeats real samples of the same agent, so that batch statistics stay realistic.
+    # Padding repeats real samples of the same agent, whose gradients are finite.
     first_samples = np.array([shard[0] for shard in shards.indices])
     rows = np.where(mask, indices, first_samples[:, None])
     feeds.fill_gaps(rows, mask)
-    return Batch(jax.tree.map(lambda x: x[rows], inputs), labels[rows], mask)
+    return Batch(*jax.tree.map(operator.itemgetter(rows), (inputs, labels)), mask)
 
 
 def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:

@@ -1,6 +1,7 @@
 """Converts Flax modules, with their dropout and batch statistics, to pure functions."""
 
-import inspect
+import dataclasses
+import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -8,6 +9,7 @@ import jax
 from flax import linen as nn
 
 from ccl_jax._library.arguments import Outputs
+from ccl_jax.models._nnx import call
 from ccl_jax.training._model import FunctionalModel, as_functional
 
 if TYPE_CHECKING:
@@ -22,9 +24,10 @@ def from_linen(
     """Converts a Flax Linen module for `make_train_step`.
 
     Args:
-      module: A module whose `__call__(inputs)` returns `(features, logits)`. If it has an argument
-        `train`, that is True in training and False for cross-features. Dropout uses the random
-        stream "dropout". In evaluation mode, samples must not influence each other.
+      module: A module whose `__call__(inputs)` returns the outputs, such as `(features, logits)`. An
+        argument `train`, `training`, `is_training`, `deterministic` or `use_running_average` is set to
+        training mode for the gradient, and to evaluation mode for cross-features. Dropout uses the
+        random stream "dropout". In evaluation mode, samples must not influence each other.
       variables: The result of `module.init`.
 
     Returns:
@@ -48,10 +51,10 @@ def from_linen(
         )
     model_state = dict(variables)
     params = model_state.pop("params")
-    return as_functional(module), params, model_state
+    return dataclasses.replace(as_functional(module), module=module), params, model_state
 
 
-def from_nnx(module: "nnx.Module") -> tuple[FunctionalModel, PyTree, PyTree]:
+def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalModel, PyTree, PyTree]:
     """Converts a Flax NNX module for `make_train_step`; the module itself is not modified.
 
     Training uses the mode of `module.train()`, with new dropout keys for every agent and step.
@@ -59,8 +62,11 @@ def from_nnx(module: "nnx.Module") -> tuple[FunctionalModel, PyTree, PyTree]:
     `nnx.update(module, ccl_jax.consensus(state.params))`, and likewise for `state.model_state`.
 
     Args:
-      module: A module whose `__call__(inputs)` returns `(features, logits)`. The arguments `train` and
-        `rngs` are passed if it has them. In evaluation mode, samples must not influence each other.
+      module: A module whose `__call__(inputs)` returns the outputs, such as `(features, logits)`. The
+        argument `rngs` and the mode arguments of `from_linen` are passed if it has them. In evaluation
+        mode, samples must not influence each other.
+      trainable: An NNX filter that selects the parameters to train, such as `nnx.LoRAParam` or
+        `nnx.PathContains("head")`. All other parameters are frozen. By default all are trained.
 
     Returns:
       `(model, params, model_state)`: the `FunctionalModel`, the `nnx.Param` variables, and all other
@@ -93,11 +99,12 @@ def from_nnx(module: "nnx.Module") -> tuple[FunctionalModel, PyTree, PyTree]:
     params, rng_keys, rng_counts, model_state = states
     module.eval()
     eval_graph = nnx.graphdef(module)
-    accepted = inspect.signature(type(module).__call__).parameters
-
-    def call(merged: Any, inputs: PyTree, train: bool, key: jax.Array) -> Outputs:
-        options = {"train": train, "rngs": nnx.Rngs(key)}
-        return merged(inputs, **{name: options[name] for name in options if name in accepted})
+    mask = None
+    if trainable is not None:
+        selected = {
+            path for path, _ in jax.tree.leaves_with_path(nnx.filter_state(params, trainable))
+        }
+        mask = functools.partial(jax.tree.map_with_path, lambda path, _: path in selected)
 
     def merge(graph: Any, *states: PyTree) -> Any:
         # Mapping creates new variables, which belong to the current trace and may be mutated.
@@ -120,4 +127,4 @@ def from_nnx(module: "nnx.Module") -> tuple[FunctionalModel, PyTree, PyTree]:
         merged = merge(eval_graph, params, model_state, rng_keys)
         return call(merged, inputs, False, jax.random.key(0))
 
-    return FunctionalModel(train, evaluate, per_sample=True), params, model_state
+    return FunctionalModel(train, evaluate, per_sample=True, trainable=mask), params, model_state

@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax import losses, ranges, trees
 from ccl_jax._library import arguments
-from ccl_jax._library.arguments import ApplyFn, Outputs, TopologyLike
+from ccl_jax._library.arguments import ApplyFn, Outputs, TopologyLike, is_float
 from ccl_jax._library.speed import with_fast_convolutions
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses.base import Distance
@@ -101,12 +101,12 @@ def gossip(
         return x + jnp.asarray(gossip_rate, x.dtype) * (mixed - x)
 
     leaves, structure = _flatten(params)
-    floats = [x for x in leaves if _is_float(x)]
+    floats = [x for x in leaves if is_float(x)]
     results = mix(floats)
     if not (is_number and gossip_rate == 1):
         results = jax.tree.map(move, floats, results)
     remaining = iter(results)
-    return structure.unflatten([next(remaining) if _is_float(x) else x for x in leaves])
+    return structure.unflatten([next(remaining) if is_float(x) else x for x in leaves])
 
 
 def consensus(params: PyTree) -> PyTree:
@@ -127,15 +127,21 @@ def consensus(params: PyTree) -> PyTree:
       >>> print(ccl_jax.consensus(params)["w"])
       [2. 4.]
     """
+    if not jax.tree.leaves(params):  # Such as the state of a model without batch statistics.
+        return params
     leaves, structure = _flatten(params)
     fix = "Pass the stacked parameters of all agents."
     arguments.check_leading_axes("params", params, leaves[0].shape[:1] or (1,), fix)
     sharded = arguments.count_shards() > 1
 
     def mean(x: jax.Array) -> jax.Array:
-        if not _is_float(x):
+        if not is_float(x):
             return jax.lax.all_gather(x[0], AXIS)[0] if sharded else x[0]
-        return jax.lax.pmean(x.mean(axis=0), AXIS) if sharded else x.mean(axis=0)
+        local = x.mean(axis=0)
+        # Rounding must not change a parameter on which all agents agree, such as a frozen one.
+        is_common = (x == x[:1]).all(axis=0) & jnp.isfinite(local)
+        local += jax.lax.stop_gradient(jnp.where(is_common, x[0] - local, 0))
+        return jax.lax.pmean(local, AXIS) if sharded else local
 
     return structure.unflatten([mean(x) for x in leaves])
 
@@ -153,7 +159,7 @@ def consensus_distance(params: PyTree) -> jax.Array:
       >>> print(ccl_jax.consensus_distance(jnp.array([[3.0, 4.0], [-3.0, -4.0]])))
       5.0
     """
-    floats = [x for x in _flatten(params)[0] if _is_float(x)]
+    floats = [x for x in _flatten(params)[0] if is_float(x)]
     dtype = trees.sum_type(floats)
     squares = [
         jnp.square(jnp.abs(x - mean[None]).astype(dtype)).reshape(len(x), -1).sum(axis=1)
@@ -220,7 +226,7 @@ def compute_cross_features(
         agent.
       params: A pytree with leaves `[agents, ...]`. The paper uses the parameters before `gossip`.
       inputs: An array or a pytree with leaves `[agents, batch, ...]`, of any dtype.
-      labels: `[agents, batch]` integers from 0 to `num_classes - 1`.
+      labels: `[agents, batch]` integers below `num_classes`. Samples with a negative label are ignored.
       topology: A `Topology`, or a mixing matrix that is not a traced value. The neighbours of agent i
         are the other agents j with `W[i, j] > 0`.
       num_classes: The number of classes; static under `jax.jit`.
@@ -327,6 +333,7 @@ def ccl_losses(
         distance = look_up("distance", distance, losses.DISTANCES)
     features, labels = jnp.asarray(features, cross.neighbor_features.dtype), jnp.asarray(labels)
     mask = cross.sample_mask if mask is None else jnp.asarray(mask, bool)
+    mask &= labels >= 0
     l_mv = model_variant_loss(
         features, cross.neighbor_features, cross.neighbor_mask, mask, distance
     )
@@ -334,14 +341,10 @@ def ccl_losses(
     return l_mv, l_dv
 
 
-def _is_float(x: jax.Array) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.inexact)
-
-
 def _flatten(params: PyTree) -> tuple[list[jax.Array], Any]:
     """Returns the leaves as JAX arrays, and the tree structure."""
     leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, params))
-    if not any(map(_is_float, leaves)):
+    if not any(map(is_float, leaves)):
         raise ValueError(
             "params contains no floating-point array, so there is nothing to average. Convert "
             "integer arrays with .astype(float)."

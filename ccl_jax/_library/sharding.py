@@ -7,12 +7,14 @@ from typing import Any
 import jax
 import numpy as np
 
+from ccl_jax import _messages, trees
 from ccl_jax.devices import parallel
 
 PyTree = Any
 Step = Callable[[PyTree, PyTree], tuple[PyTree, PyTree]]
 
 
+@_messages.python_names()
 def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map") -> Step:
     """Compiles a training step so that the agents are divided among devices.
 
@@ -25,7 +27,9 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
 
     Args:
       step: `step(state, batch) -> (state, metrics)`. Every leaf of the state and the batch is a scalar
-        or has a leading agents axis. Every leaf of the metrics has a leading agents axis.
+        or has a leading agents axis. A scalar of the state must be the same on all devices, like a
+        step counter; use `consensus` to average over all agents. Every leaf of the metrics has a
+        leading agents axis.
       devices: The number of devices, which must divide the number of agents. The default is the
         largest such number that is available.
       spmd: "shard_map" for `jax.shard_map`, or "pmap" for `jax.pmap`.
@@ -59,7 +63,7 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
                 f"devices that divides {agents}."
             )
         plan = parallel.Plan(count, spmd)
-        wrapped_step = plan.wrap(step)
+        wrapped_step = plan.wrap(step if count == 1 else _with_scalars(step))
 
         def step_in_place(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
             # pmap has a mesh of its own, for whose arrays the next step would be compiled again.
@@ -68,6 +72,8 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
             return jax.lax.with_sharding_constraint(state, shardings), metrics
 
         return plan, jax.jit(step_in_place if spmd == "pmap" and count > 1 else wrapped_step)
+
+    check_scalars = _ScalarCheck()
 
     def sharded_step(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
         plan, compiled_step = compile_for(_count_agents(state, batch))
@@ -78,9 +84,59 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
                 state = plan.put(jax.tree.map(jax.numpy.asarray, state))
             if plan.platform == "cpu":
                 jax.block_until_ready(state)
-        return compiled_step(state, batch)
+        state, metrics = compiled_step(state, batch)
+        if plan.devices > 1:
+            metrics, scalars = metrics
+            check_scalars(scalars)
+        return state, metrics
 
     return sharded_step
+
+
+def _with_scalars(step: Step) -> Step:
+    """Adds this device's values of the state's scalars to the metrics, so that they can be compared."""
+
+    def step_with_scalars(state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
+        state, metrics = step(state, batch)
+        for path, leaf in jax.tree.leaves_with_path(metrics):
+            if np.ndim(leaf) == 0:
+                raise ValueError(
+                    f"metrics{jax.tree_util.keystr(path)} is a scalar, which would describe only one "
+                    "device. Return one value per agent, and average them outside the step."
+                )
+        scalars = {
+            jax.tree_util.keystr(path): jax.numpy.asarray(leaf)[None]
+            for path, leaf in jax.tree.leaves_with_path(state)
+            if np.ndim(leaf) == 0 and trees.is_number(leaf)
+        }
+        return state, (metrics, scalars)
+
+    return step_with_scalars
+
+
+class _ScalarCheck:
+    """Warns once if a scalar of the state differs between the devices.
+
+    Reading a value waits for its step, so only the steps 1, 2, 4, 8 and so on are checked.
+    """
+
+    def __init__(self) -> None:
+        self._steps = 0
+        self._has_warned = False
+
+    def __call__(self, scalars: dict[str, jax.Array]) -> None:
+        if self._has_warned or any(isinstance(x, jax.core.Tracer) for x in scalars.values()):
+            return
+        self._steps += 1
+        if self._steps.bit_count() > 1:
+            return
+        for path, values in jax.device_get(scalars).items():
+            if len(np.unique(values)) > 1:
+                self._has_warned = True
+                _messages.warn(
+                    f"The scalar state{path} differs between devices, and only the first device's "
+                    "value is returned. Keep one value per agent, or compute it with ccl_jax.consensus."
+                )
 
 
 def _is_distributed(x: Any) -> bool:

@@ -1,26 +1,27 @@
 """Builds pure `init` and `step` functions from the step that the trainer runs."""
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
 import optax
-from flax import linen as nn
 
-from ccl_jax import algorithms, ranges
-from ccl_jax._library import arguments
-from ccl_jax._library.arguments import ApplyFn, Outputs, TopologyLike
+from ccl_jax import _messages, algorithms, ranges, signatures, trees
+from ccl_jax._library import arguments, model_checks, step_warnings
+from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
-from ccl_jax._library.speed import with_fast_convolutions
-from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
+from ccl_jax._library.parameters import Layout
+from ccl_jax.algorithms import Algorithm, Method, _optax, capabilities, contracts, optimizers
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
-from ccl_jax.network import Faults, Network
-from ccl_jax.network.compression import make as make_compressor
+from ccl_jax.network import Faults
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import _private
+from ccl_jax.training import _custom_loss, _known_problems, _private
+from ccl_jax.training._assembly import assemble
+from ccl_jax.training._custom_loss import LossFn
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
@@ -42,6 +43,7 @@ class InitFn(Protocol):
     ) -> TrainState: ...
 
 
+@_messages.python_names(_messages.LIBRARY_SPELLINGS)
 def make_train_step(
     model: ApplyFn | FunctionalModel,
     topology: TopologyLike,
@@ -70,11 +72,15 @@ def make_train_step(
     gossip_batch_stats: bool = False,
     seed: int = 0,
     privacy: Mechanism | None = None,
+    loss_fn: LossFn | None = None,
+    num_classes: int | None = None,
+    trainable: Any = None,
 ) -> tuple[InitFn, StepFn]:
-    """Builds the pure functions `init` and `step` that train a classifier on a graph of agents.
+    """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
-    Every agent minimizes `cross-entropy + lambda_m * L_mv + lambda_d * L_dv` on its own batch. The
-    step is the one that `ccl_jax.train` runs.
+    Every agent minimizes `loss + lambda_m * L_mv + lambda_d * L_dv` on its own batch. The loss is the
+    cross-entropy, unless you pass a `loss_fn`. The step is the one that `ccl_jax.train` runs, and
+    settings that are known to train badly cause the same warnings.
 
     `init(params, inputs, model_state=None, *, key=None) -> state` gives all agents the same initial
     model. `params` and `model_state` belong to one agent. `inputs` is an example batch of one agent,
@@ -82,11 +88,16 @@ def make_train_step(
 
     `step(state, batch) -> (state, metrics)` takes one step of all agents on a `Batch`, or on a tuple
     `(inputs, labels)`. It returns a `TrainState` and `StepMetrics`. Pass it to `jax.jit`,
-    `jax.lax.scan` or `shard_step`.
+    `jax.lax.scan` or `shard_step`. The cross-entropy ignores samples with a negative label. A label that
+    is not below the number of logits makes the agent's loss and parameters NaN.
+
+    Most registered algorithms apply a weight decay of 1e-4 by default. Parameters in bfloat16 or float16
+    keep their dtype, but are updated and sent in float32.
 
     Args:
       model: `apply_fn(params, inputs) -> (features [batch, F], logits [batch, classes])` for one
-        agent, or a `FunctionalModel` if the model has dropout or batch statistics.
+        agent, or a `FunctionalModel` if the model has dropout or batch statistics. With a `loss_fn`,
+        the model can return any pytree.
       topology: A `Topology`, a mixing matrix or a networkx graph.
       algorithm: The name of a registered algorithm; or an Optax optimizer, which every agent applies
         locally after gossip; or an `Algorithm`. Only a name is checked for compatibility with the
@@ -119,6 +130,16 @@ def make_train_step(
       privacy: The result of `privacy.calibrate`, for differentially private training. The batches must
         then come from `private_batches`. The state is private, but the losses and counts in
         `StepMetrics` are not.
+      loss_fn: `loss_fn(outputs, targets)` for one agent, which returns `[batch]` losses, or the pair of
+        these and a pytree of metrics. `outputs` is everything that the model returns, and `targets` is
+        the second entry of the batch. For feature losses, the model must return `(features,
+        predictions)` or a dictionary with the entry "features". The data-variant loss needs integer
+        labels, one per example or per token, as `targets` or `targets["labels"]`.
+      num_classes: The number of classes for the data-variant loss with a `loss_fn`. The default is the
+        size of the last axis of the predictions, or of the output "logits".
+      trainable: A pytree of booleans that is a prefix of the parameters, or a function that maps the
+        parameters to one, like a mask in Optax. Parameters with False are shared by all agents, and are
+        never changed or sent. By default all parameters are trained.
 
     Returns:
       The pair `(init, step)`.
@@ -142,127 +163,162 @@ def make_train_step(
       >>> state.params["head"].shape, sorted(metrics.losses)
       ((4, 16, 3), ['data_variant', 'model_variant'])
     """
-    functions = _as_checked_model(model)
+    source = model_checks.as_functional(model)
+    functions = model_checks.for_step(source, is_classifier=loss_fn is None)
+    trainable = source.trainable if trainable is None else trainable
+    algorithm = _optax.unwrap(algorithm)
     method = algorithms.get(algorithm) if isinstance(algorithm, str) else None
-    options = dict(hyperparameters or {})
+    options = {name: _optax.unwrap(value) for name, value in (hyperparameters or {}).items()}
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
     built_algorithm = _build_algorithm(algorithm, options)
     schedule = _make_schedule(learning_rate, options.get("optimizer", algorithm))
     graph = _topology_for(method, topology)
     ranges.check_range("seed", seed, ranges.SEED)
+    _check_task(loss_fn, num_classes)
 
-    def make_network(devices: int) -> Network:
-        random_exchanges = method and method.capabilities and method.capabilities.by_chance
-        return Network(
-            graph,
-            devices=devices,
-            coins=seed if random_exchanges else None,
-            compressor=make_compressor(compression or "none"),
-            faults=faults,
-            noise_seed=seed,
-            message_noise=message_noise,
-            local_steps=local_steps,
-            gossip_steps=gossip_steps,
-        )
-
-    network = make_network(devices=1)
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
-    objective = Objective(
-        len(weights_by_class),  # A placeholder until the shape of the logits is known.
+    assemble_for = functools.partial(
+        assemble,
+        method,
+        options,
+        graph,
+        Objective(
+            len(weights_by_class),  # A placeholder until the shape of the logits is known.
+            lambda_m=lambda_m,
+            lambda_d=lambda_d,
+            distance=distance,
+            feature_losses=tuple(dict(feature_losses or {}).items()),
+            loss_options=loss_options or {},
+            lambda_warmup_steps=lambda_warmup_steps,
+            measure=measure_heterogeneity,
+            class_weights=weights_by_class,
+            label_smoothing=label_smoothing,
+            clip_norm=clip_norm,
+            sam_rho=sam_rho,
+            sam_adaptive=sam_adaptive,
+            privacy=privacy,
+            loss_fn=loss_fn,
+        ),
+        compression=compression or "none",
+        faults=faults,
+        seed=seed,
+        gossip_batch_stats=gossip_batch_stats,
+        message_noise=message_noise,
+        local_steps=local_steps,
+        gossip_steps=gossip_steps,
+    )
+    network, objective = assemble_for(devices=1)
+    if privacy is not None:
+        _private.check_algorithm(built_algorithm)
+    if method and method.capabilities and method.capabilities.float64:
+        capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
+
+    is_optax = isinstance(algorithm, optax.GradientTransformation)
+    choices = _known_problems.Choices(
+        algorithm=method.name if method else "optax" if is_optax else None,
+        hyperparameters=options,
+        learning_rate=learning_rate if isinstance(learning_rate, (int, float)) else None,
+        compression=compression or "none",
+        faults=network.faults,
+        gossip_steps=gossip_steps,
         lambda_m=lambda_m,
         lambda_d=lambda_d,
         distance=distance,
-        feature_losses=tuple(dict(feature_losses or {}).items()),
-        loss_options=loss_options or {},
-        lambda_warmup_steps=lambda_warmup_steps,
-        measure=measure_heterogeneity,
-        class_weights=weights_by_class,
-        label_smoothing=label_smoothing,
-        clip_norm=clip_norm,
-        sam_rho=sam_rho,
-        sam_adaptive=sam_adaptive,
-        privacy=privacy,
-    ).on(network)
-    if privacy is not None:
-        _private.check_algorithm(built_algorithm)
-    if method is not None:
-        _check_support(method, options, network, objective, gossip_batch_stats)
+        unnormalized_model=model_checks.unnormalized_name(source),
+    )
+    step_warnings.of_arguments(choices, built_algorithm, graph, model)
 
     def objective_for(variables: tuple[PyTree, PyTree], inputs: PyTree) -> Objective:
-        _, logits = jax.eval_shape(functions.forward, variables, inputs)
-        return dataclasses.replace(objective, num_classes=logits.shape[-1])
+        outputs = jax.eval_shape(functions.forward, variables, inputs)
+        classes = num_classes or _count_classes(outputs, objective)
+        return dataclasses.replace(objective, num_classes=classes)
 
+    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def init(
         params: PyTree, inputs: PyTree, model_state: PyTree = None, *, key: jax.Array | None = None
     ) -> TrainState:
         variables = _initial_variables(params, model_state)
-        inputs = jax.eval_shape(lambda x: x, inputs)
-        parts = (functions, built_algorithm, network, objective_for(variables, inputs))
+        shapes, inputs = jax.eval_shape(lambda: (variables, inputs))
+        layout = Layout(shapes[0], trainable)
+        _check_floating(jax.eval_shape(layout.trained, shapes[0]))
+        full_objective = objective_for(shapes, inputs)
+        step_warnings.of_model(choices, source, layout, shapes, inputs)
 
         @jax.jit  # One compilation is much faster than one for each small operation.
-        def start(variables: tuple[PyTree, PyTree], key: jax.Array) -> TrainState:
-            return _start_state(*parts, variables, inputs, key, gossip_batch_stats)
+        def start(params: PyTree, model_state: PyTree, key: jax.Array) -> TrainState:
+            parts = (layout.bind(functions, params), built_algorithm, network, full_objective)
+            trained = (layout.trained(params), model_state)
+            state = _start_state(*parts, trained, inputs, key, gossip_batch_stats)
+            return layout.for_user(state, trees.stack(params, graph.agents))
 
-        return start(variables, _typed_key(key, seed))
+        return start(*variables, _typed_key(key, seed))
 
+    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def step(state: TrainState, batch: Batch | PrivateBatch) -> tuple[TrainState, StepMetrics]:
-        stack = _stacked_batch if privacy is None else _stacked_private_batch
-        stacked: Any = stack(batch, graph.agents)
+        stacked = _stacked_batch(batch, graph.agents, objective)
         arguments.check_stacked(state.params, graph.agents)
-        one_agent = jax.tree.map(
+        shapes, inputs = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype),
             ((state.params, state.model_state), stacked.images),
         )
+        layout, full_objective = Layout(shapes[0], trainable), objective_for(shapes, inputs)
         # The number of classes and of devices are known only now, when the step is traced.
         step_of_trainer = make_step(
-            functions,
+            layout.bind(functions, jax.tree.map(lambda x: x[0], state.params)),
             built_algorithm,
-            make_network(arguments.count_shards()),
-            objective_for(*one_agent),
+            assemble_for(devices=arguments.count_shards())[0],
+            full_objective,
             schedule,
             gossip_batch_stats=gossip_batch_stats,
         )
-        state, metrics = step_of_trainer(state, stacked)
-        return state, metrics._replace(lr=None) if learning_rate is None else metrics
+        new_state, metrics = step_of_trainer(layout.for_algorithm(state), stacked)
+        if loss_fn is None and privacy is None:  # A private step must not react to one example.
+            new_state = _fail_on_large_labels(new_state, stacked, full_objective.num_classes)
+        metrics = metrics._replace(lr=None) if learning_rate is None else metrics
+        return layout.for_user(new_state, state.params), metrics
 
     return init, step
 
 
-def _as_checked_model(model: ApplyFn | FunctionalModel) -> FunctionalModel:
-    """Returns the model's two modes, with checked outputs and fast convolutions."""
-    source = model if isinstance(model, FunctionalModel) else _stateless(model)
-
-    def train(*args: PyTree) -> tuple[Outputs, PyTree]:
-        outputs, model_state = source.train(*args)
-        return arguments.checked_outputs(outputs), model_state
-
-    def evaluate(*args: PyTree) -> Outputs:
-        return arguments.checked_outputs(source.evaluate(*args))
-
-    return FunctionalModel(
-        with_fast_convolutions(train), with_fast_convolutions(evaluate), source.per_sample
-    )
+def _check_task(loss_fn: LossFn | None, num_classes: int | None) -> None:
+    if loss_fn is not None:
+        signatures.check_callable("loss_fn", loss_fn, "outputs", "targets")
+    if num_classes is not None:
+        ranges.check_range("num_classes", num_classes, ranges.COUNT)
+        if loss_fn is None:
+            raise ValueError(
+                "num_classes applies only with a loss_fn. Remove it; the cross-entropy has one class "
+                "for each logit."
+            )
 
 
-def _stateless(apply_fn: ApplyFn) -> FunctionalModel:
-    """A model that is the same in training and evaluation."""
-    is_nnx = any(base.__module__.startswith("flax.nnx") for base in type(apply_fn).__mro__)
-    if is_nnx or isinstance(apply_fn, nn.Module) or not callable(apply_fn):
+def _count_classes(outputs: PyTree, objective: Objective) -> int:
+    """Returns the size of the logits' last axis; 0 if a custom loss has no use for classes."""
+    if objective.loss_fn is None:
+        return outputs[1].shape[-1]
+    if not _custom_loss.uses_classes(objective.reported_needs):
+        return 0
+    logits = _custom_loss.logits_in(outputs)
+    if logits is None or logits.shape[-1] < 2:
         raise ValueError(
-            f"model is a {type(apply_fn).__name__}. Pass a function apply_fn(params, inputs), or the "
-            "first result of ccl_jax.from_nnx(module) or ccl_jax.from_linen(module, variables)."
+            "The data-variant and prototype losses need class labels, but the model returns no logits "
+            "from which the classes can be counted. Pass num_classes. For a task without classes, use "
+            "only lambda_m."
         )
+    return logits.shape[-1]
 
-    def train(
-        params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array
-    ) -> tuple[Outputs, PyTree]:
-        return apply_fn(params, inputs), model_state
 
-    def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> Outputs:
-        return apply_fn(params, inputs)
-
-    return FunctionalModel(train, evaluate)
+def _fail_on_large_labels(state: TrainState, batch: needs.Batch, num_classes: int) -> TrainState:
+    """Stops training on labels without a logit. A compiled step cannot raise, so it returns NaN."""
+    is_invalid = (batch.mask & (batch.labels >= num_classes)).any(axis=1)
+    if not isinstance(is_invalid, jax.core.Tracer) and is_invalid.any():
+        _messages.warn(
+            f"The batch has the label {batch.labels[batch.mask].max()}, but the model has only "
+            f"{num_classes} logits. Number the classes from 0, and use -1 for samples to ignore."
+        )
+    invalid = jax.tree.map(lambda x: jnp.full_like(x, jnp.nan), state.params)
+    return state._replace(params=trees.where_agent(is_invalid, invalid, state.params))
 
 
 def _build_algorithm(algorithm: Any, options: Mapping[str, Any]) -> Algorithm:
@@ -321,34 +377,26 @@ def _topology_for(method: Method | None, topology: TopologyLike) -> Topology:
     return dataclasses.replace(graph, stochastic=method.stochastic)
 
 
-def _check_support(
-    method: Method,
-    options: Mapping[str, Any],
-    network: Network,
-    objective: Objective,
-    gossip_batch_stats: bool,
-) -> None:
-    """Raises a ValueError unless a registered algorithm supports the network and the losses."""
-    method.check(network.topology, **options, gossip_steps=network.gossip_steps)
-    capabilities.check_network(method, network, **options)
-    if method.capabilities and method.capabilities.float64:  # Looking up the platform starts JAX.
-        capabilities.check_platform(method, jax.default_backend())
-    if gossip_batch_stats:
-        capabilities.check_mixed_statistics(method)
-    objective.check_method(method, options)
-
-
 def _initial_variables(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
-    """One agent's (params, model_state) as JAX arrays; the parameters must be differentiable."""
+    """One agent's (params, model_state) as JAX arrays."""
+    for path, leaf in jax.tree.leaves_with_path(params):
+        if not hasattr(leaf, "dtype") and not trees.is_number(leaf):
+            raise ValueError(
+                f"params{jax.tree_util.keystr(path)} is a {type(leaf).__name__}, but parameters must "
+                "be arrays. For an Equinox module, use the results of ccl_jax.from_equinox."
+            )
     params, model_state = jax.tree.map(_strongly_typed, (params, model_state))
-    for path, leaf in jax.tree_util.tree_leaves_with_path(params):
+    return params, {} if model_state is None else model_state
+
+
+def _check_floating(params: PyTree) -> None:
+    for path, leaf in jax.tree.leaves_with_path(params):
         if not jnp.issubdtype(leaf.dtype, jnp.floating):
             raise ValueError(
                 f"params{jax.tree_util.keystr(path)} has dtype {leaf.dtype}, but parameters must be "
-                "floating-point. Remove it from params, and let apply_fn close over it. For a Flax "
+                "floating-point. Remove it from params, or freeze it with `trainable`. For a Flax "
                 "module, use the params and model_state from ccl_jax.from_nnx or ccl_jax.from_linen."
             )
-    return params, {} if model_state is None else model_state
 
 
 def _strongly_typed(x: Any) -> jax.Array:
@@ -366,8 +414,16 @@ def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
     return jax.random.wrap_key_data(key)
 
 
-def _stacked_batch(batch: Any, agents: int) -> needs.Batch:
+def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
     """Checks a batch, and converts it to the form that the trainer's step takes."""
+    stack = arguments.stacked_batch if objective.loss_fn is None else arguments.stacked_examples
+    if objective.privacy is not None:
+        if not isinstance(batch, PrivateBatch):
+            raise ValueError(
+                f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson "
+                "sampling and noise keys. Take the batches from ccl_jax.private_batches."
+            )
+        return PrivateBatch(*stack(*batch[:3], agents), jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(
             "batch is a PrivateBatch, but the step adds no noise. Pass the mechanism to "
@@ -377,16 +433,4 @@ def _stacked_batch(batch: Any, agents: int) -> needs.Batch:
         raise ValueError(
             f"batch is a {type(batch).__name__}. Pass a ccl_jax.Batch, or a tuple (inputs, labels)."
         )
-    inputs, labels, mask = Batch(*batch)
-    return needs.Batch(*arguments.stacked_batch(inputs, labels, mask, agents))
-
-
-def _stacked_private_batch(batch: Any, agents: int) -> PrivateBatch:
-    """Like `_stacked_batch`, for a private step."""
-    if not isinstance(batch, PrivateBatch):
-        raise ValueError(
-            f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson sampling "
-            "and noise keys. Take the batches from ccl_jax.private_batches."
-        )
-    inputs, labels, mask = arguments.stacked_batch(*batch[:3], agents)
-    return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
+    return needs.Batch(*stack(*Batch(*batch), agents))

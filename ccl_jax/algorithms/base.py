@@ -28,7 +28,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import signatures, trees
+from ccl_jax import _messages, signatures, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import _phases, contracts, graph_checks
 from ccl_jax.graphs.topology import Stochastic, Topology
@@ -338,6 +338,7 @@ def register(
     return enter
 
 
+@_messages.python_names(_messages.LIBRARY_SPELLINGS)
 def create(name: str, **hyperparameters: Any) -> Algorithm:
     """Builds a registered algorithm.
 

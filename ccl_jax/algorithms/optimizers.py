@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax.algorithms import base, dsgd
+from ccl_jax import trees
+from ccl_jax.algorithms import _optax, base, dsgd
 
 
 @base.register(
@@ -116,13 +117,18 @@ def _from_transformation(
     optimizer: optax.GradientTransformation, gossip_rate: base.GossipRate
 ) -> base.Algorithm:
     """Gossip, then each agent adds its optimizer's update, multiplied by the step's learning rate."""
-    updates = _per_agent(optimizer)
 
-    def direction(grads, state, params):
-        step, state = updates.update(grads, state, params)
-        return jax.tree.map(lambda x: -x, step), state
+    def update(grads, mixed, state, talk, lr):
+        losses = _optax.losses_of(talk) if _optax.needs_loss(optimizer, mixed) else None
+        updates, local = _optax.update_each(optimizer, grads, state.local, mixed, losses)
+        if (
+            losses is not None
+        ):  # The loss of an empty batch is 0, which would count as the best one.
+            idle = (optax.tree.zeros_like(updates), state.local)
+            updates, local = trees.where_agent(talk.batch_sizes > 0, (updates, local), idle)
+        return trees.axpy(lr, updates, mixed), state._replace(local=local)
 
-    return dsgd.local_steps(optax.GradientTransformation(updates.init, direction), gossip_rate)
+    return dsgd.local_steps(base.each_agent(optimizer), gossip_rate)._replace(update=update)
 
 
 def _check_linear(name: str, build: Callable[..., optax.GradientTransformation]) -> None:

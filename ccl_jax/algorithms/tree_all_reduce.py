@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import ranges, trees
-from ccl_jax.algorithms import base, graph_checks, optimizers
+from ccl_jax.algorithms import _optax, base, graph_checks, optimizers
 from ccl_jax.network import Round
 
 PyTree = Any
@@ -68,10 +68,10 @@ def tree_all_reduce(
     Raises:
       ValueError: If the optimizer is unknown or does not accept the options.
     """
-    transform = optimizers._per_agent(_make_optimizer(optimizer, options))
+    transform = _make_optimizer(optimizer, options)
 
     def init(params: PyTree, comm: Round) -> TreeState:
-        return TreeState(transform.init(params))
+        return TreeState(jax.vmap(transform.init)(params))
 
     def communicate(
         params: PyTree, state: TreeState, comm: Round, lr: jax.Array
@@ -81,25 +81,27 @@ def tree_all_reduce(
     def update(
         grads: PyTree, params: PyTree, state: TreeState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, TreeState]:
-        updates, optimizer_state = transform.update(
-            _mean_gradient(grads, comm), state.optimizer, params
+        losses = _optax.losses_of(comm) if _optax.needs_loss(transform, params) else None
+        grads, losses = _mean_over_samples((grads, losses), comm)
+        updates, optimizer_state = _optax.update_each(
+            transform, grads, state.optimizer, params, losses
         )
         return trees.axpy(lr, updates, params), TreeState(optimizer_state)
 
     return base.Algorithm(init, communicate, update)
 
 
-def _mean_gradient(grads: PyTree, comm: Round) -> PyTree:
-    """Gives every agent the gradient of the mean loss over all samples of the step."""
-    dtype = trees.sum_type(grads)
+def _mean_over_samples(means: PyTree, comm: Round) -> PyTree:
+    """Turns each agent's means over its own batch into the means over all samples of the step."""
+    dtype = trees.sum_type(means)
     sizes = comm.batch_sizes.astype(dtype)
-    weighted = jax.tree.map(lambda g: trees.per_agent(sizes, g) * g.astype(dtype), grads)
+    weighted = jax.tree.map(lambda x: trees.per_agent(sizes, x) * x.astype(dtype), means)
     sums, total_size = comm.tree_sum("gradients", (weighted, sizes))
 
     def divide(total: jax.Array, like: jax.Array) -> jax.Array:
         return (total / trees.per_agent(jnp.maximum(total_size, 1), total)).astype(like.dtype)
 
-    return jax.tree.map(divide, sums, grads)
+    return jax.tree.map(divide, sums, means)
 
 
 def _make_optimizer(

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax import signatures
+from ccl_jax import _messages, signatures
 from ccl_jax.data import fetch, images
 from ccl_jax.data._downsampling import downsample
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
@@ -159,6 +159,7 @@ def look_up_source(name: str) -> Source:
     return look_up_own("dataset", "hub" if name.startswith("hub:") else name, REGISTRY)
 
 
+@_messages.python_names()
 def load(
     name: str,
     data_dir: str | pathlib.Path | None = None,

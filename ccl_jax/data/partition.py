@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ccl_jax import _messages
 from ccl_jax.names import look_up
 from ccl_jax.randomness import Stream, check_seed, generator
 
@@ -314,6 +315,7 @@ def by_domain(
     return _partition(f"{part.name} by domain", indices)
 
 
+@_messages.python_names()
 def make(
     name: str,
     labels: np.ndarray,

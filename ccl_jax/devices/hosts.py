@@ -27,6 +27,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxlib import _jax
 
+from ccl_jax import _messages
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.devices import environment, gpus
 
@@ -157,7 +158,7 @@ def tell(text: str) -> None:
 def note(text: str) -> None:
     """Prints a line on stderr, in the first process."""
     if is_first():
-        print(text, file=sys.stderr)
+        print(_messages.for_reader(text), file=sys.stderr)
 
 
 def gather(value: np.ndarray) -> np.ndarray:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
+from ccl_jax import _messages
 from ccl_jax.graphs import over_time, static, topology, weighted_over_time
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.graphs.weights import WEIGHTS
@@ -234,6 +235,7 @@ def catalogue() -> dict[str, str]:
     return {entry.usage: entry.summary for entry in GRAPHS.values()}
 
 
+@_messages.python_names()
 def make(
     name: str,
     agents: int,

@@ -73,7 +73,7 @@ def data_variant_loss(
     Args:
       features: `[batch, F]` own features; the gradient flows through these only. They also count
         in the class means, detached.
-      labels: `[batch]` int.
+      labels: `[batch]` int. Samples with a negative label are ignored.
       sums: `[C, F]` class sums that the neighbours sent back.
       counts: `[C]` class counts that they sent back.
       sample_mask: `[batch]` bool.
@@ -89,7 +89,7 @@ def data_variant_loss(
     # Every label in the batch is counted at least once, by the own sample; other classes stay 0.
     means = (own_sums + sums) / jnp.maximum(own_counts + counts, 1.0)[:, None]
     target = jax.lax.stop_gradient(means)[labels]
-    return masked_mean(distance(features, target), sample_mask)
+    return masked_mean(distance(features, target), sample_mask & (labels >= 0))
 
 
 @base.register(

@@ -44,4 +44,6 @@ def prototype_loss(own: Own, received: Mapping[str, Any], distance: Distance) ->
     chex.assert_rank([own.features, own.labels], [2, 1])
     means, known = jax.lax.stop_gradient(mean_prototypes(received["neighbor_prototypes"]))
     distances = distance(own.features, means[own.labels])
-    return base.masked_mean(jnp.where(known[own.labels], distances, 0.0), own.mask)
+    return base.masked_mean(
+        jnp.where(known[own.labels], distances, 0.0), own.mask & (own.labels >= 0)
+    )

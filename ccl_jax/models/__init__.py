@@ -23,11 +23,11 @@ import jax.numpy as jnp
 from flax import errors
 from flax import linen as nn
 
-from ccl_jax import _plain_layers, trees
+from ccl_jax import _messages, _plain_layers, trees
 from ccl_jax._plain_layers import plain_layers
 from ccl_jax.kernels import with_own_convolutions
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
-from ccl_jax.models import _nnx, hub
+from ccl_jax.models import _modes, _nnx, hub
 from ccl_jax.models.convert import from_torch, to_torch
 from ccl_jax.models.finetuning import FineTuned, Model
 from ccl_jax.models.lenet import LeNet5
@@ -110,6 +110,7 @@ def register(name: str) -> Callable[..., Any]:
     return enter
 
 
+@_messages.python_names()
 def make(
     name: str, num_classes: int, *, norm: str | None = None, dtype: jnp.dtype = jnp.float32
 ) -> nn.Module:
@@ -368,7 +369,18 @@ def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, 
 
 
 def _train(model: Model, train: bool) -> dict[str, bool]:
-    """The `train` argument, for modules that take one."""
+    """The argument that selects the mode, such as `train`, for modules that take one."""
     call = type(model).__call__ if callable(model) else type(model).apply  # Adapters have no call.
-    takes_train = "train" in inspect.signature(call).parameters
-    return {"train": train} if takes_train else {}
+    return _modes.mode_arguments(call, train)
+
+
+def _mode_attribute_problems(model: Model) -> Iterator[str]:
+    """Yields a warning if the mode of a Linen module is an attribute, and therefore never changes."""
+    if not isinstance(model, nn.Module) or _train(model, True):
+        return
+    for name in _modes.IN_TRAINING:
+        if isinstance(value := vars(model).get(name), bool):
+            yield (
+                f"{_name(model)} has the attribute {name}={value}, so it is in the same mode in "
+                f"training and in evaluation. Make {name} an argument of its __call__."
+            )

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ccl_jax.models._modes import mode_arguments
+
 PyTree = Any
 
 # The collection of all variables that are neither parameters nor random streams.
@@ -86,9 +88,7 @@ class NnxModel:
             jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), structure.rng_counts),
             _filled(structure.state, variables.get(STATE, {})),
         )
-        accepted = inspect.signature(type(module).__call__).parameters
-        options = {"train": train, "rngs": nnx.Rngs(call_key)}
-        outputs = module(inputs, **{name: options[name] for name in options if name in accepted})
+        outputs = call(module, inputs, train, call_key)
         if mutable is False:
             return outputs
         return outputs, {name: tree for name, tree in _variables(module).items() if name == STATE}
@@ -136,3 +136,13 @@ def _new_keys(like: PyTree, key: jax.Array) -> PyTree:
     shapes = [leaf.shape for leaf in jax.tree.leaves(like)]
     keys = [jax.random.split(jax.random.fold_in(key, k), shape) for k, shape in enumerate(shapes)]
     return jax.tree.unflatten(jax.tree.structure(like), keys)
+
+
+def call(module: Any, inputs: PyTree, train: bool, key: jax.Array) -> PyTree:
+    """Calls an NNX module with its mode and with random streams, if it has arguments for them."""
+    from flax import nnx
+
+    options: dict[str, Any] = {**mode_arguments(type(module).__call__, train)}
+    if "rngs" in inspect.signature(type(module).__call__).parameters:
+        options["rngs"] = nnx.Rngs(key)
+    return module(inputs, **options)

@@ -149,7 +149,7 @@ def _on_concatenated_batches(fn: CrossFn, values: PyTree, batches: PyTree) -> Py
         return x.reshape(x.shape[0], count * batch_size, *x.shape[3:])
 
     def split(x: jax.Array) -> jax.Array:
-        return x.reshape(x.shape[0], count, batch_size, *x.shape[2:])
+        return x.reshape(x.shape[0], count, x.shape[1] // count, *x.shape[2:])
 
     results = lowering.over_agents(fn)(values, jax.tree.map(concatenate, batches))
     return jax.tree.map(split, results)

@@ -69,6 +69,8 @@ class Round:
       exact: A scalar bool, whether `mix` is the mean over all agents; None if it never is.
       batch_sizes: `[agents]` int32, the number of samples in each agent's batch. The sizes are 1
         outside a training step, and in a private step, which must not reveal them.
+      losses: `[agents]`, each agent's loss without feature losses, for use in the update. It is None
+        before the gradient, outside a training step, and in a private step.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -115,6 +117,7 @@ class Round:
         self._counter = RoundCounter(int(has_edges), network.gossip_steps, agents)
         self._measuring = False
         self.batch_sizes = jnp.ones_like(self.ids)
+        self.losses: jax.Array | None = None
 
     @property
     def agents(self) -> int:

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, Self
 
 import jax
 
-from ccl_jax import randomness, ranges
+from ccl_jax import _messages, randomness, ranges
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import device_blocks
 from ccl_jax.network.channels import Channel, Compressed, Exact, Feedback, Lagging, Noisy
@@ -65,6 +65,7 @@ class Setup(TalkSettings):
         without compression, or exact averages with compression or faults.
     """
 
+    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def __init__(
         self,
         topology: Topology,

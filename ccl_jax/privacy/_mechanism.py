@@ -6,7 +6,7 @@ import math
 import numbers
 from typing import Any
 
-from ccl_jax import ranges
+from ccl_jax import _messages, ranges
 from ccl_jax.privacy import _accounting
 from ccl_jax.privacy._settings import DELTA, EPSILON
 
@@ -125,6 +125,7 @@ def epoch_length(sampling_rate: float) -> int:
     return math.ceil(round(1 / sampling_rate, 6))
 
 
+@_messages.python_names()
 def calibrate(
     epsilon: float,
     *,

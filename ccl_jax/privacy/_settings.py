@@ -46,7 +46,8 @@ class PrivacySettings:
     )
 
 
-@dataclasses.dataclass(frozen=True)  # Makes the members read-only, like those of a `Config`.
+# The decorator makes the members read-only, like those of a `Config`.
+@dataclasses.dataclass(frozen=True, match_args=False)
 class RunSettings(Protocol):
     """The settings of a run on which its privacy depends. `Config` has all of them."""
 

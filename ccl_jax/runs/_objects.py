@@ -15,7 +15,7 @@ from flax import linen as nn
 
 from ccl_jax import algorithms, graphs, models
 from ccl_jax._library.train_step import _topology_for
-from ccl_jax.algorithms import optimizers, tree_all_reduce
+from ccl_jax.algorithms import _optax, optimizers, tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import _nnx
 from ccl_jax.runs.config import Config
@@ -85,6 +85,7 @@ def collect(
                 "schedule cannot be combined with an Optax optimizer. Pass it to the optimizer, for "
                 "example optax.adam(schedule)."
             )
+        optimizer = _optax.unwrap(optimizer)
         config = _with_optimizer(config, optimizer)
         objects["optimizer"] = optimizer
     if schedule is not None and "schedule" not in names:
@@ -142,7 +143,7 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
             f"optimizer is a {type(optimizer).__name__}. Pass an Optax optimizer such as "
             "optax.adam(1e-3), or name an algorithm with Config(algorithm=...)."
         )
-    _check_needs_only_gradients(optimizer)
+    _check_arguments(optimizer)
     if "optimizer" in placeholders(config):
         return config
     if config.algorithm not in (Config.algorithm, *_WITH_OPTIMIZER):
@@ -158,18 +159,13 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
     )
 
 
-def _check_needs_only_gradients(optimizer: optax.GradientTransformation) -> None:
-    """Raises ValueError for an optimizer that needs the loss, as line searches do."""
-    params = {"kernel": jax.ShapeDtypeStruct((2, 2), jnp.float32)}
+def _check_arguments(optimizer: optax.GradientTransformation) -> None:
+    """Raises ValueError for an optimizer that needs more than the gradient and the loss."""
     try:
-        with jax.numpy_dtype_promotion("standard"):
-            jax.eval_shape(lambda x: optimizer.update(x, optimizer.init(x), x), params)
+        _optax.needs_loss(optimizer, {"kernel": jax.ShapeDtypeStruct((1, 2, 2), jnp.float32)})
     except Exception as error:  # An optimizer with masks may fail on these made-up parameters.
-        if isinstance(error, TypeError) and "required keyword-only argument" in str(error):
-            raise ValueError(
-                f"The optimizer needs more than gradients ({error}). Use a first-order optimizer, "
-                "such as optax.adam."
-            ) from error
+        if isinstance(error.__cause__, TypeError):
+            raise
 
 
 def _as_schedule(schedule: Any) -> optax.Schedule:

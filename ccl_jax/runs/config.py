@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import privacy, ranges, settings
+from ccl_jax import _messages, privacy, ranges, settings
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
@@ -251,6 +251,7 @@ _init = Config.__init__
 
 
 @functools.wraps(_init)
+@_messages.python_names()
 def _checked_init(self: Config, *values: Any, **given: Any) -> None:
     """Answers a setting that there is not with the one that was likely meant."""
     if len(values) > _STABLE_POSITIONS:

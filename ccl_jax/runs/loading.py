@@ -20,7 +20,7 @@ import numpy as np
 from flax import linen as nn
 from tqdm import tqdm
 
-from ccl_jax import algorithms, launcher, models
+from ccl_jax import _messages, algorithms, launcher, models
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import environment
@@ -229,6 +229,7 @@ class LoadedRun:
         return f"LoadedRun({str(self.directory)!r}: {trained}, step {self.step})"
 
 
+@_messages.python_names()
 def load_run(
     directory: str | os.PathLike, checkpoint: str | int = "last", *, model: Any = None
 ) -> LoadedRun:

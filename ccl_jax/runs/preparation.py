@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import optax
 
-from ccl_jax import algorithms, graphs, models, settings, training
+from ccl_jax import _messages, algorithms, graphs, models, settings, training
 from ccl_jax.algorithms import capabilities
 from ccl_jax.data import augment, datasets
 from ccl_jax.data._class_weights import class_weights
@@ -19,7 +19,7 @@ from ccl_jax.devices import environment, hosts, memory, parallel
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning
 from ccl_jax.names import look_up_own
-from ccl_jax.network import Network, compression
+from ccl_jax.network import Network
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.privacy import Mechanism
 from ccl_jax.runs import _arrays, _objects, _unsaved, formats, provenance, run_data, trackers
@@ -29,6 +29,7 @@ from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.training import _private, schedules
+from ccl_jax.training._assembly import assemble
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.objective import LossSettings
 
@@ -145,6 +146,7 @@ class Run:
         return self.data.dataset
 
 
+@_messages.python_names()
 def build(
     config: Config,
     dataset: datasets.Dataset | datasets.StreamedDataset | None = None,
@@ -432,23 +434,7 @@ def _make_parts(
 
     There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
     """
-    method, hyperparameters = algorithms.get(config.algorithm), config.hyperparameters(steps)
     topology = objects.topology or make_topology(config)
-    method.check(topology, **hyperparameters, gossip_steps=config.gossip_steps)
-    network = Network(
-        topology,
-        **settings.values(config, TalkSettings),
-        devices=blocks,
-        coins=config.seed if method.capabilities and method.capabilities.by_chance else None,
-        compressor=compression.make(config.compression),
-        faults=config.faults(),
-        noise_seed=config.seed,
-        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
-        sites=sites,
-    )
-    capabilities.check_network(method, network, **hyperparameters)
-    if config.gossip_batch_stats:
-        capabilities.check_mixed_statistics(method)
     objective = training.Objective(
         num_classes,
         **settings.values(config, LossSettings),
@@ -456,8 +442,21 @@ def _make_parts(
         loss_options=config.loss_options(),
         measure=config.measure_heterogeneity,
         lambda_warmup_steps=steps * config.lambda_warmup_epochs,
-    ).on(network)
-    objective.check_method(method, hyperparameters)
+    )
+    network, objective = assemble(
+        algorithms.get(config.algorithm),
+        config.hyperparameters(steps),
+        topology,
+        objective,
+        compression=config.compression,
+        faults=config.faults(),
+        seed=config.seed,
+        gossip_batch_stats=config.gossip_batch_stats,
+        devices=blocks,
+        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
+        sites=sites,
+        **settings.values(config, TalkSettings),
+    )
     schedule = objects.schedule or schedules.make(
         config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
     )

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ccl_jax import _messages
 from ccl_jax.devices import hosts
 from ccl_jax.runs.checkpoints import Stopped
 
@@ -91,7 +92,8 @@ def may_leave() -> Iterator[None]:
     global _may_leave
     before, _may_leave = _may_leave, True
     try:
-        yield
+        with _messages.in_command():
+            yield
     finally:
         _may_leave = before
 

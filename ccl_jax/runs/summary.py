@@ -116,6 +116,7 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
         best_checkpoint=best_checkpoint,
         objective=dataclasses.asdict(run.objective),
     )
+    del summary["loss_fn"]  # Only the library sets it.
     del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
     if run.privacy is not None:
         summary["privacy"] = run.privacy.summary()

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ccl_jax import plots
+from ccl_jax import _messages, plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.runs import (
@@ -64,6 +64,7 @@ class Ended(NamedTuple):
         return RunDirectory(str(self.config.workdir))
 
 
+@_messages.python_names()
 def train_seeds(config: Config, seeds: Sequence[int]) -> dict[int, Result]:
     """Trains one run for each seed, in the subdirectories `seed-N` of the work directory.
 

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import privacy, training
+from ccl_jax import _messages, models, privacy, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
@@ -60,6 +60,7 @@ Result = dict[str, Any] | Diverged
 
 
 @accepts_old_form("prepared_run", config=Config)
+@_messages.python_names()
 def train(
     config: Config,
     data: Any = None,
@@ -150,6 +151,7 @@ def train(
     return result
 
 
+@_messages.python_names()
 def execute(run: Run) -> dict[str, Any]:
     """Trains a prepared run and writes its run directory.
 
@@ -320,7 +322,10 @@ def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainRe
 def notes(run: Run) -> list[str]:
     """What a user should know of a run before it trains, one line each."""
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
-    return [*run.data.notes, *of_graph, *known_problems.of(run.config), *privacy.notes(run.privacy)]
+    model = run.model.model if isinstance(run.model, _arrays.VectorModel) else run.model
+    of_model = models._mode_attribute_problems(model)
+    problems = [*of_graph, *known_problems.of(run.config), *of_model]
+    return [*run.data.notes, *problems, *privacy.notes(run.privacy)]
 
 
 def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], int]) -> Trained:

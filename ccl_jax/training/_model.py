@@ -11,7 +11,7 @@ from ccl_jax import models
 from ccl_jax.models.finetuning import Model
 
 PyTree = Any
-Outputs = tuple[jax.Array, jax.Array]
+Outputs = Any  # (features, logits), unless the objective has a `loss_fn`.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -19,7 +19,8 @@ class FunctionalModel:
     """A model with a training mode, as two pure functions of one agent.
 
     Use it instead of a plain `apply_fn` if the model has dropout or state such as batch statistics.
-    `from_nnx` and `from_linen` build one from a Flax module.
+    `from_nnx`, `from_linen` and `from_equinox` build one from a module. With a `loss_fn`, the outputs
+    can be any pytree instead of `(features, logits)`.
 
     Attributes:
       train: `train(params, model_state, inputs, key) -> ((features, logits), model_state)`, the
@@ -28,6 +29,8 @@ class FunctionalModel:
         evaluation mode. Cross-features are computed with it.
       per_sample: Whether the outputs for a sample are independent of the rest of the batch, except
         through `model_state`. If so, batches may be concatenated or split, which is faster.
+      trainable: The default for the argument `trainable` of `make_train_step`.
+      module: The Linen module that the functions apply, if any. It is used only for warnings.
 
     Example:
       >>> def evaluate(params, model_state, inputs):
@@ -43,6 +46,8 @@ class FunctionalModel:
     train: Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[Outputs, PyTree]]
     evaluate: Callable[[PyTree, PyTree, PyTree], Outputs]
     per_sample: bool = False
+    trainable: Any = dataclasses.field(default=None, compare=False)
+    module: Any = dataclasses.field(default=None, compare=False)
 
     def forward(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> Outputs:
         """Calls `evaluate` with the pair (params, model_state)."""

@@ -11,6 +11,7 @@ from ccl_jax import losses
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.losses import Batch, needs
 from ccl_jax.privacy import PrivateBatch, _clipping, _settings
+from ccl_jax.training import _custom_loss
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.gradient import Seen, make_loss_fn
 from ccl_jax.training.objective import Objective
@@ -56,16 +57,17 @@ def make_gradient_fn(model: FunctionalModel, objective: Objective) -> Callable[.
     ) -> tuple[PyTree, Seen]:
         def example_loss(params: PyTree, example: PyTree) -> tuple[jax.Array, PyTree]:
             inputs, label, targets, dropout_key = example
-            one = Batch(_as_batch(inputs), label[None], jnp.ones(1, bool))
+            one = Batch(_as_batch(inputs), _as_batch(label), jnp.ones(1, bool))
             needed = {name: _for_example(received[name], targets[name]) for name in received}
             loss, aux = loss_fn(params, model_state, one, needed, warmup_factor, dropout_key)
             _check_unchanged(model_state, aux.model_state)
-            return loss, (aux.cross_entropy, aux.losses, aux.correct)
+            return loss, (aux.cross_entropy, aux.losses, aux.correct, aux.metrics)
 
-        targets = {name: _by_example(value) for name, value in received.items()}
-        examples = (batch.inputs, batch.labels, targets, jax.random.split(key, len(batch.labels)))
-        bounds = mechanism.clip * _relative_weights(objective, batch.labels)
-        grads, (cross_entropies, parts, correct) = _clipping.noisy_mean(
+        size = len(batch.mask)
+        targets = {name: _by_example(value, size) for name, value in received.items()}
+        examples = (batch.inputs, batch.labels, targets, jax.random.split(key, size))
+        bounds = mechanism.clip * _relative_weights(objective, batch)
+        grads, (cross_entropies, parts, correct, metrics) = _clipping.noisy_mean(
             jax.grad(example_loss, has_aux=True),
             mechanism,
             params,
@@ -79,6 +81,7 @@ def make_gradient_fn(model: FunctionalModel, objective: Objective) -> Callable[.
             jnp.where(batch.mask, correct, 0).sum(dtype=jnp.int32),
             model_state,
             {},
+            _custom_loss.mean_over_examples(metrics, batch.mask),
         )
 
     return gradient_fn
@@ -88,29 +91,33 @@ def _as_batch(example: PyTree) -> PyTree:
     return jax.tree.map(lambda x: x[None], example)
 
 
-def _by_example(received: Any) -> jax.Array:
-    """Returns the array of a feature loss's input, with the batch as its first axis."""
+def _by_example(received: Any, size: int) -> jax.Array:
+    """Returns the array of a feature loss's input, with the `size` examples as its first axis.
+
+    An example has several rows of features if there is one for each token.
+    """
     if isinstance(received, needs.NeighborFeatures | needs.NeighborLogits):
-        return received[0].swapaxes(0, 1)
-    return received
+        degree, _, width = received[0].shape
+        return received[0].reshape(degree, size, -1, width).swapaxes(0, 1)
+    return received.reshape(size, -1, received.shape[-1])
 
 
-def _for_example(received: Any, row: jax.Array) -> Any:
-    """Returns a feature loss's input for a batch of one example, from a row of `_by_example`."""
+def _for_example(received: Any, rows: jax.Array) -> Any:
+    """Returns a feature loss's input for a batch of one example, from an entry of `_by_example`."""
     if isinstance(received, needs.NeighborFeatures | needs.NeighborLogits):
-        return type(received)(row[:, None], received.mask)
-    return row[None]
+        return type(received)(rows, received.mask)
+    return rows
 
 
-def _relative_weights(objective: Objective, labels: jax.Array) -> jax.Array:
+def _relative_weights(objective: Objective, batch: PrivateBatch) -> jax.Array:
     """Returns each example's class weight, divided by the largest one.
 
     The clipping norms are scaled by these, because clipping to one norm would undo the weights.
     """
     if not objective.class_weights:
-        return jnp.ones(labels.shape, jnp.float32)
+        return jnp.ones(batch.mask.shape, jnp.float32)
     weights = jnp.asarray(objective.class_weights, jnp.float32)
-    return (weights / weights.max())[labels]
+    return (weights / weights.max())[batch.labels]
 
 
 def _check_unchanged(before: PyTree, after: PyTree) -> None:

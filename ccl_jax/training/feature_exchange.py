@@ -4,10 +4,13 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax.losses import Batch, collect, needs
 from ccl_jax.network import Message, Round
+from ccl_jax.training import _custom_loss
+from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
 
 PyTree = Any
@@ -68,6 +71,36 @@ class KnownModels:
         return talk.send(
             "batch statistics", self._model_state, compress=False, noise=False, after_mix=False
         )
+
+
+def forward_for_losses(model: FunctionalModel, objective: Objective) -> Callable[..., Any]:
+    """Returns `forward(variables, inputs) -> (features [rows, F], logits [rows, classes])`."""
+    if objective.loss_fn is None:
+        return model.forward
+
+    def forward(variables: tuple[PyTree, PyTree], inputs: PyTree) -> tuple[jax.Array, jax.Array]:
+        outputs = model.forward(variables, inputs)
+        return _custom_loss.features_and_logits(outputs, objective.reported_needs)
+
+    return forward
+
+
+def batch_for_losses(
+    model: FunctionalModel, objective: Objective, variables: tuple[PyTree, PyTree], batch: Batch
+) -> Batch:
+    """Returns the agents' batches with one label and one mask entry for each row of features."""
+    if objective.loss_fn is None:
+        return batch
+    if not objective.reported:
+        return Batch(batch.images, jnp.zeros(batch.mask.shape, jnp.int32), batch.mask)
+
+    def of_agent(variables: tuple[PyTree, PyTree], batch: Batch) -> tuple[jax.Array, jax.Array]:
+        outputs = jax.eval_shape(model.forward, variables, batch.images)
+        placeholders = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), outputs)
+        needs = objective.reported_needs
+        return _custom_loss.labels_and_mask(placeholders, batch.labels, batch.mask, needs)
+
+    return Batch(batch.images, *jax.vmap(of_agent)(variables, batch))
 
 
 def exchange_for_losses(

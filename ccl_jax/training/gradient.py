@@ -12,6 +12,7 @@ from ccl_jax import losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
+from ccl_jax.training import _custom_loss
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import Objective
 
@@ -36,6 +37,7 @@ class Seen(NamedTuple):
       correct: int32, how many samples were classified rightly.
       model_state: New model collections.
       kept: What feature losses keep for the next exchange.
+      metrics: The metrics of the objective's `loss_fn`, averaged over the batch.
     """
 
     cross_entropy: jax.Array
@@ -43,6 +45,7 @@ class Seen(NamedTuple):
     correct: jax.Array
     model_state: PyTree
     kept: dict[str, PyTree]
+    metrics: PyTree = None
 
 
 def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
@@ -56,10 +59,9 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
     distance = losses.DISTANCES[objective.distance]
 
     def loss_fn(params, model_state, batch, received, rise=1.0, key=None):
-        (features, logits), model_state = train(params, model_state, batch.images, key)
-        per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(logits, batch.labels)
-        cross_entropy = losses.masked_mean(per_sample, batch.mask)
-        own = losses.Own(features, logits, batch.labels, batch.mask)
+        outputs, model_state = train(params, model_state, batch.images, key)
+        task = _classification if objective.loss_fn is None else _custom_task
+        total, own, aux = task(objective, outputs, batch)
         parts, memories = {}, {}
         for name in objective.reported:
             entry = losses.get(name)
@@ -70,18 +72,40 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
             parts[name], memory = entry.value_and_memory(own, needed, distance, **options)
             if entry.memory is not None:
                 memories[name] = memory
-        total = _classification_loss(objective, own, per_sample)
         # A loss of weight 0 stays out of the sum: 0 * inf would be NaN.
         for name, weight in objective.weights.items():
-            total += rise * weight * parts[name]
-        hit = (logits.argmax(axis=-1).astype(batch.labels.dtype) == batch.labels) & batch.mask
+            total += jnp.asarray(rise * weight, total.dtype) * parts[name].astype(total.dtype)
         kept = needs.keep(objective.needs, own, objective.num_classes)
         if memories:
             kept["memory"] = memories
-        correct = hit.sum(dtype=jnp.int32)
-        return total, Seen(cross_entropy, parts, correct, model_state, kept)
+        return total, aux._replace(losses=parts, model_state=model_state, kept=kept)
 
     return loss_fn
+
+
+def _classification(
+    objective: Objective, outputs: tuple[jax.Array, jax.Array], batch: needs.Batch
+) -> tuple[jax.Array, losses.Own, Seen]:
+    """Returns the built-in loss, the input of the feature losses, and the loss's own metrics."""
+    own = losses.Own(*outputs, batch.labels, batch.mask)
+    per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(own.logits, own.labels)
+    hit = (own.logits.argmax(axis=-1).astype(own.labels.dtype) == own.labels) & own.mask
+    aux = Seen(losses.masked_mean(per_sample, own.mask), {}, hit.sum(dtype=jnp.int32), None, {})
+    return _classification_loss(objective, own, per_sample), own, aux
+
+
+def _custom_task(
+    objective: Objective, outputs: PyTree, batch: needs.Batch
+) -> tuple[jax.Array, losses.Own | None, Seen]:
+    """Like `_classification`, for a `loss_fn`. Without feature losses, the model needs no features."""
+    assert objective.loss_fn is not None
+    loss, metrics = _custom_loss.mean_loss(objective.loss_fn, outputs, batch)
+    own = (
+        _custom_loss.as_rows(outputs, batch, objective.reported_needs)
+        if objective.reported
+        else None
+    )
+    return loss, own, Seen(loss, {}, jnp.int32(0), None, {}, metrics)
 
 
 def _classification_loss(
@@ -125,15 +149,17 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
             grads, seen = gradient_fn(params, model_state, part, received, rise, key)
             share = part.mask.sum() / jnp.maximum(batch.mask.sum(), 1)
             means = trees.axpy(share, (grads, seen.cross_entropy), total[0])
-            return (means, total[1] + seen.correct), None
+            metrics = jax.tree.map(lambda x: share.astype(x.dtype) * x, seen.metrics)
+            return (means, total[1] + seen.correct), metrics
 
         none = jax.tree.map(jnp.zeros_like, (params, jnp.zeros((), trees.sum_type(params))))
         parts = _split(batch, count)
         keys = None if key is None else jax.random.split(key, count)
-        ((grads, cross_entropy), correct), _ = jax.lax.scan(
+        ((grads, cross_entropy), correct), shares = jax.lax.scan(
             add, (none, jnp.int32(0)), (parts, keys)
         )
-        return grads, Seen(cross_entropy, {}, correct, model_state, {})
+        metrics = jax.tree.map(lambda x: x.sum(axis=0), shares)
+        return grads, Seen(cross_entropy, {}, correct, model_state, {}, metrics)
 
     return accumulated
 

@@ -1,7 +1,7 @@
 """What an agent minimises: the cross-entropy, and feature losses beside it."""
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import jax
@@ -68,6 +68,7 @@ class Objective(LossSettings, _Classes):
       class_weights: The weight of each class in the cross-entropy; () weights all classes equally.
         The reported cross-entropy is always unweighted.
       privacy: The mechanism that makes the gradient differentially private; None for the exact one.
+      loss_fn: The loss that replaces the cross-entropy; see `ccl_jax.make_train_step`.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -80,6 +81,7 @@ class Objective(LossSettings, _Classes):
     local_steps: int = 1
     class_weights: tuple[float, ...] = dataclasses.field(default=(), kw_only=True)
     privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
+    loss_fn: Callable[[Any, Any], Any] | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
@@ -89,6 +91,11 @@ class Objective(LossSettings, _Classes):
             raise ValueError(
                 f"class_weights has {len(self.class_weights)} entries. Pass one weight for each of the "
                 f"{self.num_classes} classes."
+            )
+        if self.loss_fn is not None and (self.class_weights or self.label_smoothing):
+            raise ValueError(
+                "class_weights and label_smoothing apply to the built-in cross-entropy, which loss_fn "
+                "replaces. Apply them inside loss_fn."
             )
         names = [name for name, _ in self.feature_losses]
         for name, weight in self.feature_losses:
@@ -149,6 +156,11 @@ class Objective(LossSettings, _Classes):
     def reported(self) -> tuple[str, ...]:
         """Names of the losses in the metrics."""
         return tuple(dict.fromkeys((*self.weights, *(LAMBDAS if self.measure else ()))))
+
+    @property
+    def reported_needs(self) -> frozenset[str]:
+        """The needs of all losses in the metrics."""
+        return self._needs(self.reported)
 
     @property
     def measured_needs(self) -> frozenset[str]:

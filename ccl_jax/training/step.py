@@ -21,7 +21,12 @@ from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
 from ccl_jax.training import _private, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
-from ccl_jax.training.feature_exchange import KnownModels, exchange_for_losses
+from ccl_jax.training.feature_exchange import (
+    KnownModels,
+    batch_for_losses,
+    exchange_for_losses,
+    forward_for_losses,
+)
 from ccl_jax.training.gradient import Seen, make_gradient_fn
 from ccl_jax.training.objective import Objective
 
@@ -65,11 +70,12 @@ class StepMetrics(NamedTuple):
     """The metrics of one training step. Every leaf has a leading agents axis.
 
     Attributes:
-      cross_entropy: `[agents]`, the mean over the batch, before the update.
+      cross_entropy: `[agents]`, the mean over the batch, before the update; 0 for an empty batch. With a
+        `loss_fn`, it holds that loss. The properties `loss` and `mean_loss` handle empty batches.
       losses: The feature losses that were computed, by name and without their weights, each
         `[agents]`. CCL's are "model_variant" and "data_variant".
       samples: `[agents]` int32, the number of samples in the batch, without padding.
-      correct: `[agents]` int32, the number of correctly classified samples.
+      correct: `[agents]` int32, the number of correctly classified samples; 0 with a `loss_fn`.
       online: `[agents]` bool, False for an agent that was offline.
       taken: `[agents]` bool, False if the trainer skipped the step because it was not finite.
       gradient_norm: `[agents]`, the l2 norm of the gradient, before clipping.
@@ -77,6 +83,7 @@ class StepMetrics(NamedTuple):
       traffic: The `Traffic` of the step.
       exchanged: `[agents]` bool, False in a local step without communication; None if there are no
         such steps.
+      aux: The metrics that `loss_fn` returns, averaged over each agent's batch; None without any.
 
     Example:
       >>> def apply_fn(w, x):
@@ -98,6 +105,18 @@ class StepMetrics(NamedTuple):
     lr: jax.Array | None
     traffic: Traffic
     exchanged: jax.Array | None = None
+    aux: PyTree = None
+
+    @property
+    def loss(self) -> jax.Array:
+        """`[agents]`, each agent's loss without feature losses; NaN if its batch was empty."""
+        return jnp.where(self.samples > 0, self.cross_entropy, jnp.nan)
+
+    @property
+    def mean_loss(self) -> jax.Array:
+        """A scalar, the mean loss over the samples of all agents, without feature losses."""
+        weights = self.samples.astype(self.cross_entropy.dtype)
+        return (weights * self.cross_entropy).sum(axis=-1) / weights.sum(axis=-1)
 
 
 Step = Callable[[TrainState, Batch], tuple[TrainState, StepMetrics]]
@@ -158,13 +177,14 @@ def _start_state(
     algorithm_state = algorithm.init(params, Round(network, 0))
     contracts.check_start(algorithm_state, agents)
 
-    features, logits = jax.eval_shape(model.forward, variables, inputs)
-    labels = jax.ShapeDtypeStruct(logits.shape[:1], jnp.int32)
-    mask = jax.ShapeDtypeStruct(logits.shape[:1], bool)
-    stored_models = (params, model_state) if network.local_steps > 1 else None
-    kept = needs.start(objective.needs, agents, objective.num_classes, features, stored_models)
-    if memories := objective.memories(losses.Own(features, logits, labels, mask)):
-        kept["memory"] = trees.stack(memories, agents)
+    kept = {}
+    if objective.weights:
+        features, logits = jax.eval_shape(forward_for_losses(model, objective), variables, inputs)
+        own = losses.Own(features, logits, *_shapes_of_labels_and_mask(features))
+        stored_models = (params, model_state) if network.local_steps > 1 else None
+        kept = needs.start(objective.needs, agents, objective.num_classes, features, stored_models)
+        if memories := objective.memories(own):
+            kept["memory"] = trees.stack(memories, agents)
     state = TrainState(jnp.int32(0), params, model_state, algorithm_state, kept, Memory(), key)
 
     memory = Memory()
@@ -172,14 +192,20 @@ def _start_state(
         # Tracing one step, without running it, gives the shapes of the channels' memory.
         schedule = optax.constant_schedule(0.0)
         plain = dataclasses.replace(objective, privacy=None)  # It sends the same messages.
+        if plain.loss_fn is not None:  # The targets that it takes are not known yet.
+            plain = dataclasses.replace(plain, loss_fn=lambda _, labels: jnp.zeros(labels.shape))
         step = make_step(
             model, algorithm, network, plain, schedule, gossip_batch_stats=gossip_batch_stats
         )
-        batch = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), Batch(inputs, labels, mask)
-        )
+        one_batch = Batch(inputs, *_shapes_of_labels_and_mask(inputs))
+        batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), one_batch)
         memory = jax.eval_shape(step, state, batch)[0].memory
     return state._replace(memory=Memory.before(memory))
+
+
+def _shapes_of_labels_and_mask(rows: PyTree) -> tuple[Any, Any]:
+    shape = jax.tree.leaves(rows)[0].shape[:1]
+    return jax.ShapeDtypeStruct(shape, jnp.int32), jax.ShapeDtypeStruct(shape, bool)
 
 
 @models.shared_by_runs
@@ -263,14 +289,16 @@ def make_step(
             known,
             sent,
             mixed,
-            batch,
+            batch_for_losses(model, objective, (state.params, state.model_state), batch),
             state.kept,
-            model.forward,
+            forward_for_losses(model, objective),
             per_sample=model.per_sample,
         )
 
         # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
         grads, aux = local_gradients(state.step, keys, mixed, known.own_stats, batch, received)
+        if objective.privacy is None:
+            comm.losses = aux.cross_entropy
         if algorithm.combine is not None:
             cross_grads = comm.cross(cross_gradient, known.message(sent, comm), (batch, keys))
             grads, algorithm_state = _phases.combine(
@@ -331,6 +359,7 @@ def _make_cross_gradient(model: FunctionalModel, objective: Objective) -> Callab
         objective.num_classes,
         label_smoothing=objective.label_smoothing,
         class_weights=objective.class_weights,
+        loss_fn=objective.loss_fn,
     )
     gradient_fn = sam.sharpness_aware(
         make_gradient_fn(model, cross_entropy), objective.sam_rho, objective.sam_adaptive
@@ -370,6 +399,7 @@ def _report(grads: PyTree, seen: Seen, batch: Batch, talk: Round, lr: jax.Array)
         lr=jnp.full(samples.shape, lr),
         traffic=talk.traffic(),
         exchanged=jnp.full(samples.shape, talk.active) if talk.local_steps > 1 else None,
+        aux=seen.metrics,
     )
 
 

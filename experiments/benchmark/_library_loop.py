@@ -69,7 +69,7 @@ def trainer_loop(run: ccl_jax.Run) -> Epoch:
 
 
 def library_loops(run: ccl_jax.Run) -> dict[str, Epoch]:
-    """Two loops with `make_train_step`, and one with a step written from the pure functions."""
+    """Three loops with `make_train_step`, and one with a step written from the pure functions."""
     dataset: Any = run.dataset
     model: Any = run.model
     images, ring = dataset.train_images.astype(np.float32) / 127.5 - 1, run.network.topology
@@ -105,9 +105,12 @@ def library_loops(run: ccl_jax.Run) -> dict[str, Epoch]:
 
         return epoch
 
-    def built_loop(model: Any, params: PyTree) -> Epoch:
+    def cross_entropy(outputs: PyTree, labels: jax.Array) -> jax.Array:
+        return optax.softmax_cross_entropy_with_integer_labels(outputs[1], labels)
+
+    def built_loop(model: Any, params: PyTree, **options: Any) -> Epoch:
         init, step = ccl_jax.make_train_step(
-            model, ring, learning_rate=LEARNING_RATE, lambda_m=LAMBDA, lambda_d=LAMBDA
+            model, ring, learning_rate=LEARNING_RATE, lambda_m=LAMBDA, lambda_d=LAMBDA, **options
         )
         return loop(step, init(params, images[:1]))
 
@@ -115,6 +118,9 @@ def library_loops(run: ccl_jax.Run) -> dict[str, Epoch]:
     return {
         "make_train_step with from_linen": built_loop(*ccl_jax.from_linen(model, params)[:2]),
         "make_train_step with apply_fn": built_loop(model.apply, params),
+        "make_train_step with apply_fn and loss_fn": built_loop(
+            model.apply, params, loss_fn=cross_entropy
+        ),
         "pure functions": loop(custom_step, custom_state),
     }
 

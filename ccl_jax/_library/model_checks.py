@@ -1,0 +1,142 @@
+"""Accepts the models that users pass, and warns about those that would be trained incorrectly."""
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import linen as nn
+
+from ccl_jax import models, trees
+from ccl_jax._library import arguments
+from ccl_jax._library.speed import with_fast_convolutions
+from ccl_jax.models import _modes
+from ccl_jax.training._model import FunctionalModel
+
+PyTree = Any
+
+_CONVERTERS = {"flax.nnx": "from_nnx(module)", "equinox": "from_equinox(module)"}
+
+# A warning lists this many parameters.
+_MOST_NAMED = 3
+
+
+def as_functional(model: Any) -> FunctionalModel:
+    """Converts an `apply_fn` to a model that is the same in training and evaluation."""
+    if isinstance(model, FunctionalModel):
+        return model
+    for package, converter in _CONVERTERS.items():
+        is_module = any(base.__module__.startswith(package) for base in type(model).__mro__)
+        # The transformations of Equinox return modules that wrap a function.
+        if is_module and not hasattr(model, "__wrapped__"):
+            raise ValueError(
+                f"model is a {type(model).__name__}. Pass a function apply_fn(params, inputs), or the "
+                f"first result of ccl_jax.{converter}."
+            )
+    if isinstance(model, nn.Module) or not callable(model):
+        raise ValueError(
+            f"model is a {type(model).__name__}. Pass a function apply_fn(params, inputs), or the "
+            "first result of ccl_jax.from_nnx(module) or ccl_jax.from_linen(module, variables)."
+        )
+
+    def train(params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array) -> Any:
+        return model(params, inputs), model_state
+
+    def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
+        return model(params, inputs)
+
+    return FunctionalModel(train, evaluate, module=_linen_module_of(model))
+
+
+def for_step(model: FunctionalModel, is_classifier: bool) -> FunctionalModel:
+    """Returns the model with fast convolutions, and a classifier also with checked outputs."""
+    check = arguments.checked_outputs if is_classifier else lambda outputs: outputs
+
+    def train(*args: PyTree) -> tuple[PyTree, PyTree]:
+        outputs, model_state = model.train(*args)
+        return check(outputs), model_state
+
+    def evaluate(*args: PyTree) -> PyTree:
+        return check(model.evaluate(*args))
+
+    return dataclasses.replace(
+        model, train=with_fast_convolutions(train), evaluate=with_fast_convolutions(evaluate)
+    )
+
+
+def unnormalized_name(model: FunctionalModel) -> str | None:
+    """Returns the name of a built-in model without normalisation; None for any other model."""
+    module = model.module
+    if module is None or not models.is_built_in(module) or getattr(module, "norm", "") != "none":
+        return None
+    names = (name for name, build in models.MODELS.items() if build is type(module))
+    return next(names, type(module).__name__)
+
+
+def mode_problems(model: Any) -> Iterator[str]:
+    """Yields a warning if a Linen module cannot be switched between training and evaluation."""
+    module = model.module if isinstance(model, FunctionalModel) else _linen_module_of(model)
+    # Built-in models have no dropout, and `state_problems` reports their batch statistics.
+    if not isinstance(module, nn.Module) or not callable(module) or models.is_built_in(module):
+        return
+    name = type(module).__name__
+    mode_arguments = _modes.mode_arguments(type(module).__call__, train=True)
+    if mode_arguments and not isinstance(model, FunctionalModel):
+        yield (
+            f"{name}.apply is called without its argument {next(iter(mode_arguments))}, so it is "
+            "always in its default mode. Pass the results of ccl_jax.from_linen(module, variables), "
+            "which sets the mode."
+        )
+    yield from models._mode_attribute_problems(module)
+
+
+def state_problems(params: PyTree) -> Iterator[str]:
+    """Yields a warning if the parameters include Linen's batch statistics."""
+    if isinstance(params, Mapping) and "params" in params and "batch_stats" in params:
+        yield (
+            "params contains batch_stats, which would be trained by gradient descent like weights. "
+            "Pass the results of ccl_jax.from_linen(module, variables) to make_train_step and init."
+        )
+
+
+def decay_problems(forward: Callable[..., PyTree], params: PyTree, *args: PyTree) -> Iterator[str]:
+    """Yields a warning if weight decay would shrink parameters that never get a gradient."""
+    paths = [path for path, _ in jax.tree.leaves_with_path(params)]
+    has_gradient = zip(paths, reach_outputs(forward, params, *args), strict=True)
+    names = [f"params{jax.tree_util.keystr(path)}" for path, reaches in has_gradient if not reaches]
+    if names:
+        more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
+        yield (
+            f"No gradient reaches {', '.join(names[:_MOST_NAMED])}{more}, but the algorithm's weight "
+            "decay shrinks all parameters. To freeze parameters exactly, pass `trainable` to "
+            "make_train_step."
+        )
+
+
+def reach_outputs(forward: Callable[..., PyTree], params: PyTree, *args: PyTree) -> list[bool]:
+    """Whether each leaf of `params` has a gradient of `forward(params, *args)` that can be nonzero."""
+
+    def energy(params: PyTree, *args: PyTree) -> jax.Array:
+        outputs = [x for x in jax.tree.leaves(forward(params, *args)) if arguments.is_float(x)]
+        dtype = trees.sum_type(outputs)
+        return sum(
+            (jnp.square(jnp.abs(x).astype(dtype)).sum() for x in outputs), jnp.zeros((), dtype)
+        )
+
+    # JAX writes a gradient that is known to be zero as a constant, which depends on no input.
+    program = jax.make_jaxpr(jax.grad(energy))(params, *args).jaxpr
+    dependent = {*program.invars, *program.constvars}
+
+    def is_dependent(atom: Any) -> bool:
+        return not hasattr(atom, "val") and atom in dependent
+
+    for equation in program.eqns:
+        if any(map(is_dependent, equation.invars)):
+            dependent.update(equation.outvars)
+    return [is_dependent(atom) for atom in program.outvars]
+
+
+def _linen_module_of(apply_fn: Any) -> nn.Module | None:
+    module = getattr(apply_fn, "__self__", None)
+    return module if isinstance(module, nn.Module) and apply_fn.__name__ == "apply" else None

@@ -1,0 +1,86 @@
+"""The warnings of `make_train_step`: the trainer's known problems, and those of a user's own loop."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+
+from ccl_jax import _messages, algorithms
+from ccl_jax._library import model_checks
+from ccl_jax._library.parameters import Layout
+from ccl_jax.algorithms import Algorithm
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.training import _custom_loss, _known_problems
+from ccl_jax.training._known_problems import Choices
+from ccl_jax.training._model import FunctionalModel
+
+PyTree = Any
+
+
+def of_arguments(choices: Choices, algorithm: Algorithm, topology: Topology, model: Any) -> None:
+    """Issues the warnings that follow from the arguments of `make_train_step`."""
+    for problem in (
+        *_known_problems.of_graph(choices, algorithm, topology),
+        *_known_problems.of_settings(choices),
+        *_loop_problems(choices, topology),
+        *model_checks.mode_problems(model),
+    ):
+        _messages.warn(problem)
+
+
+def of_model(
+    choices: Choices,
+    model: FunctionalModel,
+    layout: Layout,
+    variables: tuple[PyTree, PyTree],
+    inputs: PyTree,
+) -> None:
+    """Issues the warnings that depend on the parameters. Only shapes and dtypes are used."""
+
+    def outputs_of(trained: PyTree, params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
+        return layout.bind(model, params).train(trained, model_state, inputs, jax.random.key(0))[0]
+
+    def features_of(*arguments: PyTree) -> jax.Array:
+        return _custom_loss.features_and_logits(outputs_of(*arguments), frozenset())[0]
+
+    trained = jax.eval_shape(layout.trained, variables[0])
+    problems = list(model_checks.state_problems(variables[0]))
+    if _settings(choices).get("weight_decay"):
+        problems += model_checks.decay_problems(outputs_of, trained, *variables, inputs)
+    has_frozen = len(jax.tree.leaves(trained)) < len(jax.tree.leaves(variables[0]))
+    uses_ccl = choices.lambda_m or choices.lambda_d
+    if (
+        has_frozen
+        and uses_ccl
+        and not any(model_checks.reach_outputs(features_of, trained, *variables, inputs))
+    ):
+        problems.append(
+            f"The features depend only on frozen parameters: {_known_problems.FROZEN_FEATURES} Also "
+            "train the layer that computes the features."
+        )
+    for problem in problems:
+        _messages.warn(problem)
+
+
+def _settings(choices: Choices) -> dict[str, Any]:
+    """Returns all hyperparameters of the algorithm, including its defaults."""
+    if choices.algorithm is None:
+        return {}
+    method = algorithms.get(choices.algorithm)
+    return {**method.hyperparameters, **method.fixed, **choices.hyperparameters}
+
+
+def _loop_problems(choices: Choices, topology: Topology) -> Iterator[str]:
+    """Yields the problems that the trainer avoids by itself."""
+    steps = _settings(choices).get("schedule_steps")
+    if steps is not None and "schedule_steps" not in choices.hyperparameters:
+        yield (
+            f"{choices.algorithm} has schedules of its own, which assume a run of {steps:,} steps. "
+            'Pass the length of your run as hyperparameters={"schedule_steps": STEPS}.'
+        )
+    is_push_sum_graph = topology.stochastic == "column" and not topology.doubly_stochastic
+    if choices.algorithm == "optax" and is_push_sum_graph:
+        yield (
+            f"The rows of the mixing matrix of {topology.name} do not sum to 1, so gossip rescales the "
+            'models. Use a row-stochastic matrix, or the algorithm "sgp".'
+        )

@@ -1,0 +1,218 @@
+"""Choices with which training is known to diverge or lose accuracy: see docs/method.md.
+
+The trainer prints these problems as notes, and `make_train_step` issues them as warnings.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ccl_jax import algorithms
+from ccl_jax.algorithms import Algorithm
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.network import Faults, Network, Round
+
+# From here on the model-variant loss, as squared error, has run away where nothing is normalised, on a
+# ring of 16 agents, alpha 0.01, quasi-global momentum (the study `stability`): LeNet-5 on Fashion-MNIST
+# at learning rates 0.01 to 0.1 (at lambda_m 0.01 at 0.3, and in long runs at 0.1); the digits
+# network at 0.03 to 0.3 (at lambda_m 0.1 no run did).
+UNSTABLE_LAMBDA_M = {"lenet5": 0.1, "digits-cnn": 1.0}
+
+# With RelaySGD, both of LeNet-5's losses have at learning rates 0.03 to 0.3, alpha 0.1 and 0.01 (the
+# study `main_table`); L_dv alone too (single runs, 0.1 and 0.3). Its models are averages of old ones,
+# and behind those that neighbours send.
+UNSTABLE_RELAYED_LAMBDA = 0.01
+
+# What top-k leaves out comes back through the correction of D2 and its kin. On quadratics (ring of 16)
+# they diverge with top-k:0.1 at all gossip rates, and EDM does with top-k:0.3 at rates above 0.5.
+CORRECTED = ("d2", "ed", "edm", "exact-diffusion", "nids")
+CORRECTED_FRACTION, CORRECTED_RATE = 0.3, 0.5
+
+# Gossip rates that train with top-k, in units of the fraction (docs/network.md). On digits, these
+# methods diverge or stay at chance level at their default rate with fractions up to _STRONG_TOP_K.
+_TOP_K_RATES = {"qg-dsgdm": 1, "qg-dsgdm-n": 1, "choco-sgd": 3}
+_STRONG_TOP_K = 0.1
+
+# Methods whose momentum also has what gossip moves.
+MOVED_BY_GOSSIP = ("qg-dsgdm", "qg-dsgdm-n", "gut", "qg-gutm", "decentlam")
+
+# So many times as much as the average agent one may count in the common model without a word: on a chain
+# it is at most 1.5.
+LARGE_SHARE = 2.0
+
+FROZEN_FEATURES = "all agents have the same features, so CCL has no effect."
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Choices:
+    """The choices of a user that can cause a known problem.
+
+    Attributes:
+      algorithm: The name of a registered algorithm; None for an `Algorithm` object.
+      hyperparameters: The hyperparameters that the user has set.
+      learning_rate: The learning rate; None if it is not a known number.
+      compression: The name of a compressor, or "none".
+      faults: The failures of the network.
+      gossip_steps: The number of gossip rounds per exchange.
+      lambda_m: The weight of the model-variant loss.
+      lambda_d: The weight of the data-variant loss.
+      distance: The name of the distance between features.
+      unnormalized_model: The name of the model, if it is known to have no normalisation.
+    """
+
+    algorithm: str | None
+    hyperparameters: Mapping[str, Any]
+    learning_rate: float | None
+    compression: str
+    faults: Faults
+    gossip_steps: int
+    lambda_m: float
+    lambda_d: float
+    distance: str
+    unnormalized_model: str | None
+
+
+def of_settings(choices: Choices) -> list[str]:
+    """Returns the warnings that do not depend on the graph, one line each."""
+    checks = (_idle_faults, _large_decay, _corrected_top_k, _top_k_gossip_rate, _runaway_losses)
+    return [problem for check in checks for problem in check(choices)]
+
+
+def of_graph(choices: Choices, algorithm: Algorithm, topology: Topology) -> list[str]:
+    """Returns the warnings for an algorithm on a graph, one line each."""
+    return [*_unequal_shares(choices, topology), *_drifting_momentum(choices, algorithm, topology)]
+
+
+def _idle_faults(choices: Choices) -> Iterator[str]:
+    faults = choices.faults
+    options = {"--drop_burst": faults.drop_burst, "--drop_one_way": faults.one_way}
+    idle = [flag for flag, value in options.items() if value]
+    if idle and not faults.drop:
+        yield (
+            f"Without --drop, no messages are lost, so {' and '.join(idle)} will have no effect. "
+            "Add, for example, --drop=0.1."
+        )
+
+
+def _large_decay(choices: Choices) -> Iterator[str]:
+    lr, weight_decay = choices.learning_rate, choices.hyperparameters.get("weight_decay")
+    if lr and weight_decay and lr * weight_decay >= 1:
+        yield (
+            f"weight_decay {weight_decay:g} times lr {lr:g} is {lr * weight_decay:.2g}, which makes "
+            f"training diverge. Use a --weight_decay far below {1 / lr:.2g}."
+        )
+
+
+def _top_k_fraction(choices: Choices) -> float | None:
+    kind, _, fraction = choices.compression.partition(":")
+    return float(fraction) if kind == "top-k" else None
+
+
+def _corrected_top_k(choices: Choices) -> Iterator[str]:
+    name, fraction = choices.algorithm, _top_k_fraction(choices)
+    if fraction is None or name is None or name not in CORRECTED:
+        return
+    method = algorithms.get(name)
+    rate = {**method.hyperparameters, **method.fixed, **choices.hyperparameters}.get(
+        "gossip_rate", 0
+    )
+    most = CORRECTED_RATE / CORRECTED_FRACTION
+    if fraction >= CORRECTED_FRACTION and not callable(rate) and rate <= most * fraction:
+        return
+    stable = f"top-k:{CORRECTED_FRACTION:g} or more"
+    if "gossip_rate" in method.hyperparameters:
+        stable += f" and a gossip rate of at most {most:.2g} times the fraction"
+    yield (
+        f"{name} corrects the full gossip bias, and has diverged with strong top-k compression. Use "
+        f"{stable}, or --algorithm=led or beer."
+    )
+
+
+def _top_k_gossip_rate(choices: Choices) -> Iterator[str]:
+    name, fraction = choices.algorithm or "", _top_k_fraction(choices)
+    if fraction is None or name not in _TOP_K_RATES or fraction > _STRONG_TOP_K:
+        return
+    if "gossip_rate" not in choices.hyperparameters:
+        yield (
+            f"With {choices.compression}, {name} is likely to diverge at its default gossip rate. Start "
+            f"with --gossip_rate={_TOP_K_RATES[name] * fraction:g}."
+        )
+
+
+def _runaway_losses(choices: Choices) -> Iterator[str]:
+    model = choices.unnormalized_model
+    if model is None or choices.distance != "mse":
+        return
+    if choices.algorithm == "relaysgd" and model != "digits-cnn":
+        if max(choices.lambda_m, choices.lambda_d) >= UNSTABLE_RELAYED_LAMBDA:
+            yield (
+                f"{model} has no normalisation, and with RelaySGD, CCL has diverged at weights of "
+                f"{UNSTABLE_RELAYED_LAMBDA:g} or more. Use another --algorithm, --norm or --distance."
+            )
+        return
+    limit = UNSTABLE_LAMBDA_M.get(model, min(UNSTABLE_LAMBDA_M.values()))
+    if choices.lambda_m >= limit:
+        yield (
+            f"{model} has no normalisation, and lambda_m is {choices.lambda_m:g}: CCL has diverged at "
+            f"{limit:g} or more. Use --norm=evonorm, or --distance=huber or cosine."
+        )
+
+
+def _unequal_shares(choices: Choices, topology: Topology) -> Iterator[str]:
+    """Warns if agents with many neighbours have more weight than others in the common model."""
+    declared = algorithms.get(choices.algorithm).capabilities if choices.algorithm else None
+    gossips = declared is None or declared.how == "gossip"
+    averages = topology.doubly_stochastic or topology.stochastic == "column"
+    if not gossips or averages or topology.directed:
+        return
+    # After many exchanges all agents have the same mean, in which each counts by its share.
+    shares = np.linalg.matrix_power(functools.reduce(np.matmul, topology.weights[::-1]), 2**20)[0]
+    if (most := topology.agents * shares.max()) >= LARGE_SHARE:
+        yield (
+            f"On {topology.name} with its present weights, one agent's data count {most:.1f} times as "
+            "much as the average. Use --weights=metropolis to weight all agents equally."
+        )
+
+
+def _drifting_momentum(choices: Choices, algorithm: Algorithm, topology: Topology) -> Iterator[str]:
+    least_own_weight = np.diagonal(topology.weights, axis1=1, axis2=2).min()
+    # All eigenvalues of one matrix are then at least -1/3, where these methods keep agents together at
+    # a gossip rate of 1; by their published recursion, GUT and QG-GUTm mix more at a smaller one.
+    is_steady = topology.rounds == 1 and least_own_weight >= 1 / 3 - 1e-6
+    if is_steady and choices.hyperparameters.get("gossip_rate", 1) == 1:
+        return
+    # An object has no name, but the built-in algorithms are defined in modules of their own.
+    module = getattr(algorithm.communicate, "__module__", None)
+    candidates = {algorithms.get(name).build.__module__ for name in MOVED_BY_GOSSIP}
+    if not (choices.algorithm in MOVED_BY_GOSSIP if choices.algorithm else module in candidates):
+        return
+    if _drives_apart(algorithm, Network(topology, gossip_steps=choices.gossip_steps)):
+        lazy = "" if least_own_weight >= 0.5 else "--weights=lazy or "
+        yield (
+            f"On {topology.name}, {choices.algorithm or 'this algorithm'} drives agents apart at any "
+            f"learning rate. Use {lazy}another algorithm."
+        )
+
+
+def _drives_apart(algorithm: Algorithm, network: Network) -> bool:
+    """Whether a method moves agents further and further apart where all gradients are 0."""
+
+    def step(carry: tuple[Any, Any], number: jax.Array) -> tuple[tuple[Any, Any], jax.Array]:
+        gradient = lambda at, _: (jnp.zeros_like(at), None)
+        talk = Round(network, number)
+        new = algorithms.advance(algorithm, *carry, talk, jnp.float32(1.0), gradient, None)
+        return (new.params, new.state), jnp.ptp(new.params)
+
+    @jax.jit
+    def distances(x: jax.Array) -> jax.Array:
+        start = x, algorithm.init(x, Round(network, 0))
+        return jax.lax.scan(step, start, jnp.arange(500))[1]
+
+    found = distances(np.random.default_rng(0).normal(size=(network.topology.agents, 1)))
+    # Inside a JAX transformation, the result may not be known.
+    return not isinstance(found, jax.core.Tracer) and not found.max() < 10 * found[0]

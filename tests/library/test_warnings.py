@@ -1,0 +1,143 @@
+"""The library and the trainer report the same known problems, each in its user's own terms."""
+
+import inspect
+import warnings
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import ccl_jax
+from ccl_jax import _messages, graphs, models
+from ccl_jax.runs import trainer
+from ccl_jax.training import _known_problems
+from experiments import cli, digits
+
+# By the function that finds a problem: part of its text, the settings of the trainer, and the arguments
+# of `make_train_step`, where "graph" and "model" are names.
+PROBLEMS = {
+    "_idle_faults": (
+        "no messages are lost",
+        {"drop_one_way": True},
+        {"faults": ccl_jax.Faults(one_way=True)},
+    ),
+    "_large_decay": (
+        "makes training diverge",
+        {"weight_decay": 10.0},
+        {"hyperparameters": {"weight_decay": 10.0}},
+    ),
+    "_corrected_top_k": ("strong top-k", *[{"algorithm": "ed", "compression": "top-k:0.1"}] * 2),
+    "_top_k_gossip_rate": ("default gossip rate", *[{"compression": "top-k:0.1"}] * 2),
+    "_runaway_losses": ("no normalisation", *[{"norm": "none", "lambda_m": 1.0}] * 2),
+    "_unequal_shares": ("times as much", *[{"algorithm": "dsgd", "topology": "star"}] * 2),
+    "_drifting_momentum": ("drives agents apart", *[{"topology": "torus"}] * 2),
+}
+
+
+def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", **options):
+    model = models.make("digits-cnn", 10, norm=norm)
+    if not isinstance(algorithm, optax.GradientTransformation):
+        options["learning_rate"] = 0.1
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        ccl_jax.make_train_step(model.apply, graphs.make(topology, 16), algorithm, **options)
+    return [str(warning.message) for warning in caught]
+
+
+def test_the_table_has_every_known_problem():
+    functions = inspect.getmembers(_known_problems, inspect.isgeneratorfunction)
+    assert {name for name, _ in functions} == PROBLEMS.keys()
+
+
+@pytest.mark.parametrize(("text", "settings", "arguments"), PROBLEMS.values(), ids=PROBLEMS)
+def test_both_report_a_known_problem(text, settings, arguments, tmp_path):
+    run = ccl_jax.prepare(ccl_jax.Config(agents=16, workdir=str(tmp_path), **settings))
+    (note,) = trainer.notes(run)
+    (warning,) = library_warnings(**arguments)
+    assert text in note and "--" in note
+    assert text in warning and "--" not in warning
+
+
+def test_the_defaults_cause_no_warning():
+    assert library_warnings() == library_warnings(lambda_m=0.1, lambda_d=0.1) == []
+
+
+def test_both_check_the_graph_of_an_optax_optimizer(capsys):
+    (warning,) = library_warnings("star", algorithm=optax.sgd(0.1))
+    assert 'graphs.make(..., weights="metropolis")' in warning
+    config = ccl_jax.Config(agents=16, topology="star", epochs=1, quiet=True)
+    ccl_jax.train(config, optimizer=optax.MultiSteps(optax.sgd(0.1), 2))
+    assert 'as much as the average. Use weights="metropolis"' in capsys.readouterr().err
+
+
+def test_a_built_algorithm_is_checked_for_drift():
+    (warning,) = library_warnings("torus", algorithm=ccl_jax.algorithms.create("qg-dsgdm-n"))
+    assert "drives agents apart" in warning
+
+
+def test_ccl_on_frozen_features_is_reported():
+    init, _ = ccl_jax.make_train_step(
+        lambda params, x: (x @ params[0], x @ params[0] @ params[1]),
+        graphs.make("ring", 4),
+        optax.sgd(0.1),
+        lambda_m=0.1,
+        trainable=(False, True),
+    )
+    with pytest.warns(UserWarning, match=_known_problems.FROZEN_FEATURES):
+        init((np.ones((2, 2), np.float32),) * 2, np.ones((1, 2), np.float32))
+
+
+def test_dpa_asks_for_the_length_of_the_run():
+    (warning,) = library_warnings(algorithm="dpa")
+    assert "11,800 steps" in warning and "schedule_steps" in warning
+    assert library_warnings(algorithm="dpa", hyperparameters={"schedule_steps": 100}) == []
+
+
+def test_the_checks_run_inside_jit():
+    @jax.jit
+    def count(x):
+        return x + len(library_warnings("torus"))
+
+    assert count(0) <= 1
+
+
+def test_an_error_names_a_flag_a_setting_or_an_argument(capsys):
+    argv = ["digits", "--algorithm=d2", "--weights=lazy", "--drop=0.1"]
+    assert cli.run_main(digits.main, digits.DEFAULTS, "", argv) == 2
+    assert "Remove --drop and --offline" in capsys.readouterr().err
+    with pytest.raises(ValueError, match="Remove `drop` and `offline`"):
+        ccl_jax.train(ccl_jax.Config(algorithm="d2", weights="lazy", drop=0.1), save=False)
+    with pytest.raises(ValueError, match=r"Remove `Faults\.drop` and `Faults\.offline`"):
+        library_warnings("full", algorithm="d2", faults=ccl_jax.Faults(drop=0.1))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Use --lr=0.01.", "Use learning_rate=0.01."),
+        (
+            "Pass --hparam=form=correction, or stop.",
+            'Pass hyperparameters={"form": "correction"}, or stop.',
+        ),
+        ("Use --compression=top-k:0.1 (--seed).", 'Use compression="top-k:0.1" (`seed`).'),
+        ("Omit --nodownload.", "Omit download=False."),
+        ("Run `python -m experiments.predict --run=a`. Or --lr.", None),
+        ("No file in cache/models--timm--resnet18.", "No file in cache/models--timm--resnet18."),
+    ],
+)
+def test_flags_are_spelled_as_arguments(text, expected):
+    expected = expected or text.replace("--lr", "`learning_rate`")
+    with _messages.python_names(_messages.LIBRARY_SPELLINGS):
+        assert _messages.for_reader(text) == expected
+        with _messages.in_command():
+            assert _messages.for_reader(text) == text
+
+
+def test_an_error_of_the_users_code_is_not_rewritten():
+    def model(params, x):
+        raise ValueError("Set --my_flag.")
+
+    init, _ = ccl_jax.make_train_step(model, graphs.make("ring", 4), optax.sgd(0.1))
+    with pytest.raises(ValueError, match="Set --my_flag"):
+        init(np.ones(1, np.float32), np.ones((1, 1), np.float32))
