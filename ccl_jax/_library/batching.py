@@ -9,6 +9,7 @@ import jax
 import numpy as np
 
 from ccl_jax import _messages, ranges
+from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
 from ccl_jax.data import feeds
 from ccl_jax.data.partition import Partition
@@ -105,6 +106,7 @@ def private_batches(
     mechanism: Mechanism,
     *,
     seed: int | None = None,
+    groups: Any = None,
 ) -> Iterator[PrivateBatch]:
     """Iterates over the Poisson batches and noise keys of differentially private training.
 
@@ -117,6 +119,8 @@ def private_batches(
       partition: A `Partition`, or a sequence with one array of sample indices per agent.
       mechanism: The result of `privacy.calibrate`.
       seed: The seed of a simulation, whose mechanism has `secret=False`; the default is 0.
+      groups: `[samples]`, the name or number of each sample's group, such as its patient. It is
+        required if the mechanism has a `group_size`. A group must belong to one agent.
 
     Returns:
       An iterator of `PrivateBatch` with NumPy arrays, padded to `mechanism.padded_batch_size`.
@@ -146,13 +150,15 @@ def private_batches(
     inputs, labels, samples = _as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     check_seed(seed or 0)
-    sampler, all_agents = Sampler(mechanism, shards, seed or 0), slice(None)
+    if groups is not None:
+        groups = _as_groups(groups, shards, samples)
+    sampler, all_agents = Sampler(mechanism, shards, seed or 0, groups), slice(None)
 
     def iterate() -> Iterator[PrivateBatch]:
         for epoch in itertools.count(1):
             keys = sampler.noise_keys(epoch, all_agents)
             for indices, key in zip(sampler.indices(epoch, all_agents), keys, strict=True):
-                yield PrivateBatch(*_fetch(inputs, labels, shards, indices), key)
+                yield budget.sampled(mechanism, *_fetch(inputs, labels, shards, indices), key)
 
     return itertools.islice(iterate(), mechanism.steps)
 
@@ -174,6 +180,20 @@ def _as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
             "the labels 0 and 1, or convert them to floats for a loss_fn of your own."
         )
     return inputs, labels, shape[0]
+
+
+def _as_groups(groups: Any, shards: Partition, samples: int) -> np.ndarray:
+    """Returns the groups as an array, and checks that no two agents share one."""
+    groups = np.asarray(groups)
+    check_leading_axes("groups", groups, (samples,), "Pass one group per label.")
+    by_agent = np.concatenate([np.unique(groups[shard]) for shard in shards.indices])
+    names, holders = np.unique(by_agent, return_counts=True)
+    if holders.max() > 1:
+        raise ValueError(
+            f"The group {names[holders.argmax()]} has samples at {holders.max()} agents, each of which "
+            "would spend the whole budget on it. Assign every group to one agent."
+        )
+    return groups
 
 
 def _wrap_around(order: np.ndarray) -> np.ndarray:

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import _messages, algorithms, ranges, signatures, trees
-from ccl_jax._library import arguments, model_checks, step_warnings
+from ccl_jax._library import arguments, budget, model_checks, step_warnings
 from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.parameters import Layout
@@ -129,7 +129,8 @@ def make_train_step(
       seed: The seed of message noise and random exchanges, and of dropout if `init` gets no key.
       privacy: The result of `privacy.calibrate`, for differentially private training. The batches must
         then come from `private_batches`. The state is private, but the losses and counts in
-        `StepMetrics` are not.
+        `StepMetrics` are not. After `privacy.steps` steps, the step warns and leaves the state
+        unchanged.
       loss_fn: `loss_fn(outputs, targets)` for one agent, which returns `[batch]` losses, or the pair of
         these and a pytree of metrics. `outputs` is everything that the model returns, and `targets` is
         the second entry of the batch. For feature losses, the model must return `(features,
@@ -273,7 +274,10 @@ def make_train_step(
             gossip_batch_stats=gossip_batch_stats,
         )
         new_state, metrics = step_of_trainer(layout.for_algorithm(state), stacked)
-        if loss_fn is None and privacy is None:  # A private step must not react to one example.
+        if privacy is not None:
+            old_state = layout.for_algorithm(state)
+            new_state, metrics = budget.enforce(privacy, old_state, new_state, metrics)
+        elif loss_fn is None:  # A private step must not react to one example.
             new_state = _fail_on_large_labels(new_state, stacked, full_objective.num_classes)
         metrics = metrics._replace(lr=None) if learning_rate is None else metrics
         return layout.for_user(new_state, state.params), metrics
@@ -423,6 +427,7 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
                 f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson "
                 "sampling and noise keys. Take the batches from ccl_jax.private_batches."
             )
+        budget.check_batch(batch, objective.privacy)
         return PrivateBatch(*stack(*batch[:3], agents), jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(

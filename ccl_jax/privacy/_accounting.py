@@ -5,9 +5,13 @@ import math
 from types import ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
+
 # The grid of privacy losses, relative to min(1, epsilon). The accountant rounds pessimistically, so a
 # coarse grid never understates epsilon. This one is ten times faster than the accountant's default.
 _GRID = 1e-3
+# The time of the accountant grows with the number of points on the grid of one step.
+_MOST_GRID_POINTS = 50_000
 # The relative tolerance of the search for the noise multiplier.
 _TOLERANCE = 1e-3
 
@@ -35,7 +39,21 @@ def epsilon(noise_multiplier: float, sampling: Sampling, steps: int, delta: floa
     rough = _accountant(_GRID).compose(event).get_epsilon(delta)
     if not 0 < rough < 1:
         return float(rough)
-    return float(min(rough, _accountant(_GRID * rough).compose(event).get_epsilon(delta)))
+    grid = max(_GRID * rough, _largest_loss(noise_multiplier, sampling.rate) / _MOST_GRID_POINTS)
+    return float(min(rough, _accountant(grid).compose(event).get_epsilon(delta)))
+
+
+def scaled_epsilon(epsilon: float, delta: float, factor: float) -> float:
+    """Returns the epsilon of something whose influence is `factor` times the clipping norm.
+
+    The result is exact for full batches. With sampling, it is an estimate, because the steps are treated
+    as the one Gaussian mechanism that has the same epsilon.
+    """
+    if not 0 < epsilon < math.inf:
+        return epsilon
+    library = _dp_accounting()
+    noise = library.get_sigma_gaussian(epsilon, delta)
+    return float(library.get_epsilon_gaussian(noise / factor, delta))
 
 
 @functools.lru_cache(maxsize=256)
@@ -63,6 +81,12 @@ def noise_multiplier(target: float, sampling: Sampling, steps: int, delta: float
     while epsilon(multiplier, sampling, steps, delta) > target:
         multiplier = float(f"{multiplier * (1 + _TOLERANCE):.4g}")
     return multiplier
+
+
+def _largest_loss(noise_multiplier: float, rate: float) -> float:
+    """Returns the privacy loss of one step for noise that is ten standard deviations from its mean."""
+    without_sampling = (10 + 0.5 / noise_multiplier) / noise_multiplier
+    return float(np.logaddexp(math.log1p(-rate), math.log(rate) + without_sampling))
 
 
 def _event(noise_multiplier: float, sampling: Sampling, steps: int) -> Any:

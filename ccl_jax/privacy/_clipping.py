@@ -84,7 +84,12 @@ def noisy_mean(
     Returns:
       The gradient, and `aux` with leaves `[batch, ...]`, which is not private.
     """
-    sums, aux = _clipped_sum(example_gradient, params, examples, bounds)
+    if mechanism.group_size is None:
+        sums, aux = _clipped_sum(example_gradient, params, examples, bounds)
+    else:
+        sums, aux = _clipped_sum_of_groups(
+            example_gradient, params, examples, bounds, mechanism.group_size
+        )
     std = mechanism.noise_multiplier * mechanism.clip
     sums = _noise.add_gaussian(sums, std, _noise.as_noise_key(key))
     # The actual size of the batch would reveal whether an example is in it.
@@ -129,6 +134,40 @@ def _clipped_sum(
     return sums, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:])[:size], aux)
 
 
+def _clipped_sum_of_groups(
+    example_gradient: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]],
+    params: PyTree,
+    examples: PyTree,
+    bounds: jax.Array,
+    group_size: int,
+) -> tuple[list[jax.Array], PyTree]:
+    """Like `_clipped_sum`, but clips the mean gradient of each `group_size` adjacent examples."""
+    if len(bounds) % group_size:
+        raise ValueError(
+            f"The batch has {len(bounds)} examples, which is not a multiple of the group size "
+            f"{group_size}. Take the batches from ccl_jax.private_batches."
+        )
+    examples, bounds = jax.tree.map(
+        lambda x: jnp.reshape(x, (-1, group_size, *x.shape[1:])), (examples, bounds)
+    )
+
+    def group_gradient(params: PyTree, group: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
+        members, mask = group
+        grads, aux = jax.vmap(example_gradient, in_axes=(None, 0))(params, members)
+        return jax.tree.map(lambda g: _masked_mean(_widen(g), mask), grads), aux
+
+    mask = bounds > 0
+    group_bounds = jax.vmap(_masked_mean)(bounds, mask)
+    sums, aux = _clipped_sum(group_gradient, params, (examples, mask), group_bounds)
+    return sums, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), aux)
+
+
+def _masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
+    """Returns the mean over the first axis where `mask` is True, and 0 if it is False everywhere."""
+    kept = jnp.where(mask.reshape(-1, *(1,) * (values.ndim - 1)), values, 0.0)
+    return kept.sum(axis=0) / jnp.maximum(mask.sum(dtype=values.dtype), 1)
+
+
 def _widen(x: jax.Array) -> jax.Array:
     return x if x.dtype == jnp.float64 else x.astype(jnp.float32)
 
@@ -161,5 +200,9 @@ def _sum_outer_products(rows: jax.Array, columns: jax.Array) -> jax.Array:
 
 
 def _squared_norms(leaf: Leaf) -> jax.Array:
-    squares = [jnp.square(x).reshape(len(x), -1).sum(axis=1) for x in leaf]
+    """Returns upper bounds: each square that underflows to 0 is counted as the smallest number."""
+    flat = [x.reshape(len(x), -1) for x in leaf]
+    squares = [
+        jnp.square(x).sum(axis=1) + x.shape[1] * float(jnp.finfo(x.dtype).tiny) for x in flat
+    ]
     return squares[0] if len(leaf) == 1 else squares[0] * squares[1]

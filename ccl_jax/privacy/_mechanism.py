@@ -22,6 +22,10 @@ class Mechanism:
     An agent's gradient is `(sum of clipped gradients + noise) / expected_batch_size`. All agents use
     the same numbers, so an agent with fewer examples has proportionally less weight.
 
+    With `group_size`, the guarantee is for groups of examples, such as the images of one patient. Groups
+    then take the place of examples in the attributes below: they are counted, sampled and clipped as a
+    whole, and the gradient of a group is the mean of its examples' gradients.
+
     Attributes:
       noise_multiplier: The standard deviation of the noise, in units of `clip`.
       steps: The number of training steps that the guarantee covers.
@@ -31,6 +35,8 @@ class Mechanism:
       delta: The delta of the guarantee.
       secret: Whether batches and noise come from the operating system's randomness. If False, they
         come from a seed, which makes a simulation reproducible but not private.
+      group_size: The largest number of a group's examples that one step uses. Of a larger group, each
+        step uses a random subset. None protects single examples.
 
     Raises:
       ValueError: If a value is out of range.
@@ -50,14 +56,17 @@ class Mechanism:
     clip: float = 1.0
     delta: float = 1e-5
     secret: bool = True
+    group_size: int | None = None
 
     def __post_init__(self) -> None:
         ranges.check_range("noise_multiplier", self.noise_multiplier, ranges.NOT_NEGATIVE)
         ranges.check_range("sampling_rate", self.sampling_rate, ranges.UP_TO_1)
         ranges.check_range("clip", self.clip, ranges.POSITIVE)
         ranges.check_range("delta", self.delta, DELTA)
-        for name in ("steps", "dataset_size"):
+        for name in ("steps", "dataset_size", "group_size"):
             value = getattr(self, name)
+            if name == "group_size" and value is None:
+                continue
             if not isinstance(value, numbers.Integral) or value < 1:
                 raise ValueError(f"{name} is {value!r}; it must be a whole number, at least 1")
 
@@ -66,9 +75,14 @@ class Mechanism:
         """The mean number of examples in a batch of the largest agent."""
         return float(self.sampling_rate * self.dataset_size)
 
-    @functools.cached_property
+    @property
     def padded_batch_size(self) -> int:
-        """The length of every batch, including its padding."""
+        """The length of every batch, including its padding. A group has `group_size` adjacent rows."""
+        return self._capacity * (self.group_size or 1)
+
+    @functools.cached_property
+    def _capacity(self) -> int:
+        """The largest number of examples, or of groups, in a batch."""
         if self.sampling_rate == 1:
             return int(self.dataset_size)
         from scipy import stats
@@ -103,9 +117,10 @@ class Mechanism:
         batches = (
             "full batches" if self.sampling_rate == 1 else f"sampling rate {self.sampling_rate:.3g}"
         )
+        unit = "training image" if self.group_size is None else "patient"
         guarantee = (
-            f"epsilon {epsilon:g} and delta {self.delta:g} for each training image ({self.steps:,} "
-            f"steps, {batches}, noise multiplier {self.noise_multiplier:g})"
+            f"epsilon {epsilon:g} and delta {self.delta:g} for each {unit} ({self.steps:,} steps, "
+            f"{batches}, noise multiplier {self.noise_multiplier:g})"
         )
         if self.secret:
             return f"Training is differentially private with {guarantee}."
@@ -116,7 +131,7 @@ class Mechanism:
 
     @property
     def _sampling(self) -> _accounting.Sampling:
-        return _accounting.Sampling(self.sampling_rate, self.dataset_size, self.padded_batch_size)
+        return _accounting.Sampling(self.sampling_rate, self.dataset_size, self._capacity)
 
 
 def epoch_length(sampling_rate: float) -> int:
@@ -135,10 +150,12 @@ def calibrate(
     clip: float = 1.0,
     delta: float = 1e-5,
     secret: bool = True,
+    group_size: int | None = None,
 ) -> Mechanism:
     """Finds the least noise with which training is (epsilon, delta)-differentially private.
 
-    The guarantee holds for each example of each agent. It requires the package dp-accounting.
+    The guarantee holds for each example of each agent, or with `group_size` for each group of examples.
+    It requires the package dp-accounting.
 
     Args:
       epsilon: The privacy budget of the whole run, 0.01 to 100.
@@ -149,6 +166,8 @@ def calibrate(
       delta: The delta of the guarantee. Choose it below 1 / the number of examples.
       secret: Whether batches and noise come from the operating system's randomness. Pass False for a
         simulation that is reproducible from a seed, and therefore not private.
+      group_size: To protect groups such as patients, the largest number of a group's examples that one
+        step uses. `dataset_size`, `sampling_rate` and `clip` then refer to groups.
 
     Returns:
       A `Mechanism`, for `make_train_step`, `private_batches` and `private_gradient`.
@@ -170,6 +189,7 @@ def calibrate(
         clip=clip,
         delta=delta,
         secret=secret,
+        group_size=group_size,
     )
     multiplier = _accounting.noise_multiplier(epsilon, noiseless._sampling, int(steps), delta)
     return dataclasses.replace(noiseless, noise_multiplier=multiplier)

@@ -37,7 +37,7 @@ def for_run(config: RunSettings, partition: Partition, secret: bool = False) -> 
         sampling_rate=rate,
         clip=config.dp_clip,
         delta=config.dp_delta,
-        secret=secret,
+        secret=secret or config.dp_secret,
     )
 
 
@@ -55,7 +55,8 @@ def with_secret(run: Run) -> Run:
 
     By default, they are derived from the run's seed, so anyone who knows the seed can remove the noise.
     The returned run draws them from the operating system and stores them nowhere. It is not
-    reproducible, and each time it is trained, it spends the whole budget again.
+    reproducible, and each time it is trained, it spends the whole budget again. It stays secret when it
+    is resumed. The setting `dp_secret` has the same effect.
 
     Args:
       run: The result of `prepare`.

@@ -16,6 +16,7 @@ from ccl_jax.randomness import Stream, generator
 
 PyTree = Any
 Agents = slice | Sequence[int]
+RandomBytes = Callable[[int], bytes]
 
 
 class PrivateBatch(NamedTuple):
@@ -49,31 +50,42 @@ class PrivateBatch(NamedTuple):
 class Sampler:
     """Draws the batches and noise keys of a mechanism; `seed` is unused if the mechanism is secret.
 
+    `groups` has the group of each training example, and is required if the mechanism protects groups.
+
     Attributes:
       steps: The number of steps of an epoch.
       batch_size: The length of a batch, including its padding.
     """
 
-    def __init__(self, mechanism: Mechanism, partition: Partition, seed: int) -> None:
-        if (largest := int(partition.sizes.max())) > mechanism.dataset_size:
+    def __init__(
+        self,
+        mechanism: Mechanism,
+        partition: Partition,
+        seed: int,
+        groups: np.ndarray | None = None,
+    ) -> None:
+        if (groups is None) != (mechanism.group_size is None):
             raise ValueError(
-                f"An agent has {largest} examples, but the mechanism is for at most "
+                "To protect groups of examples, pass both `groups` to private_batches and `group_size` "
+                "to calibrate. To protect single examples, pass neither."
+            )
+        if (largest := int(count_units(partition, groups).max())) > mechanism.dataset_size:
+            units = "examples" if groups is None else "groups"
+            raise ValueError(
+                f"An agent has {largest} {units}, but the mechanism is for at most "
                 f"{mechanism.dataset_size}. Calibrate it with dataset_size={largest}."
             )
         self._mechanism, self._partition, self._seed = mechanism, partition, seed
+        self._groups = groups
         self.steps, self.batch_size = mechanism.steps_per_epoch, mechanism.padded_batch_size
 
     def indices(self, epoch: int, agents: Agents) -> np.ndarray:
         """Returns `[steps, agents, batch]` int32 positions in the training set, or `PADDING`."""
         tables = []
         for agent in self._numbers(agents):
-            # Every agent samples from the same number of records, some of which may be padding. So
-            # each runs exactly the mechanism that the accountant analyses.
-            records = np.full(self._mechanism.dataset_size, PADDING, np.int32)
             shard = self._partition.indices[agent]
-            records[: len(shard)] = shard
             random_bytes = self._source(Stream.BATCHES, epoch, agent)
-            tables.append([self._sample(records, random_bytes) for _ in range(self.steps)])
+            tables.append([self._batch(shard, random_bytes) for _ in range(self.steps)])
         return np.array(tables).swapaxes(0, 1)
 
     def noise_keys(self, epoch: int, agents: Agents) -> np.ndarray:
@@ -83,20 +95,26 @@ class Sampler:
         keys = [np.frombuffer(data, np.uint32).reshape(self.steps, KEY_WORDS) for data in drawn]
         return np.stack(keys, axis=1)
 
-    def _sample(self, records: np.ndarray, random_bytes: Callable[[int], bytes]) -> np.ndarray:
-        def uniform(size: int) -> np.ndarray:
-            return np.frombuffer(random_bytes(8 * size), np.uint64)
-
+    def _batch(self, shard: np.ndarray, random_bytes: RandomBytes) -> np.ndarray:
+        # Every agent samples from the same number of records, some of which may be padding. So each
+        # runs exactly the mechanism that the accountant analyses. A record is one row of this table.
+        width = self._mechanism.group_size or 1
+        records = np.full((self._mechanism.dataset_size, width), PADDING, np.int32)
+        if self._groups is None:
+            records[: len(shard), 0] = shard
+        else:
+            _fill_with_groups(records, shard, self._groups[shard], random_bytes)
         if (rate := self._mechanism.sampling_rate) < 1:
-            records = records[uniform(len(records)) < np.uint64(int(rate * 2**64))]
-        batch = np.full(max(len(records), self.batch_size), PADDING, np.int32)
+            records = records[_uniform(len(records), random_bytes) < np.uint64(int(rate * 2**64))]
+        capacity = self.batch_size // width
+        batch = np.full((max(len(records), capacity), width), PADDING, np.int32)
         batch[: len(records)] = records
         # Augmentation and dropout depend on the public seed and on the position in the batch. In
         # random positions, an example does not influence the positions of the others. The shuffle
         # also makes a truncated batch a uniformly random subset, as the accountant assumes.
-        return batch[np.argsort(uniform(len(batch)))[: self.batch_size]]
+        return batch[np.argsort(_uniform(len(batch), random_bytes))[:capacity]].ravel()
 
-    def _source(self, stream: Stream, epoch: int, agent: int) -> Callable[[int], bytes]:
+    def _source(self, stream: Stream, epoch: int, agent: int) -> RandomBytes:
         if self._mechanism.secret:
             return os.urandom
         return generator(stream, self._seed, epoch, agent).bytes
@@ -104,6 +122,29 @@ class Sampler:
     def _numbers(self, agents: Agents) -> list[int]:
         numbers = np.arange(self._partition.agents)
         return numbers[agents if isinstance(agents, slice) else list(agents)].tolist()
+
+
+def count_units(partition: Partition, groups: np.ndarray | None) -> np.ndarray:
+    """Returns `[agents]`, the number of groups of each agent; without groups, its number of examples."""
+    if groups is None:
+        return partition.sizes
+    return np.array([len(np.unique(groups[shard])) for shard in partition.indices])
+
+
+def _uniform(size: int, random_bytes: RandomBytes) -> np.ndarray:
+    return np.frombuffer(random_bytes(8 * size), np.uint64)
+
+
+def _fill_with_groups(
+    records: np.ndarray, examples: np.ndarray, groups: np.ndarray, random_bytes: RandomBytes
+) -> None:
+    """Writes each group's examples into a row of `records`, or a random subset if they do not fit."""
+    rows = np.unique(groups, return_inverse=True)[1]
+    order = np.lexsort((_uniform(len(rows), random_bytes), rows))
+    rows, examples = rows[order], examples[order]
+    columns = np.arange(len(rows)) - np.searchsorted(rows, rows)
+    fits = columns < records.shape[1]
+    records[rows[fits], columns[fits]] = examples[fits]
 
 
 class _Item(NamedTuple):

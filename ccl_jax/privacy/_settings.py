@@ -44,6 +44,11 @@ class PrivacySettings:
         "--batch_size / the largest agent's number of images",
         ranges.UP_TO_1,
     )
+    dp_secret: bool = setting(
+        False,
+        "draw batches and noise from the operating system instead of the seed, which makes a run on one "
+        "machine private; real sites always do",
+    )
 
 
 # The decorator makes the members read-only, like those of a `Config`.
@@ -55,6 +60,7 @@ class RunSettings(Protocol):
     dp_delta: float
     dp_clip: float
     dp_sample_rate: float | None
+    dp_secret: bool
     batch_size: int
     epochs: int
     lambda_d: float

@@ -247,7 +247,7 @@ def _build(
     checksums = provenance.checksums(config, data, network.topology, weights)
     if identity := kind.identity(config, dataset.num_classes):
         checksums["pretrained"] = identity
-    return Run(
+    run = Run(
         config,
         directory,
         data,
@@ -262,6 +262,8 @@ def _build(
         data.report["samples_by_agent_and_class"],
         checksums,
     )
+    began_secret = config.resume and "privacy" in directory.made_with()
+    return run.with_secret_noise() if config.dp_secret or began_secret else run
 
 
 prepare = hosts.together()(build)

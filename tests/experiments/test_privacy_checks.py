@@ -1,6 +1,7 @@
 """The audit with canaries, and the model of the published result."""
 
 import dataclasses
+import re
 
 import jax
 import numpy as np
@@ -27,11 +28,18 @@ def test_the_audit_confirms_the_budget_and_refutes_it_without_noise():
     assert noiseless.correct == noiseless.guesses and noiseless.lower_bound > 2
 
 
+def test_only_a_guarantee_per_patient_withstands_an_attack_on_patients():
+    per_patient = privacy.calibrate(2.0, steps=5, dataset_size=600, group_size=4, secret=False)
+    per_image = privacy.calibrate(2.0, steps=5, dataset_size=2400, secret=False)
+    assert 0 < _audit.audit(per_patient, seed=0, copies=4).lower_bound < 2
+    assert _audit.audit(per_image, seed=0, copies=4).lower_bound > 2
+
+
 @pytest.mark.slow
 def test_the_command_prints_bounds_below_the_budget_only_for_calibrated_noise(capsys):
     assert command.main(["checks", "--dp_epsilon=2"]) == 0
-    rows = capsys.readouterr().out.splitlines()[2:-1]
-    assert [float(row.split()[-1]) < 2 for row in rows] == [True, False, False] * 2
+    bounds = re.findall(r" (\d+\.\d\d)$", capsys.readouterr().out, re.MULTILINE)
+    assert [float(bound) < 2 for bound in bounds] == [True, False, False] * 2 + [False, True]
 
 
 def test_the_cnn_has_the_published_layers():

@@ -91,7 +91,7 @@ def test_one_example_moves_only_its_agent_and_only_by_its_clipping_norm():
     assert np.isfinite(metrics.cross_entropy).all() and np.isfinite(metrics.gradient_norm).all()
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
 @pytest.mark.parametrize("name", algorithms.REGISTRY)
 def test_every_method_reads_the_data_only_through_the_private_gradient(name):
     """With a negligible clipping norm, other data must give the same state and the same traffic."""
@@ -260,6 +260,13 @@ def test_a_site_draws_secret_items_for_its_own_agents(config):
     assert (item(secret).noise_key != item(secret).noise_key).any()
     empty = privacy.without_data(item(run))
     assert not any(x.any() for x in empty.data) and (empty.noise_key == item(run).noise_key).all()
+
+
+def test_a_run_that_began_with_secret_noise_stays_secret(config, tmp_path):
+    assert ccl_jax.train(config.replace(dp_secret=True))["privacy"]["secret"]
+    other = config.replace(workdir=str(tmp_path / "other"))
+    ccl_jax.execute(privacy.with_secret(ccl_jax.prepare(other)))
+    assert ccl_jax.prepare(other.replace(resume=True)).privacy.secret
 
 
 @pytest.mark.slow
