@@ -27,7 +27,7 @@ project = "ccl_jax"
 release = ccl_jax.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "experiments/results/*/*.md"]
+include_patterns = ["*.md", "docs/*.md", "experiments/results/**.md"]
 html_theme = "furo"
 html_show_copyright = False
 html_copy_source = False
@@ -38,18 +38,26 @@ autodoc_member_order = "bysource"
 autodoc_inherit_docstrings = False
 napoleon_use_ivar = True
 
-# Pages that are not listed here follow in alphabetical order.
-FIRST_PAGES = ("library", "trainer", "api", "method", "running", "data")
+SECTIONS = {
+    "Guides": (
+        *("library", "trainer", "running", "scaling", "data", "fine_tuning", "after_training"),
+        *("site_report", "sites", "privacy", "studies", "extending"),
+    ),
+    "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),
+    "Evidence": ("results", "benchmark"),
+}
 API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
 LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+)\)")
 
 
 def navigation() -> str:
-    """The hidden table of contents from which the sidebar is built."""
-    pages = [*FIRST_PAGES, *sorted(page.stem for page in (ROOT / "docs").glob("*.md"))]
-    entries = [f"docs/{page}" for page in dict.fromkeys(pages)]
-    entries += sorted(page.stem for page in ROOT.glob("*.md") if page.stem != root_doc)
-    return "\n```{toctree}\n:hidden:\n\n" + "\n".join(entries) + "\n```\n"
+    """The hidden tables of contents from which the sidebar is built."""
+    sections = {title: [f"docs/{page}" for page in pages] for title, pages in SECTIONS.items()}
+    sections["Project"] = sorted(page.stem for page in ROOT.glob("*.md") if page.stem != root_doc)
+    return "".join(
+        f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n" + "\n".join(entries) + "\n```\n"
+        for title, entries in sections.items()
+    )
 
 
 def autodoc_directive(name: str) -> str:

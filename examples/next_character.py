@@ -59,6 +59,7 @@ train = np.concatenate([as_rows(text)[:TRAIN_ROWS] for text in texts])
 test = np.concatenate([as_rows(text)[TRAIN_ROWS:] for text in texts])
 shards = list(np.arange(len(train)).reshape(len(texts), TRAIN_ROWS))
 model, ring = Transformer(), ccl_jax.graphs.make("ring", len(texts))
+initial_params = jax.jit(model.init)(jax.random.key(0), train[:1, :-1])
 
 
 @jax.jit
@@ -83,7 +84,7 @@ for name, batch_size in (("alone", 8), ("gossip", 8), ("tree-all-reduce", 32)):
     else:
         graph = ring if name == "gossip" else np.eye(len(texts))
         init, step = ccl_jax.make_train_step(model.apply, graph, adam, loss_fn=next_character_loss)
-    state = init(jax.jit(model.init)(jax.random.key(0), train[:1, :-1]), train[:1, :-1])
+    state = init(initial_params, train[:1, :-1])
     step, rounds = jax.jit(step), 0
     for batch in ccl_jax.batches(train[:, :-1], train[:, 1:], shards, batch_size, epochs=EPOCHS):
         state, metrics = step(state, batch)

@@ -7,6 +7,7 @@ import gc
 import os
 import socket
 import sys
+import zlib
 from importlib import metadata
 
 os.environ["JAX_PLATFORMS"] = os.environ.get("CCL_TEST_PLATFORM", "cpu")
@@ -111,14 +112,29 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
     )
+    parser.addoption(
+        "--share", metavar="K/N", help="divide the tests into N shares, and run share K (1 to N)"
+    )
+
+
+def share_of(item: pytest.Item, shares: int) -> int:
+    """The share of a test depends only on its name, so adding tests does not move the others."""
+    return zlib.crc32(item.nodeid.encode()) % shares + 1
+
+
+def keep_share(config: pytest.Config, items: list[pytest.Item], option: str) -> None:
+    share, _, shares = option.partition("/")
+    if not (share.isdigit() and shares.isdigit() and 1 <= int(share) <= int(shares)):
+        raise pytest.UsageError(f"--share={option} is not of the form K/N with 1 <= K <= N.")
+    others = [item for item in items if share_of(item, int(shares)) != int(share)]
+    config.hook.pytest_deselected(items=others)
+    items[:] = [item for item in items if share_of(item, int(shares)) == int(share)]
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks as slow all cases of a `sweep` but its first; puts the folder with the longest files first.
-
-    Were it last, one of several workers would end it alone.
-    """
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Orders the tests, marks guarantees and later cases of sweeps as slow, and applies --share."""
+    # The folder with the longest files comes first. Otherwise one worker would finish it alone.
     items.sort(key=lambda item: item.path.parent.name != "training")
     seen = set()
     for item in items:
@@ -127,6 +143,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if name in seen:
                 item.add_marker(pytest.mark.slow)
             seen.add(name)
+        if item.get_closest_marker("guarantee"):
+            item.add_marker(pytest.mark.slow)
+    if option := config.getoption("share"):
+        keep_share(config, items, option)
 
 
 def pytest_configure(config: pytest.Config) -> None:

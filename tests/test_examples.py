@@ -55,7 +55,7 @@ def registries():
 
 
 def test_the_readme_is_short():
-    assert len(README.read_text().split()) < 1100
+    assert len(README.read_text().split()) < 900
 
 
 def test_the_readme_shows_the_linen_example_and_its_output():
@@ -80,7 +80,17 @@ def test_the_examples_of_a_page_print_what_it_shows(
 PROGRAMS = {
     "custom_step": "Test accuracy of the consensus model: 96%\n",
     "linen_digits": "Test accuracy of the consensus model: 97%\n",
+    "next_character": (
+        "alone            test accuracy 16%, 0 rounds\n"
+        "gossip           test accuracy 41%, 720 rounds\n"
+        "tree-all-reduce  test accuracy 34%, 720 rounds\n"
+    ),
     "nnx_digits": "Test accuracy of the consensus model: 97%\n",
+    "regression": (
+        "isolated         explained test variance 18%, 0 rounds\n"
+        "dsgdm-n          explained test variance 42%, 240 rounds\n"
+        "tree-all-reduce  explained test variance 41%, 1920 rounds\n"
+    ),
     "sharded": "shard_map on 4 devices: test accuracy 97%\npmap on 4 devices: test accuracy 97%\n",
     "tabular": "Test accuracy of the consensus model: 97%\nSent per clinic: 388 kB\n",
 }
@@ -107,6 +117,7 @@ def default_promotion():
 
 
 # The library's page contains nnx_digits.py, and sharded.py needs a process of its own.
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))
 def test_an_example_program_learns_and_writes_no_file(
     name, tmp_path, monkeypatch, capsys, default_promotion
@@ -132,6 +143,12 @@ def test_the_library_page_prints_what_it_shows(capsys, default_promotion):
     for number, (code, shown) in enumerate(blocks):
         exec(compile(code, f"library.md, block {number}", "exec"), namespace)
         assert_same_output(capsys.readouterr().out, shown)
+
+
+@pytest.mark.parametrize("name", ["regression", "next_character"])
+def test_the_library_page_reports_the_results_of_the_examples(name):
+    (row,) = [row for row in rows((ROOT / "docs/library.md").read_text()) if name in row[0]]
+    assert row[-3:] == tuple(f"{percent}%" for percent in PERCENT.findall(PROGRAMS[name]))
 
 
 def test_all_examples_are_run():
@@ -195,9 +212,9 @@ NUMBER = re.compile(r"[\d.]+ ± [\d.]+|[+−][\d.]+ \[[+−][\d.]+, [+−][\d.]+
 def test_numbers_of_the_tables_are_those_of_the_studies():
     pages = sorted((ROOT / "experiments/results").glob("*/results.md"))
     known = {cell for file in pages for row in rows(file.read_text()) for cell in row}
-    # Pages have averages over graphs and alphas, or fewer seeds; these tables have a row for each.
+    # Reports show averages over graphs and alphas, or fewer seeds. These tables have a row for each.
     for study in (
-        catalogue.load("main_table"),
+        catalogue.load("rounds"),
         catalogue.load("published", "fmnist", seeds=range(5)),
     ):
         file = command.folder(study, ROOT / "experiments/results") / "runs.jsonl"
@@ -205,8 +222,9 @@ def test_numbers_of_the_tables_are_those_of_the_studies():
         jobs = study.jobs(tuning.choices(study, runs))
         there = [(job, runs[job.identity]) for job in jobs if job.identity in runs]
         known |= {cell for row in Outcome(study, there).rows() for cell in row}
-    found = NUMBER.findall((ROOT / "docs/results.md").read_text())
-    assert len(found) >= 38
+    summaries = ("docs/results.md", "experiments/results/published-fmnist/details.md")
+    found = NUMBER.findall("".join((ROOT / page).read_text() for page in summaries))
+    assert len(found) >= 25
     assert [text for text in found if text not in known] == []
 
 
@@ -216,72 +234,53 @@ def rows(text: str) -> list[tuple[str, ...]]:
     return [tuple(re.split(r" *\| *", line)) for line in lines]
 
 
-def readme_table(heading: str) -> list[tuple[str, ...]]:
-    """The numbers in the table of one section of the README."""
-    section = README.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
-    return [row[1:] for row in rows(section) if NUMBER.fullmatch(row[-1])]
+def committed(folder: str) -> list[dict]:
+    runs = records.read(ROOT / "experiments/results" / folder / "runs.jsonl")
+    return sorted(runs, key=lambda run: (run["seed"], "lambda_m" in run["settings"]))
 
 
-def test_the_cifar10_result_in_the_readme_and_the_notebook_follows_from_the_records():
-    runs = records.read(ROOT / "experiments/results/cifar10_small-cifar10/runs.jsonl")
-    runs = sorted(runs, key=lambda run: run["seed"])
-    expected, intervals = [], []
-    for metric in ("consensus_accuracy", "local_accuracy_mean"):
-        plain, ccl = (
-            100
-            * np.array([r["summary"][metric] for r in runs if ("lambda_m" in r["settings"]) == on])
-            for on in (False, True)
-        )
-        intervals.append((np.mean(ccl - plain), *stats.ttest_rel(ccl, plain).confidence_interval()))
-        spreads = [f"{x.mean():.2f} ± {x.std(ddof=1):.2f}" for x in (plain, ccl)]
-        difference = "{:+.2f} [{:+.2f}, {:+.2f}]".format(*intervals[-1])
-        expected.append((*spreads, difference.replace("-", "−")))
-    assert readme_table("CIFAR-10") == expected
-    notebook = (ROOT / "experiments/notebooks/cifar10_tpu.ipynb").read_text()
-    assert all(" | ".join(row) in notebook for row in expected)
-    sentence = "{:+.1f} percentage points (95% interval {:+.1f} to {:+.1f})".format(*intervals[0])
-    assert sentence.replace("-", "−") in " ".join(README.read_text().split())
+@pytest.mark.parametrize("folder", ["cifar10_small-cifar10", "ccl_verdict-cifar10"])
+def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
+    """Uses SciPy's paired test instead of the statistics of the reports."""
+    plain, ccl = (
+        {
+            run["seed"]: 100 * run["summary"]["consensus_accuracy"]
+            for run in committed(folder)
+            if ("lambda_m" in run["settings"]) == with_ccl
+        }
+        for with_ccl in (False, True)
+    )
+    after, before = np.array([(ccl[seed], plain[seed]) for seed in ccl.keys() & plain.keys()]).T
+    low, high = stats.ttest_rel(after, before).confidence_interval()
+    expected = f"{np.mean(after - before):+.2f} [{low:+.2f}, {high:+.2f}]".replace("-", "−")
+    (row,) = [row for row in rows((ROOT / "docs/results.md").read_text()) if folder + "/" in row[0]]
+    assert row[-1] == expected
 
 
-def test_the_full_size_cifar10_tables_follow_from_the_records():
-    runs = records.read(ROOT / "experiments/results/main_table-cifar10/runs.jsonl")
-    runs = sorted(runs, key=lambda run: run["seed"])
-    baselines = [run for run in runs if "lambda_m" not in run["settings"]]
-    (ccl,) = [run for run in runs if "lambda_m" in run["settings"]]
-    (plain,) = [run for run in baselines if run["seed"] == ccl["seed"]]
+def test_the_full_size_cifar10_table_follows_from_the_records():
     page = (ROOT / "docs/results.md").read_text()
     section = page.partition("### The full-size experiment\n")[2].partition("\n## ")[0]
-    paired_table, baseline_table = (
-        rows(paragraph)[2:] for paragraph in section.split("\n\n") if paragraph.startswith("|")
-    )
-    metrics = (
-        "consensus_accuracy",
-        "local_accuracy_mean",
-        "local_accuracy_last5",
-        "local_accuracy_after_gossip",
-    )
-    for metric, paired_row, baseline_row in zip(metrics, paired_table, baseline_table, strict=True):
-        without_ccl, with_ccl = (100 * run["summary"][metric] for run in (plain, ccl))
-        difference = f"{with_ccl - without_ccl:+.2f}".replace("-", "−")
-        assert paired_row[1:] == (f"{without_ccl:.2f}", f"{with_ccl:.2f}", difference)
-        # The last two columns contain the published results.
-        assert baseline_row[1:-2] == tuple(
-            f"{100 * run['summary'][metric]:.2f}" for run in baselines
+    assert rows(section)[2:] == [
+        (
+            str(run["seed"]),
+            "CCL + QG-DSGDm-N" if "lambda_m" in run["settings"] else "QG-DSGDm-N",
+            f"{100 * run['summary']['consensus_accuracy']:.2f}",
+            f"{100 * run['summary']['local_accuracy_mean']:.2f}",
         )
-
-    text = " ".join(section.split())
-    for run, label in ((plain, "without CCL"), (ccl, "with CCL")):
-        for metric in ("consensus_accuracy", "local_accuracy_mean"):
-            last_five = run["rows"][metric][-5:]
-            assert f"from {min(last_five):.1%} to {max(last_five):.1%} {label}" in text
+        for run in committed("main_table-cifar10")
+    ]
 
 
-def test_the_readmes_table_is_that_of_the_site_report():
-    table = readme_table("Your own photographs")
-    report = " ".join((ROOT / "docs/site_report.md").read_text().replace("−", "-").split())
-    (alone, together, difference), (alone_elsewhere, together_elsewhere, _) = table
-    local = re.escape(f"{alone} {together} {difference.replace('−', '-')}")
-    assert re.search(f"{local} [a-z ]+ {alone_elsewhere} {together_elsewhere}", report)
+def test_the_page_of_algorithms_lists_all_of_them():
+    section = (ROOT / "docs/algorithms.md").read_text().partition("## All methods\n")[2]
+    table = rows(section.partition("\n## ")[0])[2:]
+    listed = [name for _, names in table for name in re.findall(r"`([\w-]+)`", names)]
+    built_in = [
+        name
+        for name, method in algorithms.REGISTRY.items()
+        if method.build.__module__.startswith("ccl_jax.")
+    ]
+    assert sorted(listed) == sorted(built_in)
 
 
 def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
@@ -294,6 +293,5 @@ def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
 
 
 def test_every_study_has_its_question():
-    text = (ROOT / "docs/studies.md").read_text()
-    assert re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE) != []
+    text = (ROOT / "experiments/results/README.md").read_text()
     assert set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)) == set(catalogue.names())

@@ -121,9 +121,8 @@ def _from_transformation(
     def update(grads, mixed, state, talk, lr):
         losses = _optax.losses_of(talk) if _optax.needs_loss(optimizer, mixed) else None
         updates, local = _optax.update_each(optimizer, grads, state.local, mixed, losses)
-        if (
-            losses is not None
-        ):  # The loss of an empty batch is 0, which would count as the best one.
+        if losses is not None:
+            # The loss of an empty batch is 0, which would count as the best one.
             idle = (optax.tree.zeros_like(updates), state.local)
             updates, local = trees.where_agent(talk.batch_sizes > 0, (updates, local), idle)
         return trees.axpy(lr, updates, mixed), state._replace(local=local)
@@ -131,6 +130,7 @@ def _from_transformation(
     return dsgd.local_steps(base.each_agent(optimizer), gossip_rate)._replace(update=update)
 
 
+@jax.ensure_compile_time_eval()  # The algorithm may be built inside a jitted function.
 def _check_linear(name: str, build: Callable[..., optax.GradientTransformation]) -> None:
     """Tries an optimizer on two parameters; half the learning rate must give half the step."""
     params, grads = {"w": jnp.array([1.0, -2.0])}, {"w": jnp.array([0.3, 0.1])}
@@ -143,6 +143,8 @@ def _check_linear(name: str, build: Callable[..., optax.GradientTransformation])
             f"optax.{name} cannot be used as the local optimizer ({error}). Check its "
             "hyperparameters, or use another optimizer."
         ) from error
+    if isinstance(whole, jax.core.Tracer):
+        return  # A hyperparameter is traced, so the steps are not known.
     if not np.allclose(0.5 * whole, half, rtol=1e-4):
         raise ValueError(
             f"the update of optax.{name} is not proportional to the learning rate, so it cannot "

@@ -29,11 +29,11 @@ from tests.devices.test_parallel import SUITABLE
 from tests.support import tiny_main
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/running.md").read_text()
+PAGE = (ROOT / "docs/scaling.md").read_text()
 
 
 def shown(name: str) -> list[str]:
-    """The flags in a variable of the two-process run of docs/running.md."""
+    """The flags in a variable of the two-process run of docs/scaling.md."""
     (flags,) = re.findall(rf'^    {name}="(.*)"$', PAGE, re.MULTILINE)
     return flags.split()
 
@@ -50,7 +50,7 @@ COMMON = (
     "--schedule=constant",
 )
 RUNS = {
-    # What docs/running.md runs.
+    # What docs/scaling.md runs.
     "ccl": shown("RUN")[:-1],
     "pmap": ("--algorithm=dsgdm-n", "--lambda_m=0.1", "--lambda_d=0.1", "--spmd=pmap"),
     "relaysgd": ("--algorithm=relaysgd", "--topology=chain"),

@@ -55,6 +55,7 @@ assert all(found[0].probability >= mistake.probability for mistake in found) and
         """
 MODEL, AGENTS, ALPHA, BATCH_SIZE, LR, EPOCHS = "lenet5", 4, 10.0, 10, 0.01, 1
 METHODS = {"ccl": METHODS["ccl"]}
+SMALL_TASK = dict(model="lenet5", image_size=None, agents=4, alpha=10.0, train_samples=200, epochs=2)
 """,
         """
 assert dict(plan.mesh.shape) == {"agents": 4, "batch": 1} and schedule.rows_moved == 2
@@ -65,8 +66,9 @@ assert len({shard.device for shard in shards}) == 4
 assert (summary["label"], summary["steps"]) == ("CCL + qg-dsgdm-n", 5)
 assert np.isfinite(summary["model_variant_loss"]) and 0 <= summary["consensus_accuracy"] <= 1
 assert ccl_jax.execute(ccl_jax.prepare(config.replace(resume=True), cifar)) == summary
+assert len(list(small_dir.glob("*/summary.json"))) == 3
 """,
-        4,
+        5,
     ),
     "your_own_algorithm": Small(
         """

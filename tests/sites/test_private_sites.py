@@ -17,7 +17,7 @@ pytest.importorskip("dp_accounting")
 PRIVATE = (*COMMON, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
 def test_the_noise_of_real_sites_does_not_follow_from_the_seed(digits, tmp_path):
     data, kernels = digits("ab"), []
     for folder in (tmp_path / "first", tmp_path / "second"):

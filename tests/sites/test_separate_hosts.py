@@ -149,21 +149,18 @@ def test_bytes_and_round_trips(name, tmp_path):
     assert seconds <= most_round_trips * round_trip
 
 
-@pytest.mark.parametrize(
-    ("flags", "rounds_per_step"),
-    [((), 1), (CCL, 2), (("--algorithm=tree-all-reduce",), 4)],
-    ids=["qg-dsgdm-n", "ccl", "tree-all-reduce"],
-)
-def test_the_reported_rounds_are_the_delays_that_a_step_waits_for(flags, rounds_per_step, tmp_path):
+def seconds_per_round(flags, rounds_per_step, folder):
+    """Trains on a ring of four hosts, checks the reported rounds and bytes, and times a round."""
     flags = [*DIGITS, *flags, "--epochs=4", "--batch_size=32"]
+    folder.mkdir()
     # The delay is long, so that computation is a small part of a step.
-    with Ring(tmp_path, 4, round_trip_ms=400) as ring:
+    with Ring(folder, 4, round_trip_ms=400) as ring:
         ring.use_digits()
         delay = ring.round_trip_seconds() / 2
         ring.start_sites(ring.names, flags)
         ring.wait(400)
         summaries = [ring.summary(name) for name in ring.names]
-        first, *_, last = RunDirectory(tmp_path / "a").read_metrics()
+        first, *_, last = RunDirectory(folder / "a").read_metrics()
         ring.assert_equal_to_simulation(flags)
     # The first epoch includes waiting for the other sites to compile.
     steps, rounds, seconds = (
@@ -171,12 +168,23 @@ def test_the_reported_rounds_are_the_delays_that_a_step_waits_for(flags, rounds_
     )
     reported = sum(summary["bytes_sent_per_agent"] for summary in summaries)
     measured = sum(x["sent"] for summary in summaries for x in summary["measured_bytes"].values())
-    print(f"\n{seconds / delay / steps:.2f} delays per step; {measured / reported:.3f} x the bytes")
+    print(
+        f"\n{folder.name}: {seconds / steps:.2f} s per step; {measured / reported:.3f} x the bytes"
+    )
     assert rounds == rounds_per_step * steps
-    # A site starts an epoch's first step while its neighbours still finish the one before.
-    assert seconds / delay == pytest.approx(rounds, rel=0.15)
+    assert seconds / rounds > 0.85 * delay
     # Frames have headers, and the final evaluation sends one more model along the tree.
     assert reported <= measured <= 1.1 * reported
+    return seconds / rounds
+
+
+def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path):
+    """A round takes longer than the delay of a link, by an amount that depends on TCP and load."""
+    gossip = seconds_per_round((), 1, tmp_path / "gossip")
+    ccl = seconds_per_round(CCL, 2, tmp_path / "ccl")
+    tree = seconds_per_round(("--algorithm=tree-all-reduce",), 4, tmp_path / "tree")
+    # One round more or less in any method would change its time per round by at least a fifth.
+    assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)
 
 
 @pytest.mark.parametrize("method", ["continues", "waits"])

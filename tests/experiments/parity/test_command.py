@@ -52,7 +52,7 @@ def changed(tmp_path, config=None, drop=(), steps=None, arrays=None):
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     "name, terms",
     [

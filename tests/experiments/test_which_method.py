@@ -1,0 +1,70 @@
+"""`python -m experiments.which_method`, and the presets of the benchmark."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from experiments import _tuned_presets, cifar10, cli, which_method
+from experiments.study import catalogue, command, records, tuning
+
+RESULTS = Path(__file__).parents[2] / "experiments/results"
+ON_DIGITS = (
+    *("--dataset=digits", "--model=digits-cnn", "--augment=none", "--agents=4"),
+    *("--train_samples=640", "--epochs=2", "--devices=1", "--nofigures"),
+)
+
+
+def run(*flags):
+    argv = ["which_method", *ON_DIGITS, *flags]
+    defaults = which_method.DEFAULTS.replace(image_size=None)
+    return cli.run_main(which_method.main, defaults, None, argv)
+
+
+def test_the_default_methods_are_the_presets():
+    methods = which_method.contestants(which_method.DEFAULTS, 390, 3120)
+    assert list(methods) == ["qg-dsgdm-n", "ccl", "tree-all-reduce"]
+    for name, config in methods.items():
+        preset = cifar10.DEFAULTS.replace(**_tuned_presets.get(f"small/{name}"))
+        assert config == preset.replace(eval_every=1)
+
+
+def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys):
+    assert run(f"--workdir={tmp_path}") == 0
+    gossip, ccl, tree = (
+        json.loads((tmp_path / name / "summary.json").read_text())
+        for name in ("qg-dsgdm-n", "ccl", "tree-all-reduce")
+    )
+    # Gossip takes 20 steps per epoch, and a step of the tree takes 4 rounds on a ring of 4.
+    assert [each["steps"] for each in (gossip, ccl, tree)] == [40, 40, 10]
+    assert [each["communication_rounds"] for each in (gossip, ccl, tree)] == [40, 80, 40]
+    assert tree["bytes_sent_per_agent_max"] < gossip["bytes_sent_per_agent_max"]
+
+    def table():
+        return [line for line in capsys.readouterr().out.splitlines() if "%" in line]
+
+    first = table()
+    assert len(first) == 3
+    assert run(f"--workdir={tmp_path}", "--resume") == 0
+    assert table() == first
+
+
+@pytest.mark.parametrize(
+    "flag, advice",
+    [("--lr=0.1", "--preset=small/METHOD"), ("--batch_size=80", "smaller --batch_size")],
+)
+def test_settings_that_would_make_the_comparison_unfair_are_refused(flag, advice, tmp_path, capsys):
+    assert run(flag, f"--workdir={tmp_path / 'run'}") == 2
+    assert advice in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
+
+
+def test_the_presets_have_the_learning_rates_that_the_study_selected():
+    study = catalogue.load("which_method", "cifar10")
+    known = {run["id"]: run for run in records.read(command.folder(study, RESULTS) / "runs.jsonl")}
+    tuning.extend_grids(study, known)
+    choices = tuning.choices(study, known)
+    assert choices
+    for (method, _), settings in choices.items():
+        preset = _tuned_presets.get(f"small/{study.methods[method]['preset']}")
+        assert preset["lr"] == settings["lr"], method
