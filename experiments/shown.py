@@ -9,11 +9,12 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from ccl_jax.data import augment, images
+from ccl_jax.data import _dicom, augment, images
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.sets import arrays, folders, npz, published, tables
 from ccl_jax.data.sets.stock import suffixes
 from ccl_jax.models.preprocessing import Preprocessing
+from ccl_jax.runs.config import OWN
 
 _LIGHT_ON_DARK = ("digits", "mnist", "mnist1800", "fmnist")
 
@@ -142,7 +143,8 @@ def test_set(dataset: Dataset | StreamedDataset, facts: DatasetInfo, max_unreada
     origins = dataset.test_origins if isinstance(dataset, Dataset) else None
     if origins is not None:
         names = origins.files.tolist()
-    about = (facts, facts.scale, (), max_unreadable)
+    notes = dataset.notes if dataset.name in OWN else ()  # They account for the user's files.
+    about = (facts, facts.scale, notes, max_unreadable)
     shown = Shown(names, dataset.test_labels, pixels, *about)
     shown.groups = None if origins is None else origins.groups
     return shown
@@ -172,13 +174,13 @@ def _read_given(path: Path, facts: DatasetInfo, label_column: str | None) -> Sho
     if path.is_dir():
         store, known, notes = folders.find_all(path, facts.class_names)
         names, labels = [str(file.relative_to(path)) for file in store.paths], store.labels
-    elif path.suffix.lower() in suffixes():
+    elif path.suffix.lower() in suffixes() or _dicom.is_dicom(path):
         store, known, notes = folders.FolderImages((path,), np.zeros(1, np.int32)), False, ()
         names, labels = [path.name], None
     else:
         raise ValueError(
             f"{path} is not a folder of images, an image, a .npz file or a table. Convert photographs "
-            "in unsupported formats, such as .heic, to .jpg."
+            "in unsupported formats, such as camera raw files, to .jpg."
         )
     pixels = lambda k: images.decode(store.read(k))
     return Shown(names, labels if known else None, pixels, facts, known=notes)

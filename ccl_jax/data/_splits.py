@@ -23,19 +23,20 @@ def draw_test_groups(strata: np.ndarray, groups: np.ndarray) -> np.ndarray:
     return drawn_for_test(stratum_of_group)[group_of_image]
 
 
-def assign_folds(strata: np.ndarray, groups: np.ndarray, folds: int) -> np.ndarray:
+def assign_folds(strata: np.ndarray, groups: np.ndarray, folds: int, draw: int = 0) -> np.ndarray:
     """Assigns whole groups to folds, so that each fold has a similar share of every stratum.
 
     Args:
       strata: `[n]` integers. A group belongs to its most frequent stratum.
       groups: `[n]` the group of each image.
       folds: The number of folds.
+      draw: Selects one of many independent assignments.
 
     Returns:
       `[n]` the fold of each image, from 0 to `folds - 1`; the same in every run.
     """
     group_of_image, stratum_of_group = _index_groups(strata, groups)
-    shuffled = generator(Stream.HOLD_OUT, TEST_SEED).permutation(len(stratum_of_group))
+    shuffled = generator(Stream.HOLD_OUT, TEST_SEED + draw).permutation(len(stratum_of_group))
     order = shuffled[np.argsort(stratum_of_group[shuffled], kind="stable")]
     fold_of_group = np.empty(len(order), int)
     fold_of_group[order] = np.arange(len(order)) % folds

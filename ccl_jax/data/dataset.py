@@ -116,6 +116,11 @@ class Dataset:
         """(H, W, C) of one image."""
         return self.train_images.shape[1:]
 
+    @property
+    def train_groups(self) -> np.ndarray | None:
+        """`[n]` strings, the group (for example the patient) of each training image; None if unknown."""
+        return None if self.train_origins is None else self.train_origins.groups
+
     def select(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
         """Keeps the training images at positions `train`; those at `test` replace the test images."""
         images, labels = self.train_images, self.train_labels
@@ -235,6 +240,7 @@ class StreamedDataset:
     class_names: tuple[str, ...]
     notes: tuple[str, ...] = ()
     users: np.ndarray | None = None
+    train_groups: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         _check(self, len(self.train_labels), len(self.test_labels))
@@ -259,7 +265,10 @@ class StreamedDataset:
         part = lambda indices: _View(self.train, indices, self.train_labels[indices])
         users = None if self.users is None else self.users[train]
         kept = self.test if test is None else part(test)
-        return dataclasses.replace(self, train=part(train), test=kept, users=users)
+        groups = None if self.train_groups is None else self.train_groups[train]
+        return dataclasses.replace(
+            self, train=part(train), test=kept, users=users, train_groups=groups
+        )
 
     def select_test(self, test: np.ndarray) -> Self:
         """As `Dataset.select_test`."""
@@ -283,10 +292,9 @@ def hold_out(dataset: AnyDataset, fraction: float, seed: int) -> AnyDataset:
     For choosing settings: what is chosen on the part that was held out has not seen the test set.
     If the images have groups, the fraction is one of whole groups.
     """
-    origins = dataset.train_origins if isinstance(dataset, Dataset) else None
     unit, unit_of_image = "training images", np.arange(len(dataset.train_labels))
-    if origins is not None and origins.groups is not None:
-        unit, unit_of_image = "groups", np.unique(origins.groups, return_inverse=True)[1]
+    if dataset.train_groups is not None:
+        unit, unit_of_image = "groups", np.unique(dataset.train_groups, return_inverse=True)[1]
     size = int(unit_of_image.max()) + 1
     held = round(fraction * size)
     if not 0 < held < size:

@@ -48,6 +48,7 @@ class Request:
     group_column: str | None = None
     site_column: str | None = None
     round_crop_down: bool = False
+    legacy: bool = False
 
 
 class TfdsName(NamedTuple):
@@ -174,6 +175,7 @@ def load(
     download: bool = True,
     mirror: str | None = None,
     progress: bool = True,
+    legacy: bool = False,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -188,7 +190,8 @@ def load(
         folder levels such as "site/class". By default it is detected.
       label_column: The column of a label file that holds the labels. By default it is detected.
       group_column: The column of a label file whose groups are not divided between the training and
-        test sets, or "none". The default is a column such as patient_id.
+        test sets; or "folders", "dicom" or "none". By default, patients are detected in columns such
+        as patient_id, in DICOM headers and in paths such as patient_01/.
       site_column: The column of a label file that names the sites, or "none". The default is a column
         such as site.
       round_crop_down: Whether to round the offset of the centre crop down, as transformers does,
@@ -197,6 +200,8 @@ def load(
       download: Whether to download missing files of a published dataset.
       mirror: The address of a server to download from, instead of the published one.
       progress: Whether to show the progress of downloads on stderr.
+      legacy: Whether to read your own images as for a stored run of format 1 or 2, which keeps its
+        split: without DICOM and HEIC files, and with labels, sites and groups taken literally.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -243,6 +248,7 @@ def load(
         group_column=group_column,
         site_column=site_column,
         round_crop_down=round_crop_down,
+        legacy=legacy,
     )
     found: Any = None
     try:

@@ -14,7 +14,7 @@ import numpy as np
 from PIL import Image
 
 from ccl_jax.data import images
-from ccl_jax.data.dataset import Dataset
+from ccl_jax.data.dataset import Dataset, Origins
 from ccl_jax.data.partition import Partition, check_alpha
 from ccl_jax.data.sets import published
 from ccl_jax.randomness import Stream, generator
@@ -103,8 +103,22 @@ def join(datasets: Sequence[Dataset]) -> tuple[Dataset, np.ndarray]:
         test_labels=np.concatenate([number[d.test_labels] for number, d in pairs]),
         notes=(),
         users=None,
+        train_origins=_join_origins(datasets),
     )
     return whole, np.repeat(np.arange(len(datasets)), [len(d.train_labels) for d in datasets])
+
+
+def _join_origins(datasets: Sequence[Dataset]) -> Origins | None:
+    """The training origins, if any domain has groups. Other images are groups of their own."""
+    if all(dataset.train_groups is None for dataset in datasets):
+        return None
+    files, groups = [], []
+    for number, dataset in enumerate(datasets):
+        positions = np.arange(len(dataset.train_labels)).astype(str)
+        files.append(positions if dataset.train_origins is None else dataset.train_origins.files)
+        own = positions if dataset.train_groups is None else dataset.train_groups
+        groups.append(np.char.add(f"{number}/", own))
+    return Origins(np.concatenate(files), np.concatenate(groups))
 
 
 def _numbers_of_classes(first: Dataset, other: Dataset) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Encoded images (JPEG, PNG ...) to pixels, on the host, with Pillow.
+"""Encoded images (JPEG, PNG ...) to pixels, on the host, with Pillow or pydicom.
 
 What `decode` does not keep as it is in a file (`reading_notes`) is said before a run.
 """
@@ -15,6 +15,8 @@ import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.TiffImagePlugin import SAMPLESPERPIXEL
 
+from ccl_jax.data import _dicom, _heic
+
 
 class UnreadableImage(ValueError):
     """The bytes are not an image, or a damaged one."""
@@ -27,7 +29,7 @@ def decode(
 
     It is upright, as its EXIF says. Transparent pixels are white, or black if the image would be all
     white otherwise. 16-bit pixels and floats of 0 to 1 are rounded to 8 bits. Of several frames the
-    first is taken.
+    first is taken. A DICOM image is rescaled and windowed as its header says.
 
     The square is torchvision's Resize(side) and CenterCrop(side): the shorter side is brought to
     `side` (bilinear, antialiased, but for `area`), and of the longer the middle is kept. See
@@ -37,7 +39,7 @@ def decode(
       UnreadableImage: It cannot be decoded.
     """
     try:
-        with Image.open(io.BytesIO(content)) as image:
+        with _open(content) as image:
             image.load()  # First, so that no error of its pixels is taken for one of its EXIF.
             # EXIF that cannot be read says nothing.
             with contextlib.suppress(*DAMAGE, KeyError, TypeError, ZeroDivisionError):
@@ -52,6 +54,22 @@ def decode(
     except Image.DecompressionBombError as error:
         raise UnreadableImage(f"is too large ({error})") from error
     return np.asarray(image if side is None else square(image, side, area, round_down))
+
+
+def _open(content: bytes) -> Image.Image:
+    # The preamble of a DICOM file may be a TIFF header, which describes the pixels without a window.
+    if _dicom.has_magic(content):
+        return Image.fromarray(_dicom.decode(content))
+    if _heic.has_magic(content):
+        _heic.register()
+    try:
+        return Image.open(io.BytesIO(content))
+    except UnidentifiedImageError:
+        if _dicom.lacks_preamble(content):
+            return Image.fromarray(_dicom.decode(content))
+        if _heic.has_magic(content) and not _heic.is_installed():
+            raise ValueError(f"HEIC files require pillow-heif; run `{_heic.INSTALL}`") from None
+        raise
 
 
 DAMAGE = (OSError, SyntaxError, ValueError, EOFError, struct.error, OverflowError)
@@ -141,13 +159,15 @@ _SINGLE_PICTURES = ("MPO", "PSD")
 
 
 _DEEP = "have more than 8 bits per pixel and are reduced to 8 (white is 65535, or 1 for floats)"
+_FRAMES = "have several frames or pages; only the first is read"
+_STRETCHED = "are DICOM files without a window; each is scaled from its minimum to its maximum"
 
 _CHANGED: dict[str, Callable[[Image.Image], bool]] = {
     "can have transparent pixels, which are read as white, or black behind white drawings": (
         lambda image: image.has_transparency_data
     ),
     _DEEP: lambda image: image.mode.startswith(("I", "F")),
-    "have several frames or pages; only the first is read": (
+    _FRAMES: (
         lambda image: image.format not in _SINGLE_PICTURES and getattr(image, "is_animated", False)
     ),
     # For example infrared in a TIFF.
@@ -160,6 +180,10 @@ _CHANGED: dict[str, Callable[[Image.Image], bool]] = {
 
 def _look_at(path: pathlib.Path) -> tuple[float, set[str]] | None:
     """The middle square's part of an image, and which of `_CHANGED` hold; None if it is damaged."""
+    if _dicom.is_dicom(path):
+        return _look_at_dicom(path)
+    if path.suffix.lower() in _heic.SUFFIXES:
+        _heic.register()
     try:
         with Image.open(path) as image:
             return min(image.size) / max(image.size), {
@@ -167,6 +191,15 @@ def _look_at(path: pathlib.Path) -> tuple[float, set[str]] | None:
             }
     except (*DAMAGE, Image.DecompressionBombError):
         return None  # Which is an error only where the image is used.
+
+
+def _look_at_dicom(path: pathlib.Path) -> tuple[float, set[str]] | None:
+    header = _dicom.read_header(path) if _dicom.is_installed() else None
+    if header is None or not header.rows * header.columns:
+        return None
+    size = (header.rows, header.columns)
+    changes = {_FRAMES: header.frames > 1, _STRETCHED: header.is_stretched}
+    return min(size) / max(size), {what for what, applies in changes.items() if applies}
 
 
 def reading_notes(paths: Sequence[pathlib.Path], brightest: int = 255) -> tuple[str, ...]:
@@ -184,7 +217,7 @@ def reading_notes(paths: Sequence[pathlib.Path], brightest: int = 255) -> tuple[
             f"{len(seen):,} of {total} are not square: the model sees the middle square, "
             f"{np.mean(seen):.0%} of the image on average"
         ]
-    for what in _CHANGED:
+    for what in (*_CHANGED, _STRETCHED):
         number = sum(what in said for _, said in found)
         dark = f"; the brightest pixel is {brightest} of 255, so few intensity levels remain"
         more = dark if what == _DEEP and brightest < _DARK else ""

@@ -11,8 +11,8 @@ from ccl_jax import randomness
 from ccl_jax.data import datasets, feature_shift, feeds, heterogeneity, images, partition
 from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
-from ccl_jax.data.sets import _annotations, reading
-from ccl_jax.data.sets._sites import Layout
+from ccl_jax.data.sets import _annotations, _legacy_columns, reading
+from ccl_jax.data.sets._sites import Layout, has_patient_folders
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
@@ -21,7 +21,7 @@ from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, for_run
 from ccl_jax.runs import formats
 from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs.config import IN_MEMORY, Config
+from ccl_jax.runs.config import IN_MEMORY, OWN, Config
 from ccl_jax.runs.directory import RunDirectory
 
 AnyDataset = Dataset | StreamedDataset
@@ -31,6 +31,8 @@ _Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
 _FEW_STEPS = 3
 # Where no other batch size is asked for.
 _USUAL_BATCH = 32
+# The first run format that reads DICOM and HEIC files, patient folders and spellings.
+_FORMAT_WITH_PATIENTS = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -203,10 +205,11 @@ def first_set(config: Config) -> AnyDataset:
 def _sources(config: Config) -> list[_Source]:
     """The first set and those beside it; without a folder of images of its own, those alone."""
     sources: list[_Source] = []
+    legacy = layout(config).legacy
     for text in config.domain:
         name, _, path = text.partition(":")
         # A folder may have one for each domain.
-        inside = reading.site_folders(Path(path)) if name == "folder" and path else ()
+        inside = reading.site_folders(Path(path), legacy) if name == "folder" and path else ()
         alone = (text, None) if name == "hub" else (name, path or None)
         sources += [(name, str(place)) for place in inside] or [alone]
     if not sources or config.dataset != "folder" or config.data_dir is not None:
@@ -236,6 +239,9 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
     by_site = config.partition == "sites" and name.startswith("folder")
     columns = layout(config)
     by_site_folders = by_site and not _has_site_column(place, columns)
+    if config.partition == "users" and name.startswith("folder") and place and not columns.legacy:
+        # Each person is then an agent's user, not a group that may be held out as a whole.
+        by_site_folders = has_patient_folders(Path(place))
     of_first: dict[str, Any] = {
         "labels": config.labels or (reading.SITES if by_site_folders else None),
         "label_column": config.label_column,
@@ -252,6 +258,7 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
             place,
             image_size=size,
             round_crop_down=rounds_crop_down(config),
+            legacy=columns.legacy,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,
@@ -280,23 +287,34 @@ def _has_site_column(place: str | None, columns: Layout) -> bool:
         return columns.site_column != _annotations.NONE
     if place is None or not Path(place).is_dir():
         return False
-    tables = list(reading.read_tables(take_stock(Path(place)), columns.labels).values())
-    return _annotations.find_sites(tables, None, columns.label_column or "") is not None
+    tables = list(columns.read_tables(take_stock(Path(place), columns.legacy)).values())
+    find_sites = _legacy_columns.find_sites if columns.legacy else _annotations.find_sites
+    return find_sites(tables, None, columns.label_column or "") is not None
 
 
 def layout(config: Config) -> Layout:
-    """Returns how a run reads a folder of images.
+    """Returns how a run reads a user's own images.
 
-    A stored run from before `group_column` was a setting was split without groups. It keeps that
-    split, because otherwise it would be tested on images that it was trained on.
+    A stored run keeps the rules that it was started with, because otherwise it would be tested on
+    images that it was trained on. Before `group_column` was a setting, there were no groups.
     """
     group_column, site_column = config.group_column, config.site_column
-    if config.workdir is not None and config.dataset.startswith("folder"):
-        workdir = RunDirectory(config.workdir)
-        stored = RunDirectory(workdir.path / next(iter(workdir.below()), ""))
-        if (stored.path / "config.json").exists() and "group_column" not in stored.settings():
-            group_column = site_column = _annotations.NONE
-    return Layout(config.labels, config.label_column, group_column, site_column)
+    stored = _stored_settings(config)
+    if stored and config.dataset.startswith("folder") and "group_column" not in stored:
+        group_column = site_column = _annotations.NONE
+    legacy = bool(stored) and formats.of(stored) < _FORMAT_WITH_PATIENTS
+    return Layout(config.labels, config.label_column, group_column, site_column, legacy)
+
+
+def _stored_settings(config: Config) -> dict[str, Any]:
+    """The settings of the run in `config.workdir`, or of the first run below it; {} without any."""
+    if config.workdir is None or not (config.dataset in OWN or config.domain):
+        return {}
+    workdir = RunDirectory(config.workdir)
+    for place in ("", *workdir.below()):
+        if (workdir.path / place / "config.json").exists():
+            return RunDirectory(workdir.path / place).settings()
+    return {}
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

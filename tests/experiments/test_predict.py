@@ -171,12 +171,12 @@ def test_other_sizes_and_colours_are_changed_and_said(trained, tmp_path, capsys)
     Image.fromarray(np.kron(grey, np.ones((3, 3), np.uint8))).save(folder / "large.png")
     colour = np.stack([grey, grey // 2, 0 * grey], axis=-1)
     Image.fromarray(colour).save(folder / "colour.png")
-    (folder / "notes.heic").write_text("mine")
+    (folder / "notes.cr2").write_text("mine")
     assert run(trained, f"--images={folder}") == 0
     out, err = capsys.readouterr()
     assert "note: 1 of 2 images were resized to 8 x 8 pixels" in err
     assert "note: 1 of 2 images were converted to greyscale" in err
-    assert f"{folder}: skipped files in an unsupported format: notes.heic" in err
+    assert f"{folder}: skipped files in an unsupported format: notes.cr2" in err
     found = list(csv.DictReader(out.splitlines()))
     mixed = np.round(0.299 * colour[..., 0] + 0.587 * colour[..., 1]) * (16 / 255)
     wanted = np.asarray(loaded.predict(mixed[None, ..., None].astype(np.float32)))[0]

@@ -11,13 +11,14 @@ import numpy as np
 from ccl_jax.data.dataset import channels_come_first, check_images, drawn_for_test
 
 _COUNTED = 1000  # Numbers below always count classes.
+_RESIZING_MARGIN = 1.001  # Resizing can raise a pixel slightly above white.
 
 
 class Arrays(NamedTuple):
     """The arrays of a set, as in `Dataset`, and the names of others that were not used.
 
     Unless it is `divided`, a part was taken for testing. `source` is the column of a table with the
-    labels.
+    labels. `mixed_scales` describes images on a larger pixel scale than most others, if there are any.
     """
 
     train_images: np.ndarray
@@ -29,6 +30,7 @@ class Arrays(NamedTuple):
     unused: tuple[str, ...] = ()
     divided: bool = True
     source: str = ""
+    mixed_scales: str = ""
 
 
 class Shown(NamedTuple):
@@ -58,11 +60,14 @@ def assemble(
     pairs = zip(images.values(), labels.values(), strict=True)
     first = [_samples_first(array, len(its) if its.ndim else 0) for array, its in pairs]
     pixels = to_images(list(images), first)
+    mixed = _describe_mixed_scales(dict(zip(images, first, strict=True)))
     classes, named = to_labels(list(labels), list(labels.values()), names)
     class_names = all_names(classes, named)
     (whole, *others), shown = pixels, classes[0]
     if others:
-        return Arrays(whole, shown, others[0], classes[1], class_names, users, unused)
+        return Arrays(
+            whole, shown, others[0], classes[1], class_names, users, unused, mixed_scales=mixed
+        )
     test = drawn_for_test(shown)
     if len(whole) != len(test):
         raise ValueError(
@@ -72,7 +77,7 @@ def assemble(
     if users is not None and users.shape == test.shape:  # Others are for the `Dataset` to refuse.
         users = users[~test]
     split = (whole[~test], shown[~test], whole[test], shown[test])
-    return Arrays(*split, class_names, users, unused, divided=False)
+    return Arrays(*split, class_names, users, unused, divided=False, mixed_scales=mixed)
 
 
 def to_shown(
@@ -113,12 +118,39 @@ def to_images(subjects: Sequence[str], arrays: Sequence[np.ndarray]) -> list[np.
     return images
 
 
+def _describe_mixed_scales(arrays: Mapping[str, np.ndarray]) -> str:
+    """Describes images that would set the value of white for a majority on a smaller scale; else "".
+
+    Such an image makes the others almost black. In a private run, it would also have an influence
+    that clipping does not bound.
+    """
+    for dtype in {array.dtype for array in arrays.values()} - {np.dtype(np.uint8), np.dtype(bool)}:
+        peaks = {
+            subject: array.reshape(len(array), -1).max(axis=1)
+            for subject, array in arrays.items()
+            if array.dtype == dtype
+        }
+        every = np.concatenate(list(peaks.values()))
+        for white in (1, 255) if dtype.kind == "f" else (255,):
+            limit = white * _RESIZING_MARGIN
+            above = int((every >= limit).sum())
+            if 0 < above < (every > 0).sum() / 2 or above == 1 < len(every):
+                subject = next(subject for subject in peaks if peaks[subject].max() >= limit)
+                index = int(peaks[subject].argmax())
+                return (
+                    f"{subject} mixes pixel scales: image {index} has values up to "
+                    f"{peaks[subject][index]:g}, but {len(every) - above:,} of the {len(every):,} "
+                    f"images have values of at most {white}. Rescale all images to the same range."
+                )
+    return ""
+
+
 def at_most_white(images: np.ndarray) -> np.ndarray:
     """Floats without what resizing adds to white, 1 or 255: `jax.image.resize` makes 1.0000002 of 1."""
     if images.dtype.kind != "f" or not images.size:
         return images
     high = images.max()
-    white = next((white for white in (1, 255) if white < high < white * 1.001), None)
+    white = next((white for white in (1, 255) if white < high < white * _RESIZING_MARGIN), None)
     return images if white is None else np.minimum(images, white)
 
 

@@ -212,7 +212,7 @@ class Published:
                     f"{place} contains no labelled images. Pass the folder or archive of "
                     f"{self.title} as --data_dir."
                 )
-            train, test, names, _ = folders.find(place, names=self.class_names)
+            train, test, names, *_ = folders.find(place, names=self.class_names)
         except ValueError as error:
             if place.is_file():
                 raise

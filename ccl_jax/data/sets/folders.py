@@ -3,15 +3,16 @@
 import contextlib
 import dataclasses
 import pathlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from ccl_jax.data import _splits
 from ccl_jax.data.dataset import TEST_PART, Origins, drawn_for_test
-from ccl_jax.data.sets import _annotations, _imagenette, arrays, imagenet, reading
-from ccl_jax.data.sets.stock import File, Stock, composed, take_stock
+from ccl_jax.data.sets import _annotations, _cells, _imagenette, _origins, arrays, imagenet, reading
+from ccl_jax.data.sets._account import Account
+from ccl_jax.data.sets.stock import File, composed, take_stock
 
 _SHOWN = 20  # Classes whose numbers of images are said.
 
@@ -79,12 +80,17 @@ def concatenate(first: FolderImages, second: FolderImages) -> FolderImages:
 
 
 class Found(NamedTuple):
-    """A folder of images: its splits, what each class shows, and what a user should know of it."""
+    """A folder of images: its splits, what each class shows, and what a user should know of it.
+
+    The `account` lists the files that are used and skipped. Of several sites in one folder, the first
+    has the account of all.
+    """
 
     train: FolderImages
     test: FolderImages
     class_names: tuple[str, ...]
     notes: tuple[str, ...]
+    account: Account | None = None
 
 
 def find(
@@ -96,19 +102,19 @@ def find(
     group_column: str | None = _annotations.NONE,
     site_column: str | None = _annotations.NONE,
     all_classes: bool = True,
+    legacy: bool = False,
 ) -> Found:
     """Lists the images of a folder, where labels and their column are as in `reading.read`.
 
     With the names of the classes of a published set, images are in the order of the label file.
     `group_column` and `site_column` are the settings of these names. Without `all_classes` the folder
-    is one site of several: it may have a single class, or a class only among its test images.
+    is one site of several: it may have a single class, or a class only among its test images. For
+    `legacy`, see `Stock`.
     """
-    stock, found = reading.read(root, labels, column, fewest_classes=2 if all_classes else 1)
-    annotated = (group_column, site_column) != (_annotations.NONE, _annotations.NONE)
-    tables = list(reading.read_tables(stock, labels).values()) if annotated else []
-    groups = _annotations.find_groups(tables, group_column, found.column)
-    site_cells = _annotations.find_sites(tables, site_column, found.column)
-    site_of = site_cells.values if site_cells else found.sites
+    fewest = 2 if all_classes else 1
+    stock, found = reading.read(root, labels, column, fewest_classes=fewest, legacy=legacy)
+    origins = _origins.find(stock, found, labels, group_column, site_column)
+    groups, site_of = origins.groups, origins.sites
     unknown = [image for image in stock.images if image not in found.labels]
     shown = found.labels | imagenet.find_labels(root, unknown)
     part = lambda image: found.parts.get(image, "train")
@@ -121,6 +127,9 @@ def find(
         )
     texts = [np.array([shown[image] for image in split]) for split in splits if split]
     texts[1:] = [_in_case_of(texts[0], each) for each in texts[1:]]
+    on_labels: tuple[str, ...] = ()
+    if not legacy:
+        texts, on_labels = _unify_labels(splits, texts, found.source)
     if not found.images:  # Names of folders are classes, also 0 and 7.
         class_names = (*sorted({text for each in texts for text in each.tolist()}),)
         if all_classes and (odd := {*class_names} - {*texts[0].tolist()}):
@@ -143,11 +152,12 @@ def find(
         )
         chosen = [images[k] for k in order]
         known = all(image in site_of for image in chosen)
-        if site_cells and not known and not all_classes:
+        if origins.site_column and not known and not all_classes:
             missing = next(image for image in chosen if image not in site_of)
             raise ValueError(
-                f"{root}: {missing} has no value in the column {site_cells.column}. Fill in its site, "
-                "or pass --site_column=none to ignore the column."
+                f"{root}: {missing} has no value in {origins.site_column.source}; markers such as "
+                "n/a count as empty cells. Fill in its site, or pass --site_column=none to ignore "
+                "the column."
             )
         store = FolderImages(
             _to_paths(root, chosen),
@@ -173,11 +183,34 @@ def find(
         "test images without a label": [image for image in others if part(image) != "train"],
         f"images without a label from {found.source}": [i for i in others if part(i) == "train"],
     }
-    on_groups = [f"{root}: {_describe_groups(groups.column, train, test)}"] if groups else []
+    on_groups = [_describe_groups(groups.source, train, test)] if groups else []
     if not all_classes:  # The commands for sites print the numbers of all sites in one table.
-        summary = f"{root}: the labels are read from {found.source}." if found.images else ""
-    notes = (summary, *on_groups, *found.notes, *_not_used(stock, unused))
-    return Found(train, test, class_names, tuple(filter(None, notes)))
+        summary = ""
+    account = Account(
+        root,
+        images=[image for split in splits for image in split],
+        label_files=origins.label_files,
+        skipped={**unused, **stock.skipped, **origins.skipped},
+        sources={"Labels": found.source, **origins.sources},
+    )
+    remarks = [f"{root}: {note}" for note in (*on_labels, *origins.notes, *on_groups)]
+    notes = dict.fromkeys([summary, *remarks, *found.notes, *origins.problems])
+    return Found(train, test, class_names, tuple(filter(None, notes)), account)
+
+
+def _unify_labels(
+    splits: Sequence[Sequence[File]], texts: Sequence[np.ndarray], source: str
+) -> tuple[list[np.ndarray], tuple[str, ...]]:
+    """The labels of each split with one spelling for each class, and notes on doubtful labels."""
+    labels = {
+        image: label
+        for split, each in zip(splits, texts, strict=False)
+        for image, label in zip(split, each.tolist(), strict=True)
+    }
+    labels, notes = _cells.unify(labels, source, "class")
+    if source != reading.FOLDER_NAMES:  # Nobody creates a folder for a missing value by accident.
+        notes += _cells.marker_notes(labels.values(), source, "class")
+    return [np.array([labels[image] for image in split]) for split in splits if split], notes
 
 
 def _group_names(
@@ -199,8 +232,8 @@ def _hold_out(
             is_test = _splits.draw_test_groups(images.labels, images.groups)
         if is_test is None and group_column is not None:
             raise ValueError(
-                f"{root}: no class has two groups in the column {group_column}, so none can be held out "
-                "for testing. Add images of other groups, or pass --group_column=none."
+                f"{root}: no class has two groups with --group_column={group_column}, so none can "
+                "be held out for testing. Add images of other groups, or pass --group_column=none."
             )
     if is_test is None:
         images = dataclasses.replace(images, groups=None)
@@ -211,21 +244,21 @@ def _hold_out(
     return images.select(~is_test), images.select(is_test, drawn=True)
 
 
-def _describe_groups(column: str, train: FolderImages, test: FolderImages) -> str:
-    """Says whether the split keeps the groups of a column together."""
+def _describe_groups(source: str, train: FolderImages, test: FolderImages) -> str:
+    """Says whether the split keeps the groups together."""
     if train.groups is None or test.groups is None:
         return (
-            f"no class has two groups in the column {column}, so images of one group are used for both "
+            f"no class has two groups in {source}, so images of one group are used for both "
             "training and testing. The test accuracy may be too optimistic."
         )
     if shared := np.intersect1d(train.groups, test.groups).tolist():
         return (
-            f"{len(shared):,} groups of the column {column}, for example {shared[0]}, have both "
+            f"{len(shared):,} groups of {source}, for example {shared[0]}, have both "
             "training and test images. The test accuracy may be too optimistic: move each group to "
             "one side."
         )
     count = len(np.union1d(train.groups, test.groups))
-    return f"each of the {count:,} groups of the column {column} stays on one side of the split."
+    return f"each of the {count:,} groups of {source} stays on one side of the split."
 
 
 def find_all(
@@ -239,10 +272,7 @@ def find_all(
     """
     stock = take_stock(root)
     if not stock.images:
-        raise ValueError(
-            f"{root} contains no images in a format that Pillow can read (.jpg, .png, .webp, ...). "
-            "Pass a folder with image files."
-        )
+        raise ValueError(reading.describe_lack_of_images(stock, "Pass a folder with image files."))
     place = {name: k for k, name in enumerate(classes)}
     if set(classes) == set(
         _imagenette.CLASS_NAMES.values()
@@ -252,11 +282,27 @@ def find_all(
     names = {
         image: next(filter(place.__contains__, innermost(image)), "") for image in stock.images
     }
-    if not any(names.values()) and stock.tables:
-        with contextlib.suppress(ValueError):  # Nothing there says what they show.
+    source, notes = reading.FOLDER_NAMES, []
+    listings = reading.read_listings(stock)
+    if not any(names.values()) and (listings.tables or listings.problems):
+        try:
             _, listed = reading.read(root)
-            if listed.classes <= {*place}:
-                names = {image: listed.labels.get(image, "") for image in stock.images}
+        except reading.NothingSaid:
+            pass  # The files may list only names or patients.
+        except ValueError as error:
+            notes.append(reading.describe_problem(error))
+        else:
+            spelled = {_cells.class_key(name): name for name in place}
+            usual = {label: spelled.get(_cells.class_key(label)) for label in listed.classes}
+            usual |= {name: name for name in place}
+            if other := sorted(label for label, name in usual.items() if name is None):
+                notes.append(
+                    f"{root}: the labels in {listed.source} are not used, because {other[0]!r} is "
+                    "not a class of the run."
+                )
+            else:
+                source = listed.source
+                names = {i: usual.get(listed.labels.get(i, "")) or "" for i in stock.images}
     known = all(names.values())
     if any(names.values()) and not known:
         odd = next(image for image, name in names.items() if not name)
@@ -267,7 +313,10 @@ def find_all(
     labels = np.array([place.get(name, 0) for name in names.values()], np.int32)
     order = np.argsort(labels, kind="stable")
     paths = _to_paths(root, [stock.images[k] for k in order])
-    return FolderImages(paths, labels[order]), known, _not_used(stock, {})
+    label_files, skipped = _origins.sort_tables(stock, listings)
+    sources = {"Labels": source if known else "none found"}
+    account = Account(root, stock.images, label_files, {**stock.skipped, **skipped}, sources)
+    return FolderImages(paths, labels[order]), known, (*account.notes(), *notes)
 
 
 def _in_case_of(names: np.ndarray, labels: np.ndarray) -> np.ndarray:
@@ -281,21 +330,3 @@ def _in_case_of(names: np.ndarray, labels: np.ndarray) -> np.ndarray:
 def _to_paths(root: pathlib.Path, images: Sequence[File]) -> tuple[pathlib.Path, ...]:
     folders = {folder: root / folder for folder in {image.folder for image in images}}
     return tuple(folders[image.folder] / image.name for image in images)
-
-
-def _not_used(stock: Stock, kinds: Mapping[str, Sequence[File]]) -> tuple[str, ...]:
-    """What lies there and is not used, one line a kind."""
-    kinds = {
-        **kinds,
-        "broken symbolic links": stock.dead,
-        "files in an unsupported format": stock.others,
-    }
-    return tuple(
-        f"{stock.root}: skipped {kind}: {_first_and_count(files)}."
-        for kind, files in kinds.items()
-        if files
-    )
-
-
-def _first_and_count(files: Sequence[File]) -> str:
-    return f"{files[0]} and {len(files) - 1:,} more" if len(files) > 1 else str(files[0])

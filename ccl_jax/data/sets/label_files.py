@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ccl_jax.data.sets import _annotations, csv_files
-from ccl_jax.data.sets.stock import File, composed, part_of, suffixes, words
+from ccl_jax.data.sets import _annotations, _cells, _multi_label, csv_files
+from ccl_jax.data.sets.stock import File, composed, part_of, pillow_suffixes, suffixes, words
 
 LABEL_WORDS = (
     *csv_files.LABELS,
@@ -46,6 +46,7 @@ class Reading(NamedTuple):
       columns: Those of a file that may have the labels, where it is not clear.
       notes: What else a user should know, one line each.
       column: The column that has the labels; "" for the names of folders.
+      has_declared_sites: Whether the user has declared a level of folders to be the sites.
     """
 
     labels: Labels
@@ -58,6 +59,7 @@ class Reading(NamedTuple):
     columns: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     column: str = ""
+    has_declared_sites: bool = False
 
     @property
     def classes(self) -> set[str]:
@@ -83,6 +85,12 @@ def read(
     parts = dict(zip(images.values(), _take_parts(columns), strict=False))
     chosen, certain = _choose(path, columns, column)
     cells = columns[chosen[0]] if len(chosen) == 1 else [""] * len(images)
+    notes = []
+    if names.legacy:
+        _multi_label.check_legacy(path, {*cells} if column is None else set())
+    else:
+        cells = ["" if _cells.is_missing(cell) else cell for cell in cells]
+        notes += _check_single_labels(path, {*cells}, is_selected=column is not None)
     labels: Labels = {}
     for image, label in zip(images.values(), cells, strict=True):
         if labels.setdefault(image, label) != label:
@@ -97,9 +105,9 @@ def read(
     if known and lost:
         raise ValueError(
             f"{path}: {len(lost)} of {len(labels)} images have no label, for example "
-            f"{lost[0].name}. Add the labels, or remove these rows."
+            f"{lost[0].name}. Add the labels, or remove these rows. Markers such as n/a count as "
+            "empty cells."
         )
-    notes = []
     foreign = next((label for label in known.values() if not label.isascii()), None)
     if foreign and not csv_files.is_unicode(path):
         notes += [
@@ -121,6 +129,23 @@ def read(
         notes=(*notes,),
         column=chosen[0] if len(chosen) == 1 else "",
     )
+
+
+def _check_single_labels(path: pathlib.Path, labels: set[str], is_selected: bool) -> list[str]:
+    """Refuses cells with several labels. Returns a note if in doubt, or if the user chose the column."""
+    combined = _multi_label.certain(labels)
+    if combined and not is_selected:
+        raise ValueError(
+            f"{path} has several labels for an image, for example {combined}. Multi-label "
+            "classification is not supported: keep one label per image, or pass --label_column=NAME "
+            "to treat each distinct cell of that column as a class."
+        )
+    if combined := combined or _multi_label.suspected(labels):
+        return [
+            f"{path}: cells such as {combined} may hold several labels, but each distinct cell is "
+            "trained as one class. Multi-label classification is not supported."
+        ]
+    return []
 
 
 def read_table(root: pathlib.Path, file: File, names: "Names") -> _annotations.Table | None:
@@ -179,16 +204,6 @@ def _choose(
         # Of numbers and names of the same classes, the names.
         number = re.compile(r"-?\d+(\.\d+)?")
         names = [next((n for n in names if not all(map(number.fullmatch, varied[n]))), names[0])]
-        labels = {*varied[names[0]]}
-        for separator in "|;,":  # As in `Effusion|Mass`.
-            several = [label for label in labels if separator in label]
-            parts = {part.strip() for label in several for part in label.split(separator)}
-            if several and parts <= labels:
-                raise ValueError(
-                    f"{path} has several labels for an image, for example {several[0]}. "
-                    "Multi-label classification is not supported: keep one label per image, or "
-                    "select another column with --label_column=NAME."
-                )
     # What stands beside the name of an image, and alone, is its label.
     return names, bool(named) or (bool(names) and len(columns) == 1)
 
@@ -241,7 +256,7 @@ def _name_images(
             break
     else:
         return None
-    found = {n: find(row[place], near) for n, row in enumerate(rows)}
+    found = {n: find(row[place], near, row) for n, row in enumerate(rows)}
     if twice := next((rows[n][place] for n, (_, same) in found.items() if same < 0), None):
         raise ValueError(
             f"{near} lists {twice}, which matches several images. Add the folder to each file name "
@@ -257,9 +272,13 @@ def _name_images(
 
 
 class Names:
-    """Finds images by their names, with folders of this or another machine before them or not."""
+    """Finds images by their names, with folders of this or another machine before them or not.
 
-    def __init__(self, images: Sequence[File]) -> None:
+    `legacy` is that of `Stock`.
+    """
+
+    def __init__(self, images: Sequence[File], legacy: bool = False) -> None:
+        self.legacy = legacy
         self._known: dict[str, list[File]] = {}
         for image in images:
             name = composed(image.name).lower()
@@ -268,11 +287,12 @@ class Names:
         numbers = {int(image.stem): image for image in images if image.stem.isdecimal()}
         self._numbers = numbers if len(numbers) == len(images) else {}
 
-    def find(self, cell: str, near: File) -> tuple[File | None, int]:
+    def find(self, cell: str, near: File, row: Sequence[str] = ()) -> tuple[File | None, int]:
         """The image that a cell of a file names, and the number of folders that both have.
 
         None, and 0 where there is no such image, -1 where there are several. Of images of one name,
-        those near the file are meant, of train.csv those in train/, and none in masks/.
+        those near the file are meant, of train.csv those in train/, and none in masks/. If that
+        leaves several, the other cells of the `row` decide: a site or patient may name the folder.
         """
         *folders, name = cell.lower().replace("\\", "/").split("/")
         # It may have been converted since: 1.dcm is 1.png today.
@@ -281,21 +301,27 @@ class Names:
         if len(images) == 1:
             return images[0], _same_folders(images[0], folders)
         part = part_of(near.name)
+        hints = set() if self.legacy else set(map(_cells.key, filter(None, row)))
         ranks = {
             image: (
                 _same_folders(image, folders),
                 f"{image.folder}/".startswith(near.folder),
                 part is not None and part in map(part_of, image.folder.split("/")),
                 not words(image.folder) & _COPIES,
+                len(hints.intersection(map(_cells.key, image.folder.split("/")))),
+                f".{image.name.lower().rpartition('.')[2]}" in pillow_suffixes(),
             )
             for image in images
         }
-        best = [image for image, rank in ranks.items() if rank == max(ranks.values())]
+        highest = max(ranks.values(), default=None)
+        best = [image for image, rank in ranks.items() if rank == highest]
         return (best[0], ranks[best[0]][0]) if len(best) == 1 else (None, -bool(best))
 
-    def find_number(self, cell: str, near: File) -> tuple[File | None, int]:
+    def find_number(
+        self, cell: str, near: File, row: Sequence[str] = ()
+    ) -> tuple[File | None, int]:
         """As `find`, by numbers: spreadsheets make 7 of 0007."""
-        del near
+        del near, row
         return (self._numbers.get(int(cell)) if cell.isdecimal() else None), 0
 
 

@@ -17,7 +17,7 @@ def load_npz(request: Request) -> Dataset:
             f"--dataset=npz requires exactly one .npz file, but {problem}. Pass the path of the "
             "file as --data_dir."
         )
-    return to_dataset("npz", files[0], npz.read(files[0]))
+    return to_dataset("npz", files[0], npz.read(files[0]), request.legacy)
 
 
 @register("table", sized=True)
@@ -33,11 +33,13 @@ def load_table(request: Request) -> Dataset:
             "--dataset=table requires a .csv or .parquet file with images and labels, but "
             f"{problem}. Pass the path of the file as --data_dir."
         )
-    return to_dataset("table", place, found)
+    return to_dataset("table", place, found, request.legacy)
 
 
-def to_dataset(name: str, place: object, found: Arrays) -> Dataset:
+def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) -> Dataset:
     """A set that is normalised by its own mean and std, with notes on what it has."""
+    if found.mixed_scales and not legacy:
+        raise ValueError(found.mixed_scales)
     notes = []
     if found.unused:
         notes += [f"{place}: skipped the arrays {', '.join(found.unused)}."]
@@ -47,6 +49,11 @@ def to_dataset(name: str, place: object, found: Arrays) -> Dataset:
         notes += [
             f"{place}: the brightest training pixel is {brightest} of 255. If the pixels were in "
             "[0, 1], multiply them by 255 before converting them to integers."
+        ]
+    elif dark := int((found.train_images.max(axis=(1, 2, 3)) == 1).sum()):
+        notes += [
+            f"{place}: the brightest pixel of {dark:,} training images is 1 of 255. If they are on a "
+            "smaller pixel scale than the others, rescale them."
         ]
     half, names = (0.5,) * found.train_images.shape[3], found.class_names
     try:

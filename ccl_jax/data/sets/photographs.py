@@ -120,6 +120,7 @@ def load_folder(request: Request) -> AnyKind:
         request.label_column,
         group_column=request.group_column,
         site_column=request.site_column,
+        legacy=request.legacy,
     )
     dataset = decode_folder(request, found)
     if isinstance(dataset, Dataset):
@@ -131,15 +132,18 @@ def load_folder(request: Request) -> AnyKind:
 
 def decode_folder(request: Request, found: folders.Found) -> AnyKind:
     """Builds the dataset of a folder that has been listed, with ImageNet's normalisation."""
-    train, test, names, notes = found
+    train, test, names, notes, account = found
     dataset, brightest = _make(request, train, test, names), 255
     if isinstance(dataset, Dataset):
         dataset = dataclasses.replace(
             dataset, train_origins=train.origins, test_origins=test.origins
         )
         brightest = int(dataset.train_images.max())
+    elif not request.legacy:  # Earlier runs held out validation images regardless of their groups.
+        dataset = dataclasses.replace(dataset, train_groups=train.groups)
     on_files = reading_notes(train.paths + test.paths, brightest)
     notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
+    notes += account.notes() if account else ()
     return dataclasses.replace(dataset, notes=notes, users=train.sites)
 
 

@@ -5,15 +5,25 @@ looked for; where several fit and differ, the user is asked, with the flags that
 """
 
 import collections
-import contextlib
-import os
 import pathlib
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from ccl_jax.data.sets import _annotations, label_files
+from ccl_jax.data.sets import _annotations, _listings, _patients, label_files
 from ccl_jax.data.sets.label_files import Labels, Reading
-from ccl_jax.data.sets.stock import PARTS, File, Stock, composed, part_of, take_stock, words
+from ccl_jax.data.sets.stock import (
+    NEEDS_PILLOW_HEIF,
+    NEEDS_PYDICOM,
+    NO_DICOM_IMAGE,
+    PARTS,
+    SPREADSHEET,
+    UNSUPPORTED,
+    File,
+    Stock,
+    composed,
+    part_of,
+    take_stock,
+)
 
 FOLDERS = "folders"
 """What asks for the names of folders in place of a label file."""
@@ -23,6 +33,9 @@ NAMES = "names"
 
 SITES = "site/class"
 """What asks for a folder for each site that has one for each class."""
+
+FOLDER_NAMES = "the folder names"
+"""The `Reading.source` of labels that are the names of folders."""
 
 # Words in the names of folders that group images and do not say what they show.
 _GROUPS = frozenset(
@@ -42,7 +55,6 @@ _OWNERS = frozenset(
 # Folders beside the images of sets for detection and segmentation.
 _OTHER_TASKS = frozenset(["label", "labels", "mask", "masks", "annotations"])
 _PART_NAMES = frozenset(name for names in PARTS.values() for name in names)
-_SHEETS = (".xlsx", ".xls", ".ods", ".numbers")
 
 
 class NothingSaid(ValueError):
@@ -59,19 +71,23 @@ def read(
     column: str | None = None,
     *,
     fewest_classes: int = 2,
+    legacy: bool = False,
 ) -> tuple[Stock, Reading]:
     """Lists a folder, and reads what its images show and which are for testing.
 
     Labels stand in a file, in `FOLDERS`, in `NAMES`, or where each level of folders is named, as in
     `SITES` or "class/part"; `column` is the one of a file that has them. By default both are found.
-    Folders are taken for classes only if there are at least `fewest_classes` of them.
+    Folders are taken for classes only if there are at least `fewest_classes` of them. For `legacy`,
+    see `Stock`.
     """
-    stock = take_stock(root)
+    stock = take_stock(root, legacy)
     if not stock.images:
-        raise NothingSaid(
-            f"{root} contains no images in a format that Pillow can read (.jpg, .png, .webp, ...). "
-            f"{_instead(stock)}"
-        )
+        remedy = "Check --data_dir."
+        if stock.tables:
+            remedy = (
+                f"If {stock.tables[0]} is a table with one image per row, pass --dataset=table."
+            )
+        raise NothingSaid(describe_lack_of_images(stock, remedy))
     levels, divided = _take_levels(stock)
     parts = {image: divided[image.folder] for image in stock.images if image.folder in divided}
     if labels == NAMES:
@@ -83,15 +99,8 @@ def read(
         for each in named
         if len(each.classes) >= fewest_classes and not _are_groups(each.classes)
     ]
-    listed, problems = [], []
     files = [] if by_name else _find_files(labels, stock)
-    names = label_files.Names(stock.images if files else ())
-    for file in files:
-        try:
-            if found := label_files.read(root, file, names, column):
-                listed.append(found)
-        except ValueError as error:
-            problems.append(error)
+    listed, problems = _read_files(stock, files, column)
     # Of a file that has no labels, it does not matter where folders have them.
     asked = labels is not None or column is not None
     if problems and (asked or all(_are_numbered(each.classes) for each in clear)):
@@ -114,25 +123,67 @@ def read(
     if divided:  # What lies beside train and test is neither.
         inside = lambda labels: {i: y for i, y in labels.items() if i.folder in divided}
         listed = [each._replace(labels=inside(each.labels)) for each in listed]
+    if not asked and not legacy:
+        listed = _without_origins(listed, clear)
     if any(each.labels for each in listed):  # Then a single folder only holds the images.
         clear = [each for each in clear if len(each.classes) > 1]
     elif not clear:
         raise NothingSaid(_without_labels(stock, named, listed))
-    return stock, _decide(root, clear, listed)._replace(parts=parts)
+    decided = _decide(root, clear, listed)
+    notes = (*decided.notes, *map(describe_problem, problems))
+    return stock, decided._replace(parts=parts, notes=notes, has_declared_sites=by_name)
 
 
-def read_tables(stock: Stock, labels: str | None = None) -> dict[File, _annotations.Table]:
-    """Reads all columns of the files that list images; `labels` is as in `read`."""
-    is_file = labels not in (None, NAMES) and not _names_levels(labels)
-    files = _find_files(labels if is_file else None, stock)
-    names = label_files.Names(stock.images if files else ())
-    tables = {}
+def _read_files(
+    stock: Stock, files: Sequence[File], column: str | None
+) -> tuple[list[Reading], list[ValueError]]:
+    """The labels of the files that list images, and the errors of those that cannot be used."""
+    listed, problems = [], []
+    names = label_files.Names(stock.images if files else (), stock.legacy)
     for file in files:
-        # `read` reports a file that cannot be read, if the labels depend on it.
-        with contextlib.suppress(ValueError):
-            if (table := label_files.read_table(stock.root, file, names)) is not None:
-                tables[file] = table
-    return tables
+        try:
+            if found := label_files.read(stock.root, file, names, column):
+                listed.append(found)
+        except ValueError as error:
+            problems.append(error)
+    return listed, problems
+
+
+def _has_only_origins(file: Reading) -> bool:
+    """Whether all columns of a file that could be labels are named like patients or sites."""
+    return all(map(_annotations.describes_origin, file.columns or [file.column]))
+
+
+def _without_origins(listed: Sequence[Reading], named: Sequence[Reading]) -> list[Reading]:
+    """Leaves out files of patients or sites, if folders or other files provide the labels."""
+    others = [each for each in listed if not _has_only_origins(each)]
+    in_folders = any(len(each.classes) > 1 and not _are_owners(each.classes) for each in named)
+    return others if in_folders or any(each.labels for each in others) else list(listed)
+
+
+def describe_problem(error: object) -> str:
+    """Returns the note about a file whose error does not stop the command."""
+    return f"A file that may list images is not used for labels: {error}"
+
+
+def describe_unused_labels(stock: Stock) -> tuple[str, ...]:
+    """Returns notes on the label files of a folder whose labels were taken from the folder names."""
+    listed, problems = _read_files(stock, _listings.candidates(stock), None)
+    unused = (
+        f"{stock.root}: the labels in {each.source} are not used. To use them, pass "
+        f"--labels={each.flag}."
+        for each in listed
+        if each.labels and not _has_only_origins(each)
+    )
+    return (*unused, *map(describe_problem, problems))
+
+
+def read_listings(
+    stock: Stock, labels: str | None = None, columns: Sequence[str | None] = ()
+) -> _listings.Listings:
+    """Reads the files that list images; `labels` is as in `read`, and `columns` as in `_listings`."""
+    is_file = labels not in (None, NAMES) and not _names_levels(labels)
+    return _listings.read(stock, _find_files(labels, stock) if is_file else (), columns)
 
 
 def has_site_folders(stock: Stock) -> bool:
@@ -149,15 +200,8 @@ def _names_levels(labels: str | None) -> bool:
 def _find_files(name: str | None, stock: Stock) -> list[File]:
     """All files that may have labels; or one, given from here or from the folder, or by its name."""
     if name is None:
-        # A competition's example of what to hand in has labels, and none is right.
-        return [file for file in stock.tables if "submission" not in words(file.name)]
-    for path in (pathlib.Path(name).expanduser().absolute(), stock.root / name):
-        if path.is_file():
-            folder = os.path.relpath(path.parent, stock.root)
-            if folder.split("/")[0] == "..":  # If the root is a link, ".." would lead elsewhere.
-                folder = str(path.parent.absolute())
-            return [File("" if folder == "." else folder, path.name)]
-    if found := [file for file in stock.tables if file.name == name]:
+        return _listings.candidates(stock)
+    if found := _listings.locate(stock, name):
         return found
     raise ValueError(
         f"--labels={name} is neither an existing file nor a folder layout. Pass the path of a "
@@ -165,11 +209,11 @@ def _find_files(name: str | None, stock: Stock) -> list[File]:
     )
 
 
-def site_folders(root: pathlib.Path) -> tuple[pathlib.Path, ...]:
+def site_folders(root: pathlib.Path, legacy: bool = False) -> tuple[pathlib.Path, ...]:
     """The folders of sites in `root`, in alphabetical order; () where there are none."""
     if not root.is_dir():
         return ()
-    stock = take_stock(root)
+    stock = take_stock(root, legacy)
     named = _by_folders(stock, *_take_levels(stock), None) if stock.images else []
     if not named or named[0].flag != SITES:
         return ()
@@ -251,7 +295,7 @@ def _by_folders(
         pick = lambda word: {image: names[words.index(word)] for image, names in deep.items()}
         labels, sites = pick("class"), pick("site") if "site" in words else {}
         flag = FOLDERS if what == "class" else what
-        return Reading(labels, flag, "the folder names", sites=sites)
+        return Reading(labels, flag, FOLDER_NAMES, sites=sites)
 
     if asked not in (None, FOLDERS):
         return [reading(asked or "")]
@@ -270,6 +314,10 @@ def _by_folders(
     if _are_groups(outer):
         return [reading("part/class")]
     if shared and _are_numbered(outer) and _stems(outer) <= _OWNERS:
+        return [reading(SITES)]
+    if not stock.legacy and all(map(_patients.names_a_person, inner)):
+        return [reading("class")]
+    if not stock.legacy and all(map(_patients.names_a_person, outer)):
         return [reading(SITES)]
     return [reading(SITES if shared else "part/class"), reading("class/part")]
 
@@ -359,14 +407,16 @@ def _some(names: Collection[str]) -> str:
     return ", ".join(shown[:3]) + (f", ... ({len(shown)} in total)" if len(shown) > 3 else "")
 
 
-def _instead(stock: Stock) -> str:
-    """What lies in a folder without images that may have them."""
-    packed = (".zip", ".tar", ".gz", ".tgz")
-    if archive := next((f for f in stock.others if f.name.lower().endswith(packed)), None):
-        return f"It contains the archive {archive}: unpack it first."
-    if stock.tables:
-        return f"If {stock.tables[0]} is a table with one image per row, pass --dataset=table."
-    return "Check --data_dir."
+def describe_lack_of_images(stock: Stock, remedy: str) -> str:
+    """Returns the error for a folder without images. `remedy` applies if its files suggest none."""
+    problem = f"{stock.root} contains no images in a readable format (.jpg, .png, .webp, ...)."
+    for reason in (NEEDS_PYDICOM, NEEDS_PILLOW_HEIF, NO_DICOM_IMAGE):
+        if files := stock.skipped.get(reason):
+            return f"{problem} It has {len(files):,} {reason}, for example {files[0]}."
+    packed, others = (".zip", ".tar", ".gz", ".tgz"), stock.skipped.get(UNSUPPORTED, ())
+    if archive := next((file for file in others if file.name.lower().endswith(packed)), None):
+        remedy = f"It contains the archive {archive}: unpack it first."
+    return f"{problem} {remedy}"
 
 
 def _without_labels(stock: Stock, named: Sequence[Reading], listed: Sequence[Reading]) -> str:
@@ -396,7 +446,7 @@ def _without_labels(stock: Stock, named: Sequence[Reading], listed: Sequence[Rea
             f"with possible class names ({_some(kinds)}). Pass --labels={NAMES} to use these "
             "prefixes, or move the images into one folder per class."
         )
-    sheet = next((path.name for path in stock.others if path.name.lower().endswith(_SHEETS)), None)
+    sheet = next((file.name for file in stock.skipped.get(SPREADSHEET, ())), None)
     lists = [file for file in stock.tables if not file.name.lower().endswith(".txt")]
     also = f" Spreadsheets are not supported: save {sheet} as CSV." if sheet else ""
     if lists:  # Texts are often no lists.

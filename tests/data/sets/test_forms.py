@@ -183,6 +183,8 @@ def test_class_folders_of_another_dataset_are_referred_to_the_dataset_folder(tmp
     for name in ("train/cat", "train/dog", "test/cat", "test/dog"):
         (tmp_path / name).mkdir(parents=True)
         Image.new("RGB", (32, 32)).save(tmp_path / name / "0.png")
-    with pytest.raises(ValueError, match=r"2 classes, but cifar10 has 10.* pass --dataset=folder"):
+    with pytest.raises(
+        ValueError, match=r"2 classes, but cifar10 has 10.* pass .*dataset=.?folder"
+    ):
         datasets.load("cifar10", tmp_path)
     assert datasets.load("folder", tmp_path).class_names == ("cat", "dog")

@@ -29,7 +29,7 @@ def test_what_is_cut_off_is_counted(tmp_path, name):
     # Two of eight are cut, one to a quarter and one to half; a few pixels at the edge are no matter.
     sizes = [(8, 32), (16, 8), (50, 49), *[(8, 8)] * 5]
     write(tmp_path, {f"{k % 2}/{k}.png": noise(*size, seed=k) for k, size in enumerate(sizes)})
-    assert datasets.load(name, tmp_path).notes[1:] == (
+    assert datasets.load(name, tmp_path).notes[1:2] == (
         f"{tmp_path}: 2 of 8 images are not square: the model sees the middle square, 38% of the "
         "image on average.",
     )
@@ -83,7 +83,7 @@ def shared_by_half(root):
 @pytest.mark.parametrize("name", ["folder", "folder-full"])
 def test_test_images_that_are_training_images_are_counted(tmp_path, name):
     shared_by_half(tmp_path)
-    assert datasets.load(name, tmp_path).notes[1:] == (
+    assert datasets.load(name, tmp_path).notes[2:] == (
         f"{tmp_path}: 2 of 4 test images are also training images. The test accuracy may be too "
         "optimistic.",
     )
@@ -92,7 +92,7 @@ def test_test_images_that_are_training_images_are_counted(tmp_path, name):
 def test_files_are_not_compared_in_a_large_set(tmp_path, monkeypatch):
     shared_by_half(tmp_path)
     monkeypatch.setattr(datasets, "MOST_FILES", 7)
-    assert len(datasets.load("folder-full", tmp_path).notes) == 1
+    assert len(datasets.load("folder-full", tmp_path).notes) == 2
 
 
 def test_blank_images_are_no_copies():

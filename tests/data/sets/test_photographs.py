@@ -144,14 +144,14 @@ def test_images_end_as_pillow_has_it(tmp_path, ending):
         (tmp_path / split / name).mkdir(parents=True)
         Image.new("L", (8, 8), 7).save(tmp_path / split / name / f"1{ending}")
     dataset = datasets.load("folder", tmp_path, image_size=8)
-    assert len(dataset.notes) == 1 and (dataset.train_images == 7).all()
+    assert len(dataset.notes) == 2 and (dataset.train_images == 7).all()
 
 
-@pytest.mark.parametrize("ending", [".pdf", ".eps", ".h5", ".heic", ""])
+@pytest.mark.parametrize("ending", [".pdf", ".eps", ".h5", ".cr2", ""])
 def test_what_pillow_cannot_draw_is_no_image(tmp_path, write_folder, ending):
     write_folder(tmp_path)
     (tmp_path / "val" / "bee" / f"x{ending}").write_bytes(b"")
-    _, note = datasets.load("folder", tmp_path).notes
+    _, _, note = datasets.load("folder", tmp_path).notes
     assert note == (f"{tmp_path}: skipped files in an unsupported format: val/bee/x{ending}.")
 
 
@@ -177,10 +177,10 @@ def test_imagenette_and_imagenet_are_told_from_other_sets(tmp_path, write_folder
     write_folder(tmp_path / "other")
     with pytest.raises(ValueError, match=r"has the classes ant, bee, .*Imagenette has n01440764"):
         datasets.load("imagenette", tmp_path / "other")
-    with pytest.raises(ValueError, match="imagenet are required, but --data_dir is not set"):
+    with pytest.raises(ValueError, match=r"imagenet are required, but .*data_dir.? is not set"):
         datasets.load("imagenet")
-    with pytest.raises(ValueError, match=r"--image_size .* fmnist, only to .*, imagenette"):
-        datasets.load("fmnist", image_size=32)
+    with pytest.raises(ValueError, match=r"image_size.* digits, only to .*, imagenette"):
+        datasets.load("digits", image_size=32)
 
 
 def test_imagenette_has_readable_class_names_and_still_matches_wordnet_ids(tmp_path, write_folder):

@@ -138,7 +138,7 @@ FORMS = {
     "patients and a table": (
         PATIENTS,
         {"a.csv": table(FLAT, "id,age,diagnosis", "{},4,{}")},
-        DRAWN,
+        {"ant": (3, 2), "bee": (3, 2)},  # A patient with two images is held out of each class.
     ),
     "the name that fits best": (FLAT, {"a.csv": table(FLAT, "id,dx_type,dx", "{},new,{}")}, DRAWN),
     "a column of any name": (FLAT, {"a.csv": table(FLAT, "img,what,size", "{},{},8")}, DRAWN),
@@ -249,7 +249,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
     with pytest.raises(ValueError, match=re.escape(str(tmp_path))) as error:
         read(tmp_path)
     for flag, expected in choices.items():
-        assert flag.replace("=sort", "=") in str(error.value)
+        assert flag.replace("=sort", "=").removeprefix("--") in str(error.value).replace('"', "")
         name, value = flag.removeprefix("--").split("=")
         if expected is not None:
             assert read(tmp_path, **{name: value}) == expected
@@ -265,7 +265,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
             {"a.csv": table(FLAT)},
             r"a\.csv lists 0000\.png, which matches several images\. Add the folder",
         ),
-        ({}, {"a.csv": "x"}, r"no images .* If a\.csv is a table .* --dataset=table"),
+        ({}, {"a.csv": "x"}, r"no images .* If a\.csv is a table .*dataset=.?table"),
         ({}, {"train/ant.tar": ""}, r"no images .* archive train/ant\.tar: unpack it"),
         (
             FLAT,
@@ -288,7 +288,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
             {},
             "detection or segmentation dataset .folders Masks, images",
         ),
-        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"only in val/ .* pass --data_dir=.*val"),
+        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"only in val/ .* pass .*data_dir=.*val"),
         (
             several("train/{0}/{1}.png", "ant", "bee") | {"val/cow/0.png": "cow"},
             {},
@@ -329,13 +329,15 @@ def test_what_was_read_is_said(tmp_path):
     )
     write(tmp_path, several("test/{0}/{1}.png", "ant", "bee", each=2) | {"test/9.png": "ant"})
     (tmp_path / "train/ant/x.png").symlink_to("/nowhere/x.png")
-    (tmp_path / "train/ant/x.heic").write_bytes(b"")
+    (tmp_path / "train/ant/x.cr2").write_bytes(b"")
     said = (
         "10 training and 4 test images; 2 classes from the folder names (ant 7, bee 7).",
+        "used 14 of 27 files and skipped 13. Labels: the folder names. Sites: none found. Patients: "
+        "none found, so each image counts as independent (--group_column=NAME selects a column).",
         "skipped validation images, because test images exist: val/ant/0.png and 9 more.",
         "skipped test images without a label: test/9.png.",
         "skipped broken symbolic links: train/ant/x.png.",
-        "skipped files in an unsupported format: train/ant/x.heic.",
+        "skipped files in an unsupported format: train/ant/x.cr2.",
     )
     for name in ("folder", "folder-full"):
         notes = datasets.load(name, tmp_path).notes

@@ -39,7 +39,7 @@ def test_other_columns_are_groups_only_on_request(tmp_path):
     root = site_photos.listed(tmp_path, "patient_age,label", PATIENTS)
     assert datasets.load("folder", root).train_origins.groups is None
     assert not shared_groups(datasets.load("folder", root, group_column="Patient_Age"))
-    with pytest.raises(ValueError, match=r"--group_column=tree.*columns are: patient_age, label"):
+    with pytest.raises(ValueError, match=r"group_column=.?tree.*columns are: patient_age, label"):
         datasets.load("folder", root, group_column="tree")
 
 
@@ -105,7 +105,7 @@ LAYOUTS = {
     "no sites": ({"red": 5, "blue": 5}, {"photos": (("blue", "red"), 8, 2)}),
     "patients inside classes": (
         {"red/patient1": 5, "red/patient2": 5, "blue/patient3": 5},
-        {"photos": (("blue", "red"), 12, 3)},
+        {"photos": (("blue", "red"), 10, 5)},
     ),
 }
 

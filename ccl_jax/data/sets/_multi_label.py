@@ -1,0 +1,47 @@
+"""Recognises cells that hold several labels, such as `Effusion|Mass`."""
+
+import pathlib
+import re
+from collections.abc import Collection
+
+from ccl_jax.data.sets import _cells
+
+
+def certain(labels: Collection[str]) -> str | None:
+    """Returns a cell that clearly combines classes, or None."""
+    classes = set(map(_cells.key, labels))
+    for label in sorted(labels):
+        parts = _parts(label, "[|;,]")
+        # Commas also occur in single names, such as "carcinoma, ductal" next to "carcinoma".
+        if (parts and parts <= classes) or _parts(label, "[|;]") & classes:
+            return label
+    return None
+
+
+def suspected(labels: Collection[str]) -> str | None:
+    """Returns a cell that may combine classes, or None."""
+    classes = set(map(_cells.key, labels))
+    for label in sorted(labels):
+        parts = _parts(label, r"[,/+&]|\band\b") or _parts(label, r"\s")
+        is_list = label.startswith("[") and "," in label
+        if (parts and parts <= classes) or _parts(label, "[|;]") or is_list:
+            return label
+    return None
+
+
+def check_legacy(path: pathlib.Path, labels: set[str]) -> None:
+    """Refuses the files that runs of format 2 refused; such a run used its folder names instead."""
+    for separator in "|;,":
+        several = [label for label in labels if separator in label]
+        parts = {part.strip() for label in several for part in label.split(separator)}
+        if several and parts <= labels:
+            raise ValueError(
+                f"{path} has several labels for an image, for example {several[0]}. Keep one label "
+                "per image."
+            )
+
+
+def _parts(label: str, separator: str) -> set[str]:
+    """The spelling-independent parts of a cell; empty if it has only one."""
+    parts = [part.strip() for part in re.split(separator, label) if part.strip()]
+    return set(map(_cells.key, parts)) if len(parts) > 1 else set()
