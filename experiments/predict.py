@@ -8,7 +8,8 @@ matrix. It also draws the matrix and the twelve most confident mistakes. The sec
 name, class and probability of each image. Without --output they are printed; for more than 100 images,
 a terminal shows only the count per class. Images are resized, cropped to their centre and converted to
 the colours of the training images, and each conversion is reported. The default model is the consensus
-model, the mean of all agents' models.
+model, the mean of all agents' models. For the directory of a site report, the command uses the final
+models: --agent=SITE selects a site's model, and --agent=alone:SITE the one that it trains alone.
 """
 
 import sys
@@ -27,7 +28,7 @@ from ccl_jax.runs._intervals import accuracy_interval
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun
 from ccl_jax.runs.summary import describe_test_images, text_table
-from experiments import commands, csv_files, shown, trained
+from experiments import commands, csv_files, shown, site_models, trained
 from experiments.shown import Shown
 
 MISTAKES = 12
@@ -177,7 +178,9 @@ def draw(
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
-    values = trained.define(f"{trained.CONSENSUS} (the mean of all agents) or an agent's number")
+    values = trained.define(
+        f"{trained.CONSENSUS} (the mean of all agents), an agent's number, {site_models.HELP}"
+    )
     values.define_texts(
         images="images to classify: an image, a folder of images, a folder with one subfolder per "
         "class, a .npz file or a table; default: the run's test set",
@@ -187,8 +190,13 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def body() -> None:
         output = None if values.output is None else commands.output(values.output)
-        run, own = trained.load(values), values.images
-        agent = trained.agent(values, run)
+        selection, own = site_models.select(values), values.images
+        run = selection.run
+        if selection.is_final and not own:
+            raise ValueError(
+                f"The final models of {values.run} were trained on all images, so they have no test "
+                "set; report.txt estimates their accuracy. Pass new images as --images=FOLDER."
+            )
         if _arrays.has_float_inputs(run.config, run.dataset):
             raise ValueError(
                 f"{run.directory} was trained on float arrays, whose preprocessing is not stored. "
@@ -198,7 +206,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             images = shown.given(Path(own), run.dataset, run.config.label_column)
         else:
             images = _test_set(run, values.data_dir)
-        _show(run, images, agent, bool(own), output)
+        _show(selection, images, bool(own), output)
 
     return commands.run(body, values, argv, __doc__)
 
@@ -227,9 +235,10 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
 
 
 def _show(
-    run: LoadedRun, images: Shown, agent: int | None, are_own: bool, output: Path | None
+    selection: site_models.Selection, images: Shown, are_own: bool, output: Path | None
 ) -> None:
     """Prints, draws and writes what a model says of images, the user's own or the test set."""
+    run, agent = selection.run, selection.agent
     in_detail = images.labels is not None and (not are_own or output is not None)
     found = predict(run, images, agent, everybody=in_detail)
     number, notes = int(found.seen.sum()), images.notes()
@@ -241,6 +250,7 @@ def _show(
         )
     if in_detail:
         whose = "consensus model" if agent is None else f"agent {agent}"
+        whose = selection.description or whose
         print(report(run, images, found, whose), end="\n\n")
         ending = "" if agent is None else f"-agent-{agent}"
         place = lambda what: (

@@ -13,7 +13,8 @@ from flax import linen as nn
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
-from ccl_jax.fine_tuning import activations
+from ccl_jax.devices import hosts
+from ccl_jax.fine_tuning import _near_duplicates, activations
 from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Model, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
@@ -195,7 +196,10 @@ def see(config: Config, model: nn.Module | FineTuned, data: Data) -> Seen:
     number = views * len(dataset.train_images) + len(dataset.test_images)
     if not layers or 4 * number * math.prod(activations.trace(network, layers)[1]) > MOST_BYTES:
         return Seen(model, dataset)
-    return Seen(model.above(), _compute(config, model.pixels, dataset, layers))
+    features = _compute(config, model.pixels, dataset, layers)
+    if config.train == finetuning.HEAD and (warning := _near_duplicates.describe(features)):
+        hosts.note(f"warning: {warning}")
+    return Seen(model.above(), features)
 
 
 def computed(config: Config, dataset: DatasetInfo) -> tuple[tuple[int, ...], FineTuned | None]:

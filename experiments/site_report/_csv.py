@@ -6,10 +6,12 @@ from pathlib import Path
 
 import numpy as np
 
+from ccl_jax.data.sets._patients import FROM_HEADER
 from experiments import commands, csv_files
 from experiments.site_report import _results
-from experiments.site_report._images import Duplicate, Images
-from experiments.site_report._predictions import NO_PREDICTION, Predictions
+from experiments.site_report._images import Images
+from experiments.site_report._leakage import Copies
+from experiments.site_report._predictions import NO_PREDICTION, Predictions, Repetition
 from experiments.site_report._results import Comparison, PrivacyCost, Scores, SiteRow
 
 Record = dict[str, object]
@@ -81,13 +83,24 @@ def write_classes(file: Path, scores: Mapping[str, Scores]) -> None:
 
 
 def write_predictions(
-    file: Path,
-    images: Images,
-    predictions: Predictions,
-    seeds: Sequence[int],
-    duplicates: Sequence[Duplicate],
+    workdir: Path, repetitions: Sequence[Repetition], predictions: Predictions, copies: Copies
 ) -> None:
-    """Writes a row for each image and seed. Images that are only trained on have no fold."""
+    """Writes a row for each image and seed, and with several draws a second file with all of them."""
+    records = _prediction_records(repetitions, predictions, copies)
+    first_draws = {each.seed: each.draw for each in reversed(repetitions)}
+    first = [
+        record for record in records if (record["seed"], record["draw"]) in first_draws.items()
+    ]
+    _write(workdir / "predictions.csv", first)
+    if len(first) < len(records):
+        _write(workdir / "predictions_all_draws.csv", records)
+
+
+def _prediction_records(
+    repetitions: Sequence[Repetition], predictions: Predictions, copies: Copies
+) -> list[Record]:
+    """A row for each image and repetition. Images that are only trained on have no fold."""
+    images = repetitions[0].images
     together = _results.at_own_site(images, predictions.together)
     columns = {"predicted": together}
     if len(images.site_names) > 1:
@@ -100,23 +113,35 @@ def write_predictions(
     if (predictions.without_privacy != NO_PREDICTION).any():
         columns["without_privacy"] = _results.at_own_site(images, predictions.without_privacy)
     names = {NO_PREDICTION: "", **dict(enumerate(images.class_names))}
-    copies = {image: images.files[copy] for image, copy in duplicates}
-    tested = images.tested
-    records: list[Record] = [
+    identical = {image: images.files[copy] for image, copy in copies.identical}
+    similar = {image: images.files[copy] for image, copy in copies.similar}
+    tested, groups = images.tested, _group_names(images)
+    return [
         {
             "file": images.files[image],
             "site": images.site_names[images.sites[image]],
-            "group": "" if images.groups is None else images.groups[image],
-            "fold": images.folds[image] if tested[image] else "",
-            "seed": seed,
+            "group": groups[image],
+            "fold": repetition.images.folds[image] if tested[image] else "",
+            "seed": repetition.seed,
             "label": names[images.labels[image]],
             **{column: names[classes[index, image]] for column, classes in columns.items()},
-            "duplicate_of": copies.get(image, ""),
+            "duplicate_of": identical.get(image, ""),
+            "near_duplicate_of": similar.get(image, ""),
+            "draw": repetition.draw,
         }
-        for index, seed in enumerate(seeds)
+        for index, repetition in enumerate(repetitions)
         for image in np.lexsort((images.files, images.sites)).tolist()
     ]
-    _write(file, records)
+
+
+def _group_names(images: Images) -> list[str]:
+    """Reports are passed on, so identifiers from DICOM headers are replaced by running numbers."""
+    if images.groups is None:
+        return [""] * len(images.files)
+    names = images.groups.tolist()
+    hidden = dict.fromkeys(name for name in names if FROM_HEADER in name)
+    numbered = {name: f"DICOM patient {number}" for number, name in enumerate(hidden, 1)}
+    return [numbered.get(name, name) for name in names]
 
 
 def _percent(fraction: float) -> str:

@@ -28,7 +28,7 @@ _VERDICT_COLORS = {BETTER_TOGETHER: _TOGETHER, BETTER_ALONE: _ALONE}
 @plots.plain_text()
 def sites(rows: Sequence[SiteRow], caption: str, file: Path) -> None:
     """Draws each site's accuracy alone and together, on its own and on other sites' images."""
-    figure = _slide("\n".join(_text.conclusion(rows)), caption, len(rows))
+    figure = _slide("\n".join(_text.headline(rows[-1])), caption, len(rows))
     own, others = figure.subplots(1, 2, sharex=True, sharey=True)
     _draw_comparisons(own, [row.own for row in rows], "The site's own test images")
     _draw_comparisons(others, [row.others for row in rows], "The other sites' test images")
@@ -113,7 +113,7 @@ def _slide(title: str, caption: str, rows: int) -> "Figure":
     figure = plots.new_figure(figsize=(13.33, height), layout="constrained")
     figure.suptitle(title, fontsize=16, weight="bold", x=0.01, ha="left", wrap=True)
     # The empty lines leave room for the legend.
-    text = "\n" * math.ceil(3 * height / 7.5) + plots.text(caption, 400)
+    text = "\n" * math.ceil(3 * height / 7.5) + plots.text(caption, 500)
     figure.supxlabel(text, fontsize=10, color=_GREY, x=0.01, ha="left", wrap=True)
     return figure
 

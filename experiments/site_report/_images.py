@@ -80,6 +80,14 @@ class Images:
             folds=np.concatenate([folds, np.zeros(len(test_sites), int)]),
         )
 
+    def redrawn(self, draw: int) -> "Images":
+        """Returns the images with another assignment to cross-validation folds; draw 0 is this one."""
+        if draw == 0:
+            return self
+        strata = self.sites * len(self.class_names) + self.labels
+        units = np.arange(len(strata)) if self.groups is None else self.groups
+        return dataclasses.replace(self, folds=_splits.assign_folds(strata, units, FOLDS, draw))
+
     @property
     def tested(self) -> np.ndarray:
         """`[n]` bool, True for the images that are tested in some fold."""
@@ -107,6 +115,11 @@ class Images:
                     "or groups. Add images, or remove the site."
                 )
         return shards
+
+    def check_folds(self) -> None:
+        """Raises ValueError if a site has no training images in some fold."""
+        for fold in self.fold_numbers:
+            self.training_shards(fold)
 
     def shards_without(self, site: int) -> list[np.ndarray]:
         """Returns the other sites' training images of fold 0, without the groups of this site."""

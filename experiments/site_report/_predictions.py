@@ -9,16 +9,31 @@ import numpy as np
 from flax import traverse_util
 
 from experiments import commands
+from experiments.site_report import _final
 from experiments.site_report._images import Images
 from experiments.site_report._training import SubsetTrainer, Variables
 
 NO_PREDICTION = -1
 
 
+class Repetition(NamedTuple):
+    """One pass over all folds. The report averages over its repetitions.
+
+    Attributes:
+      seed: The seed of training.
+      draw: The number of the assignment of images to folds.
+      images: The images with that assignment.
+    """
+
+    seed: int
+    draw: int
+    images: Images
+
+
 class Predictions(NamedTuple):
     """Predicted classes, or `NO_PREDICTION`. Each comes from a model that did not train on the image.
 
-    `stack` adds a leading axis of seeds to all arrays.
+    `stack` adds a leading axis of repetitions to all arrays.
 
     Attributes:
       alone: `[sites, n]` by the model that each site trains on its own images.
@@ -36,76 +51,110 @@ class Predictions(NamedTuple):
     without_privacy: np.ndarray
 
 
-def stack(by_seed: Sequence[Predictions]) -> Predictions:
-    """Stacks the predictions of several seeds."""
-    return Predictions(*map(np.stack, zip(*by_seed, strict=True)))
+def stack(by_repetition: Sequence[Predictions]) -> Predictions:
+    """Stacks the predictions of several repetitions."""
+    return Predictions(*map(np.stack, zip(*by_repetition, strict=True)))
 
 
-def count_models(images: Images, is_private: bool) -> int:
-    """Returns how many models `Predictor.run` trains or loads."""
-    sites, folds = len(images.site_names), len(images.fold_numbers)
-    comparisons = 0 if sites == 1 else folds * (sites + 1) + sites
-    return folds * (2 if is_private else 1) + comparisons
+def count_models(repetitions: Sequence[Repetition], is_private: bool) -> int:
+    """Returns how many models a `Predictor` trains or loads, including the final ones."""
+    sites = len(repetitions[0].images.site_names)
+    compared = 0 if sites == 1 else sites
+    per_fold = (2 if is_private else 1) + (compared + 1 if compared else 0)
+    folds = sum(len(each.images.fold_numbers) for each in repetitions)
+    seeds = len({each.seed for each in repetitions})
+    return folds * per_fold + seeds * compared + 1 + compared
 
 
 class Predictor:
-    """Trains the models of one seed. A model that is already in `folder` is loaded instead."""
+    """Trains the models of a report. A model that is already in `workdir` is loaded instead."""
 
     def __init__(
-        self,
-        trainer: SubsetTrainer,
-        images: Images,
-        seed: int,
-        folder: Path,
-        advance: Callable[[int], None],
+        self, trainer: SubsetTrainer, images: Images, workdir: Path, advance: Callable[[int], None]
     ) -> None:
-        self._trainer, self._images, self._seed = trainer, images, seed
-        self._folder, self._advance = folder, advance
+        self._trainer, self._images = trainer, images
+        self._workdir, self._advance = workdir, advance
+        self._left_out_by_seed: dict[int, np.ndarray] = {}
 
-    def save(self, name: str, variables: Variables) -> None:
-        """Stores models as `folder/name.npz`, with keys such as params/head/kernel."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        with commands.whole(self._folder / f"{name}.npz") as file:
-            # The paths of an NNX model contain list indices.
-            arrays = traverse_util.flatten_dict(variables)
-            np.savez(file, **{"/".join(map(str, path)): arrays[path] for path in arrays})
+    def save_fold_0(self, seed: int, variables: Variables) -> None:
+        """Stores the joint models of the first fold, which a regular run has trained."""
+        _save(self._folder(seed) / "together-fold-0.npz", variables)
 
-    def run(self) -> Predictions:
+    def run(self, repetition: Repetition) -> Predictions:
         """Returns the predictions for all test images."""
-        images = self._images
+        seed, draw, images = repetition
         sites, size = len(images.site_names), len(images.labels)
         alone, together, without_privacy = np.full((3, sites, size), NO_PREDICTION)
-        pooled, left_out = np.full((2, size), NO_PREDICTION)
-        predict = self._trainer.predict
+        pooled = np.full(size, NO_PREDICTION)
+
+        def predict(name: str, shards: list[np.ndarray], fold: int, plain: bool) -> np.ndarray:
+            file = self._folder(seed, draw) / f"{name}-fold-{fold}.npz"
+            models = self._models(file, shards, seed, plain)
+            return self._trainer.predict(models, np.flatnonzero(images.folds == fold))
+
         for fold in images.fold_numbers:
-            shards, test = images.training_shards(fold), np.flatnonzero(images.folds == fold)
-            together[:, test] = predict(self._models(f"together-fold-{fold}", shards), test)
+            shards, test = images.training_shards(fold), images.folds == fold
+            together[:, test] = predict("together", shards, fold, plain=False)
             if self._trainer.is_private:
-                models = self._models(f"without-privacy-fold-{fold}", shards, plain=True)
-                without_privacy[:, test] = predict(models, test)
+                without_privacy[:, test] = predict("without-privacy", shards, fold, plain=True)
             if sites == 1:
                 continue
             for site, shard in enumerate(shards):
                 # A site that trains alone sends nothing, so it needs no noise.
-                models = self._models(f"alone-site-{site}-fold-{fold}", [shard], plain=True)
-                alone[site, test] = predict(models, test)[0]
-            models = self._models(f"pooled-fold-{fold}", [np.concatenate(shards)], plain=True)
-            pooled[test] = predict(models, test)[0]
-        for site in range(sites):
+                alone[site, test] = predict(f"alone-site-{site}", [shard], fold, plain=True)[0]
+            pooled[test] = predict("pooled", [np.concatenate(shards)], fold, plain=True)[0]
+        if seed not in self._left_out_by_seed:
+            self._left_out_by_seed[seed] = self._predict_left_out(seed)
+        return Predictions(alone, together, pooled, self._left_out_by_seed[seed], without_privacy)
+
+    def train_final(self, seed: int) -> None:
+        """Trains the models to deploy on all images: together, and each site alone."""
+        images = self._images
+        shards = [np.flatnonzero(images.sites == site) for site in range(len(images.site_names))]
+        plans = {_final.TOGETHER: shards}
+        if len(shards) > 1:
+            plans |= {_final.alone(site): [shard] for site, shard in enumerate(shards)}
+        index = {}
+        for name, used in plans.items():
+            plain = name != _final.TOGETHER
+            self._models(self._workdir / _final.FOLDER / f"{name}.npz", used, seed, plain)
+            index[name] = self._trainer.describe(used, seed, plain=plain)
+        _final.write_index(self._workdir, images.site_names, index)
+
+    def _predict_left_out(self, seed: int) -> np.ndarray:
+        """These models see no image of the site that they are tested on, so they need no folds."""
+        images = self._images
+        left_out = np.full(len(images.labels), NO_PREDICTION)
+        for site in range(len(images.site_names)):
             if shards := images.shards_without(site):
-                models = self._models(f"without-site-{site}", shards)
+                file = self._folder(seed) / f"without-site-{site}.npz"
+                models = self._models(file, shards, seed, plain=False)
                 consensus = jax.tree.map(lambda leaf: leaf.mean(axis=0, keepdims=True), models)
                 test = np.flatnonzero(images.tested & (images.sites == site))
-                left_out[test] = predict(consensus, test)[0]
-        return Predictions(alone, together, pooled, left_out, without_privacy)
+                left_out[test] = self._trainer.predict(consensus, test)[0]
+        return left_out
 
-    def _models(self, name: str, shards: Sequence[np.ndarray], *, plain: bool = False) -> Variables:
-        file = self._folder / f"{name}.npz"
+    def _folder(self, seed: int, draw: int = 0) -> Path:
+        folder = self._workdir / "models" / f"seed-{seed}"
+        return folder / f"draw-{draw}" if draw else folder
+
+    def _models(
+        self, file: Path, shards: Sequence[np.ndarray], seed: int, plain: bool
+    ) -> Variables:
         if file.exists():
             with np.load(file) as arrays:
                 variables = traverse_util.unflatten_dict(dict(arrays), sep="/")
         else:
-            variables = self._trainer.train(shards, self._seed, plain=plain)
-            self.save(name, variables)
+            variables = self._trainer.train(shards, seed, plain=plain)
+            _save(file, variables)
         self._advance(1)
         return variables
+
+
+def _save(file: Path, variables: Variables) -> None:
+    """Stores models with keys such as params/head/kernel."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with commands.whole(file) as partial:
+        # The paths of an NNX model contain list indices.
+        arrays = traverse_util.flatten_dict(variables)
+        np.savez(partial, **{"/".join(map(str, path)): arrays[path] for path in arrays})

@@ -6,12 +6,15 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs import _intervals
-from ccl_jax.runs.statistics import Difference
+from ccl_jax.runs.statistics import CANNOT_TELL, NO_DIFFERENCE, Difference
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import NO_PREDICTION, Predictions
 
 ALL_SITES = "all sites"
 BETTER_TOGETHER, BETTER_ALONE = "better together", "better alone"
+
+NEGLIGIBLE = 0.03
+"""The verdict "no difference seen" requires an interval that rules out larger differences."""
 
 
 class Comparison(NamedTuple):
@@ -24,7 +27,9 @@ class Comparison(NamedTuple):
     @property
     def verdict(self) -> str:
         """What the interval of the difference allows one to say."""
-        verdict = self.difference.verdict_on_accuracy
+        verdict, (_, _, low, high) = self.difference.verdict, self.difference
+        if verdict == NO_DIFFERENCE and max(-low, high) > NEGLIGIBLE:
+            return CANNOT_TELL
         return {"higher": BETTER_TOGETHER, "lower": BETTER_ALONE}.get(verdict, verdict)
 
 
@@ -84,7 +89,7 @@ class PrivacyCost(NamedTuple):
 
 
 def at_own_site(images: Images, predictions: np.ndarray) -> np.ndarray:
-    """Selects from `[seeds, sites, n]` the prediction of each image's own site, `[seeds, n]`."""
+    """Selects from `[repetitions, sites, n]` the predictions of the images' own sites."""
     return predictions[:, images.sites, np.arange(len(images.sites))]
 
 
@@ -130,7 +135,7 @@ def privacy_costs(images: Images, predictions: Predictions) -> dict[str, Privacy
 def _compare(
     images: Images, first: np.ndarray, second: np.ndarray, pairs: np.ndarray
 ) -> tuple[float, float, Difference]:
-    """Returns the accuracies of two predictions `[seeds, sites, n]`, and the second minus the first.
+    """Returns the accuracies of two predictions `[repetitions, sites, n]`, and their difference.
 
     `pairs [sites, n]` marks which site's model is tested on which image.
     """
@@ -151,7 +156,7 @@ def _mean(values: np.ndarray) -> float:
 
 
 def scores(images: Images, predictions: np.ndarray) -> Scores:
-    """Scores predictions `[seeds, sites, n]`, overall and for each class that has test images."""
+    """Scores predictions `[repetitions, sites, n]`, overall and for each class that has test images."""
     predicted = at_own_site(images, predictions)
     correct = predicted == images.labels
 

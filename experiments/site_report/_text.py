@@ -13,10 +13,12 @@ from ccl_jax.privacy import Mechanism
 from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.summary import text_table
-from experiments.site_report._images import Duplicate, Images
+from experiments.site_report._images import Images
+from experiments.site_report._predictions import Repetition
 from experiments.site_report._results import (
     BETTER_ALONE,
     BETTER_TOGETHER,
+    Comparison,
     PrivacyCost,
     Scores,
     SiteRow,
@@ -29,6 +31,13 @@ _MOST_CLASS_COLUMNS = 8
 _RARE = 0.75
 # A class is poorly recognised if its recall is this far below the accuracy.
 _RECALL_GAP = 0.1
+
+_PHRASES = {
+    BETTER_TOGETHER: "better",
+    BETTER_ALONE: "worse",
+    statistics.NO_DIFFERENCE: "not measurably different",
+    statistics.CANNOT_TELL: "inconclusive (too few images)",
+}
 
 
 def percent(fraction: float) -> str:
@@ -68,8 +77,9 @@ def inventory(images: Images) -> str:
     return "\n".join(lines)
 
 
-def method(config: Config, images: Images, seeds: int) -> str:
+def method(config: Config, repetitions: Sequence[Repetition]) -> str:
     """Describes the model, the training and the test images."""
+    images = repetitions[0].images
     size = images.pixels.shape[1]
     name = re.sub(r"(@[0-9a-f]{7})[0-9a-f]{33}$", r"\1", config.model)  # A short commit hash.
     if ":" not in config.model:
@@ -89,8 +99,14 @@ def method(config: Config, images: Images, seeds: int) -> str:
             f"{subject} simulated with differential privacy, epsilon {config.dp_epsilon:g}."
         )
     sentences.append(f"Test images: {test_images(images)}.")
-    if seeds > 1:
-        sentences.append(f"Accuracies are means over {seeds} seeds.")
+    if images.groups is None:
+        sentences.append("No patients are known, so all images count as independent.")
+    counts = {
+        "draws of the folds": len({each.draw for each in repetitions}),
+        "seeds": len({each.seed for each in repetitions}),
+    }
+    if repeated := [f"{count} {name}" for name, count in counts.items() if count > 1]:
+        sentences.append(f"Accuracies are means over {' and '.join(repeated)}.")
     return paragraph(" ".join(sentences))
 
 
@@ -101,7 +117,7 @@ def test_images(images: Images) -> str:
     if tested < total:
         return f"{tested:,} of the {total:,} images, held out from training"
     folds = len(images.fold_numbers)
-    return f"all {total:,} images, each tested once in {folds}-fold cross-validation{by_group}"
+    return f"all {total:,} images, in {folds}-fold cross-validation{by_group}"
 
 
 def site_table(rows: Sequence[SiteRow]) -> str:
@@ -204,27 +220,37 @@ def single_site(scores: Scores) -> str:
     )
 
 
-def conclusion(rows: Sequence[SiteRow]) -> tuple[str, str]:
-    """Returns one sentence about the sites' own images and one about other sites' images."""
-    *sites, _ = rows
+def headline(total: SiteRow) -> tuple[str, str]:
+    """Returns the result for all sites: on their own images, and on other sites' images."""
+
+    def result(comparison: Comparison) -> str:
+        return (
+            f"{comparison.verdict} ({percent(comparison.alone)}% alone, "
+            f"{percent(comparison.together)}% together, {points(comparison.difference)})"
+        )
+
+    return (
+        f"All sites, on their own images: {result(total.own)}.",
+        f"All sites, on other sites' images: {result(total.others)}.",
+    )
+
+
+def conclusion(rows: Sequence[SiteRow]) -> str:
+    """Returns the verdicts for all sites, and counts those for the single sites."""
+    *sites, total = rows
     own = _count_verdicts([row.own.verdict for row in sites])
     others = _count_verdicts([row.others.verdict for row in sites])
-    return (
-        f"On a site's own images, training together is {own}.",
-        f"On other sites' images, it is {others}.",
+    return paragraph(
+        f"Over all sites, training together is {_PHRASES[total.own.verdict]} on a site's own images, "
+        f"and {_PHRASES[total.others.verdict]} on other sites' images. Site by site, it is {own} on "
+        f"their own images; on other sites' images, it is {others}."
     )
 
 
 def _count_verdicts(verdicts: Sequence[str]) -> str:
     counts = collections.Counter(verdicts)
-    phrases = {
-        BETTER_TOGETHER: "better",
-        BETTER_ALONE: "worse",
-        statistics.NO_DIFFERENCE: "not measurably different",
-        statistics.CANNOT_TELL: "inconclusive (too few images)",
-    }
     parts = [
-        f"{phrase} for {counts[verdict]}" for verdict, phrase in phrases.items() if counts[verdict]
+        f"{phrase} for {counts[verdict]}" for verdict, phrase in _PHRASES.items() if counts[verdict]
     ]
     parts[0] += f" of {len(verdicts)} sites"
     return " and ".join(filter(None, [", ".join(parts[:-1]), parts[-1]]))
@@ -242,21 +268,4 @@ def advice(config: Config, scores: Scores) -> list[str]:
     return [
         f"The recall of the class {worst.name!r} is only {percent(worst.recall)}%. "
         f"--class_weights={weights} raises the recall of rare classes, at some cost in precision."
-    ]
-
-
-def leakage(images: Images, duplicates: Sequence[Duplicate]) -> list[str]:
-    """Warns about test images that also occur in training data."""
-    if not duplicates:
-        return []
-    within = sum(images.sites[image] == images.sites[copy] for image, copy in duplicates)
-    where = ""
-    if len(images.site_names) > 1:
-        where = f" ({within:,} within a site, {len(duplicates) - within:,} across sites)"
-    image, copy = duplicates[0]
-    return [
-        f"{len(duplicates):,} test images also occur in the training data{where}, so the accuracies are "
-        f"too optimistic. For example, {images.files[image]} is identical to {images.files[copy]}. "
-        "Keep only one copy of each image; the column duplicate_of in predictions.csv lists the pairs. "
-        "Removing images changes the split, so repeat the report until this warning disappears."
     ]

@@ -83,6 +83,21 @@ class SubsetTrainer:
         """Whether the run has a privacy budget."""
         return self._run.privacy is not None
 
+    @property
+    def frozen_features(self) -> np.ndarray | None:
+        """`[n, F]` the inputs of a linear classifier; None if more than the classifier is trained."""
+        if self._run.config.train != finetuning.HEAD or self._features is self._dataset:
+            return None
+        inputs = self._inputs(np.arange(len(self._images.labels)))
+        return inputs.reshape(len(inputs), -1)
+
+    def describe(self, shards: Sequence[np.ndarray], seed: int, *, plain: bool) -> dict[str, Any]:
+        """Returns the number of steps of `train`, and its settings that differ from the run's."""
+        run = self._prepare(*self._settings_and_data(shards, seed, plain))
+        usual = vars(self._run.config)
+        settings = {name: value for name, value in vars(run.config).items() if value != usual[name]}
+        return {"step": run.steps, "images": sum(map(len, shards)), "settings": settings}
+
     def train(self, shards: Sequence[np.ndarray], seed: int, *, plain: bool = False) -> Variables:
         """Trains one agent on each shard of image indices, as `experiments.site` would.
 

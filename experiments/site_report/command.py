@@ -5,10 +5,10 @@
 DIR contains folders DIR/<site>/<class>/, or images and a label file with a site column. For images
 without sites, in folders DIR/<class>/, the command trains one classifier and reports its accuracy.
 
-By default, it trains a linear classifier on a pretrained backbone and tests every image once by
-cross-validation. It prints the tables, and writes them as CSV files with a figure and the trained
-models. With --dp_epsilon=3, sites train together with differential privacy, and the report shows its
-cost in accuracy. docs/site_report.md explains the results.
+By default, it trains a linear classifier on a pretrained backbone and tests every image by repeated
+cross-validation. It prints the tables, writes them as CSV files with a figure, and saves final models
+that are trained on all images. With --dp_epsilon=3, sites train together with differential privacy,
+and the report shows its cost in accuracy. docs/site_report.md explains the results.
 """
 
 import dataclasses
@@ -18,6 +18,7 @@ import signal
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
 from absl import flags
@@ -33,10 +34,10 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites import Sites, _site_images, _site_runs
-from experiments import _saved_flags, _site_flags, cli, commands
-from experiments.site_report import _csv, _figure, _predictions, _results, _text
+from experiments import _saved_flags, _site_flags, cli, commands, site_models
+from experiments.site_report import _csv, _figure, _final, _leakage, _predictions, _results, _text
 from experiments.site_report._images import Images
-from experiments.site_report._predictions import Predictions, Predictor
+from experiments.site_report._predictions import Predictions, Predictor, Repetition
 from experiments.site_report._training import SubsetTrainer
 
 SETTINGS = (
@@ -63,8 +64,10 @@ SETTINGS = (
 # The steps are too short to spread over devices, and the report needs no learning curves.
 _DEFAULTS = _site_runs.DEFAULTS.replace(eval_every=10**6, devices=1)
 
-# The run directory, below that of the report, of the model to deploy.
-_TOGETHER = "together"
+# With fewer images, the result depends more on the folds, so the report averages over more draws.
+_FEW_IMAGES, _DRAWS_FOR_FEW, _DRAWS = 1000, 5, 3
+# In place of a number of draws: all seeds use one split, as in the reports of earlier releases.
+_SAME_FOLDS = 0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -74,28 +77,39 @@ def main(argv: Sequence[str] | None = None) -> int:
     values["data_dir"].help = "folder with the images of all sites"
     values["seeds"].help = "number of seeds to average over"
     text = (
-        "test every image once by 5-fold cross-validation; --nocross_validate tests on one held-out "
+        "test every image by 5-fold cross-validation; --nocross_validate tests on one held-out "
         "split; default: on for a frozen backbone, unless the images have a test split of their own"
     )
     flags.DEFINE_bool("cross_validate", None, text, flag_values=values)
+    text = (
+        "number of random assignments of the images to folds to average over, for each seed; default: "
+        f"{_DRAWS} with a frozen backbone ({_DRAWS_FOR_FEW} below {_FEW_IMAGES:,} images), otherwise 1"
+    )
+    flags.DEFINE_integer("draws", None, text, flag_values=values)
 
     def body() -> None:
-        report(cli.given_settings(values, SETTINGS), values.cross_validate)
+        report(cli.given_settings(values, SETTINGS), values.cross_validate, values.draws)
 
     return commands.run(body, values, argv, __doc__)
 
 
-def report(settings: dict[str, object], cross_validate: bool | None = None) -> None:
+def report(
+    settings: dict[str, object], cross_validate: bool | None = None, draws: int | None = None
+) -> None:
     """Trains all models, prints the report and writes its files.
 
     Args:
       settings: The values of `SETTINGS` that the user chose; `data_dir` is required.
       cross_validate: Whether to cross-validate; None decides as the flag's help describes.
+      draws: The number of assignments to folds for each seed; None likewise.
     """
+    if draws is not None and draws < 1:
+        raise ValueError(f"--draws must be at least 1, got {draws}.")
     config = _DEFAULTS.replace(**settings)
     saved = _saved_flags.load(Path(config.workdir)) if config.resume and config.workdir else {}
     saved_choice = saved.pop("cross_validate", None)
     cross_validate = saved_choice if cross_validate is None else cross_validate
+    draws = _draws_to_resume(saved, draws)
     settings = saved | settings
     config = _DEFAULTS.replace(**settings)
     if config.data_dir is None:
@@ -108,20 +122,65 @@ def report(settings: dict[str, object], cross_validate: bool | None = None) -> N
     )
     if not config.resume:
         workdir.check_free()
-    seeds = range(config.seed, config.seed + config.seeds)
-    together = workdir.path / _TOGETHER
+    together = workdir.path / _final.FOLD_0_RUN
     # A report may be interrupted before its first run has started.
     resume = config.resume and (not saved or (together / "config.json").exists())
     run, names = _prepare(config.replace(workdir=str(together), seeds=1, resume=resume), settings)
     images = _collect_images(run, names, cross_validate)
+    draws = _default_draws(run.config, images) if draws is None else draws
+    repetitions = _repeat(images, range(config.seed, config.seed + config.seeds), draws)
     _tell_inputs(run, images, workdir.path)
-    _saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate})
+    _saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate, "draws": draws})
     with signals.resumable(console.resume_command(workdir.path)), jax.enable_x64(False):
         try:
-            predictions = _predict(run, images, seeds, settings.keys(), workdir.path)
+            subsets = SubsetTrainer(run, images, settings.keys())
+            predictions = _predict(run, subsets, repetitions, workdir.path)
         except KeyboardInterrupt:  # Every finished model is saved.
             raise Stopped(signal.SIGINT) from None
-    _write_report(run, images, predictions, seeds, workdir.path)
+    copies = _leakage.find_copies(repetitions, subsets.frozen_features)
+    _write_report(run, repetitions, predictions, copies, workdir.path)
+
+
+def _draws_to_resume(saved: dict[str, Any], requested: int | None) -> int | None:
+    """Takes the number of draws out of the saved flags. The stored models depend on it."""
+    if not saved:
+        return requested
+    draws = saved.pop("draws", _SAME_FOLDS)
+    if requested not in (None, max(draws, 1)):
+        raise ValueError(
+            f"The report was started with --draws={max(draws, 1)}. Omit --draws, or start a new "
+            "report with another --workdir."
+        )
+    return draws
+
+
+def _default_draws(config: Config, images: Images) -> int:
+    if not images.tested.all():
+        return _SAME_FOLDS
+    if not _is_frozen(config):
+        return 1
+    return _DRAWS_FOR_FEW if len(images.labels) < _FEW_IMAGES else _DRAWS
+
+
+def _repeat(images: Images, seeds: Sequence[int], draws: int) -> list[Repetition]:
+    """Returns the repetitions of a report. Each seed has its own draws of the folds."""
+    if not images.tested.all() and draws > 1:
+        raise ValueError(
+            "--draws requires cross-validation. Add --cross_validate, or omit --draws."
+        )
+    if draws == _SAME_FOLDS or not images.tested.all():
+        return [Repetition(seed, 0, images) for seed in seeds]
+    repetitions = [
+        Repetition(seeds[draw // draws], draw, images.redrawn(draw))
+        for draw in range(len(seeds) * draws)
+    ]
+    for repetition in repetitions:
+        repetition.images.check_folds()
+    return repetitions
+
+
+def _is_frozen(config: Config) -> bool:
+    return bool(pretrained.source_of(config.model)) and config.train == finetuning.HEAD
 
 
 def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ...]]:
@@ -139,15 +198,14 @@ def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | Non
     assert isinstance(dataset, Dataset) and dataset.test_origins
     assert isinstance(run.data.sites, Sites)
     if cross_validate is None:
-        frozen = bool(pretrained.source_of(config.model)) and config.train == finetuning.HEAD
+        frozen = _is_frozen(config)
         cross_validate = frozen and dataset.test_origins.drawn
         if frozen and not cross_validate:
             hosts.note(
                 "note: Testing on the given test images. --cross_validate tests on all images."
             )
     images = Images.collect(dataset, run.data.sites, names, cross_validate)
-    for fold in images.fold_numbers:
-        images.training_shards(fold)  # Raises before the backbone has taken minutes.
+    images.check_folds()  # Raises before the backbone has taken minutes.
     return images
 
 
@@ -161,27 +219,24 @@ def _tell_inputs(run: Run, images: Images, workdir: Path) -> None:
 
 
 def _predict(
-    run: Run, images: Images, seeds: Sequence[int], given: Collection[str], workdir: Path
+    run: Run, subsets: SubsetTrainer, repetitions: Sequence[Repetition], workdir: Path
 ) -> Predictions:
-    subsets = SubsetTrainer(run, images, given)
-    total = len(seeds) * _predictions.count_models(images, subsets.is_private)
+    """Trains all models, including the final ones, and returns the predictions on the test images."""
+    total = _predictions.count_models(repetitions, subsets.is_private)
     shown = _shows_progress(run.config)
     if shown:
         print(f"Models to train: {total}", file=sys.stderr)
-    by_seed = []
+    first = repetitions[0]
     with _progress.counting(total, "model", shown) as advance:
-        for seed in seeds:
-            predictor = Predictor(
-                subsets, images, seed, workdir / "models" / f"seed-{seed}", advance
-            )
-            if seed == seeds[0]:
-                predictor.save("together-fold-0", _train_deployable(run, subsets))
-            by_seed.append(predictor.run())
-    return _predictions.stack(by_seed)
+        predictor = Predictor(subsets, first.images, workdir, advance)
+        predictor.save_fold_0(first.seed, _train_fold_0(run, subsets))
+        predictions = _predictions.stack([predictor.run(each) for each in repetitions])
+        predictor.train_final(first.seed)
+    return predictions
 
 
-def _train_deployable(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
-    """Trains fold 0 as a regular run, which `predict` and `export` can load; returns its models."""
+def _train_fold_0(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
+    """Trains fold 0 as a regular run, which records the settings and classes; returns its models."""
     silent = dataclasses.replace(
         run,
         config=run.config.replace(quiet=True, figures=False),
@@ -192,12 +247,16 @@ def _train_deployable(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
 
 
 def _write_report(
-    run: Run, images: Images, predictions: Predictions, seeds: Sequence[int], workdir: Path
+    run: Run,
+    repetitions: Sequence[Repetition],
+    predictions: Predictions,
+    copies: _leakage.Copies,
+    workdir: Path,
 ) -> None:
-    config, duplicates = run.config, images.duplicates()
+    config, images = run.config, repetitions[0].images
     together = _results.scores(images, predictions.together)
-    method = _text.method(config, images, len(seeds))
-    _csv.write_predictions(workdir / "predictions.csv", images, predictions, seeds, duplicates)
+    method = _text.method(config, repetitions)
+    _csv.write_predictions(workdir, repetitions, predictions, copies)
     if len(images.site_names) == 1:
         _csv.write_classes(workdir / "classes.csv", {"alone": together})
         parts = [method, _text.single_site(together)]
@@ -209,15 +268,15 @@ def _write_report(
         )
         _csv.write_sites(workdir / "sites.csv", rows)
         _csv.write_classes(workdir / "classes.csv", {"alone": alone, "together": together})
-        parts = [method, _text.site_table(rows), _text.class_table(alone, together)]
-        parts.append("\n".join(map(_text.paragraph, _text.conclusion(rows))))
+        parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
+        parts += [_text.class_table(alone, together), _text.conclusion(rows)]
         draw = functools.partial(_figure.sites, rows)
     if run.privacy is not None:
         costs = _results.privacy_costs(images, predictions)
         _csv.write_privacy(workdir / "privacy.csv", round(run.privacy.epsilon(), 4), costs)
         plain = _results.scores(images, predictions.without_privacy)
         parts.append(_text.privacy(run.privacy, costs, plain, together))
-    parts += [_text.paragraph(f"warning: {line}") for line in _text.leakage(images, duplicates)]
+    parts += [_text.paragraph(f"warning: {line}") for line in _leakage.warnings(images, copies)]
     parts += map(_text.paragraph, _text.advice(config, together))
     text = "\n\n".join(parts)
     with commands.new_text(workdir / "report.txt") as file:
@@ -226,19 +285,22 @@ def _write_report(
     if config.figures:
         with plots.attempt(workdir / "report.png"):
             draw(method, workdir / "report.png")
-    _tell_files(workdir, config)
+    _tell_files(workdir, config, images.site_names)
 
 
-def _tell_files(workdir: Path, config: Config) -> None:
+def _tell_files(workdir: Path, config: Config, sites: Sequence[str]) -> None:
     names = ("report.png", "sites.csv", "classes.csv", "privacy.csv", "predictions.csv")
     print(f"Files in {workdir}: {', '.join(name for name in names if (workdir / name).exists())}")
     if not config.quiet:
         command = [
             *launcher.words("predict"),
-            f"--run={workdir / _TOGETHER}",
+            f"--run={workdir}",
             *console.extensions(),
         ]
         print(f"To classify new images: {shlex.join(command)} --images=FOLDER")
+        if len(sites) > 1:
+            together, alone = (shlex.quote(prefix + sites[0]) for prefix in ("", site_models.ALONE))
+            print(f"For a site's own model, add --agent={together} or --agent={alone}.")
 
 
 def _shows_progress(config: Config) -> bool:

@@ -20,9 +20,10 @@ from ccl_jax.runs import _progress
 from ccl_jax.runs.loading import load_run
 from ccl_jax.sites import _site_images, _site_runs
 from ccl_jax.training import ridge
-from experiments import cli, predict, site, solar
+from experiments import cli, export, predict, site, site_models, solar, trained
 from experiments.privacy_checks import _study
-from experiments.site_report import _images, _results, _text, _training, command
+from experiments.site_report import _images, _leakage, _results, _training, command
+from tests.data import dicom_files
 from tests.support import digits_of_sites, site_photos
 
 COUNTS = {
@@ -68,7 +69,7 @@ def printed(root):
     output, passes, original = io.StringIO(), [], activations.compute
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
         patch.setattr(activations, "compute", lambda *a: passes.append(1) or original(*a))
-        assert report(root, root / "data", root / "report") == 0
+        assert report(root, root / "data", root / "report", "--draws=1") == 0
     assert len(passes) == 1  # Even without a cache, the backbone runs once.
     return output.getvalue()
 
@@ -183,11 +184,94 @@ def test_predict_names_the_files_of_the_held_out_images(root, printed, tmp_path,
     assert {row["file"] for row in read_csv(tmp_path / "classes.csv")} == held_out
 
 
+def select(run, agent):
+    values = trained.define("")
+    values(["predict", f"--run={run}", f"--agent={agent}"])
+    return site_models.select(values)
+
+
+def test_final_models_are_trained_on_all_images_and_loaded_by_name(root, printed, tmp_path, capsys):
+    index = json.loads((root / "report/final/models.json").read_text())["models"]
+    assert [model["images"] for model in index.values()] == [163, 68, 50, 45]
+    files = sorted(root.glob("data/east/*/*"))
+    pixels = np.stack([np.asarray(Image.open(file)) for file in files]) / 255
+    module, variables = load_pretrained(str(root / "network"))
+    features = np.asarray(jax.jit(module.apply)(variables, (pixels - 0.3) / 0.4)[0])
+    choices = {
+        "consensus": ("together", [0, 1, 2]),
+        "north": ("together", [1]),
+        "alone:north": ("alone-site-1", [0]),
+    }
+    for agent, (name, agents) in choices.items():
+        arrays = np.load(root / f"report/final/{name}.npz")
+        kernel, bias = (arrays[f"params/head/{x}"][agents].mean(axis=0) for x in ("kernel", "bias"))
+        flags = [f"--run={root / 'report'}", f"--images={root / 'data/east'}", f"--agent={agent}"]
+        assert predict.main(["predict", *flags]) == 0
+        rows = csv.DictReader(capsys.readouterr().out.splitlines())
+        found = [float(row["probability"]) for row in sorted(rows, key=lambda row: row["file"])]
+        expected = jax.nn.softmax(features @ kernel + bias).max(axis=1)
+        np.testing.assert_allclose(found, expected, atol=1e-4)  # Two float32 programs.
+    run, agent, *_ = select(root / "report", "alone:north")
+    exported = np.load(export.export(run, "npz", agent, tmp_path / "north.npz"))
+    np.testing.assert_array_equal(exported["params/head/kernel"], kernel)
+    assert select(root / "report/together", "west").agent == 2
+
+
+@pytest.mark.parametrize(
+    "flag, message", [("--agent=south", "east, north, west"), ("--agent=east", "--images=FOLDER")]
+)
+def test_predict_explains_what_a_report_offers(flag, message, root, printed, capsys):
+    assert predict.main(["predict", f"--run={root / 'report'}", flag]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_dicom_sites_over_several_draws(root, tmp_path, capsys):
+    rng = np.random.default_rng(0)
+    for number in range(72):
+        patient = number // 2
+        path = tmp_path / "data" / SITES[patient // 12] / CLASSES[patient % 2] / f"IM{number}"
+        pixels = rng.normal(100 + 20 * (patient % 2), 40, (8, 8)).clip(0, 255).astype(np.uint8)
+        dicom_files.write(path, pixels, f"SECRET{patient}", PatientName="SECRET^NAME")
+    workdir = tmp_path / "report"
+    assert report(root, tmp_path / "data", workdir, "--nofigures", "--draws=2", "--epochs=5") == 0
+    output, rows = capsys.readouterr().out, read_csv(workdir / "predictions_all_draws.csv")
+    folds = np.zeros((2, 72), int)
+    for row in rows:
+        folds[int(row["draw"]), int(row["file"].rpartition("IM")[2])] = row["fold"]
+    assert (folds[:, ::2] == folds[:, 1::2]).all() and (folds[0] != folds[1]).mean() > 0.5
+    assert read_csv(workdir / "predictions.csv") == rows[:72] and len(rows) == 144
+    alone, together = (
+        100 * np.mean([row[name] == row["label"] for row in rows]) for name in ("alone", "together")
+    )
+    headline = output.strip().splitlines()[0]
+    assert (
+        headline.startswith("All sites") and f"{alone:.1f}% alone, {together:.1f}% tog" in headline
+    )
+    run, agent, *_ = select(workdir, "east")
+    export.export(run, "npz", agent)
+    assert not [
+        file for file in workdir.rglob("*") if file.is_file() and b"SECRET" in file.read_bytes()
+    ]
+    assert command.main(["report", f"--workdir={workdir}", "--resume", "--draws=3"]) == 2
+
+
+def test_each_seed_has_its_own_folds_except_in_earlier_reports():
+    nothing = np.zeros(20, int)
+    images = _images.Images(
+        ("x",), ("c",), nothing, nothing, nothing, nothing, None, np.arange(20) % 5
+    )
+    new = command._repeat(images, [4, 5], 2)
+    assert [each[:2] for each in new] == [(4, 0), (4, 1), (5, 2), (5, 3)]
+    assert len({each.images.folds.tobytes() for each in new}) == 4
+    earlier = command._repeat(images, [4, 5], command._draws_to_resume({"seeds": 2}, None))
+    assert [each[:2] for each in earlier] == [(4, 0), (5, 0)]
+
+
 def test_images_without_sites_get_one_classifier(root, tmp_path, capsys):
     shutil.copytree(root / "data/east", tmp_path / "data")
     for number in range(10):
         shutil.copy(tmp_path / f"data/red/{number:03}.png", tmp_path / f"data/red/copy{number}.png")
-    assert report(root, tmp_path / "data", tmp_path / "report", "--nofigures") == 0
+    assert report(root, tmp_path / "data", tmp_path / "report", "--nofigures", "--draws=1") == 0
     output, rows = capsys.readouterr().out, read_csv(tmp_path / "report/predictions.csv")
     accuracy = np.mean([row["predicted"] == row["label"] for row in rows])
     assert len(rows) == 78 and f"Accuracy on the test images: {100 * accuracy:.1f}%" in output
@@ -203,7 +287,9 @@ def test_duplicates_and_shared_groups_across_sites():
     files, labels, groups = np.array([*"abcdef"]), np.zeros(6, int), np.array([*"pqrstq"])
     images = _images.Images(("x", "y"), ("c",), pixels, files, labels, sites, groups, folds)
     assert images.duplicates() == [(0, 1), (1, 0), (2, 5), (5, 2)]
-    assert "(2 within a site, 2 across sites)" in _text.leakage(images, images.duplicates())[0]
+    copies, shared = _leakage.warnings(images, _leakage.Copies(images.duplicates(), []))
+    assert "(2 within a site, 2 across sites)" in copies
+    assert "several sites" in shared and "100% of the other sites' images (for y)" in shared
     assert [shard.tolist() for shard in images.shards_without(0)] == [[4]]
 
 
@@ -224,6 +310,7 @@ def test_verdicts_follow_the_interval():
 
     assert [verdict(0.01, 0.2), verdict(-0.2, -0.01)] == ["better together", "better alone"]
     assert [verdict(-0.02, 0.03), verdict(-0.1, 0.1)] == ["no difference seen", "cannot tell"]
+    assert verdict(-0.02, 0.075) == verdict(-0.04, 0.001) == "cannot tell"
 
 
 DEFAULTS = {
@@ -269,7 +356,7 @@ def test_private_defaults():
 @pytest.mark.slow
 def test_a_private_report_compares_with_the_plain_report(root, printed, tmp_path, capsys):
     pytest.importorskip("dp_accounting")
-    assert report(root, root / "data", tmp_path / "private", "--dp_epsilon=0.05") == 0
+    assert report(root, root / "data", tmp_path / "private", "--dp_epsilon=0.05", "--draws=1") == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "epsilon 0.05 and delta 1e-05" in output and "is not private" in output
     plain, private = (
@@ -293,7 +380,7 @@ def test_a_private_report_compares_with_the_plain_report(root, printed, tmp_path
     resumed = ["report", f"--workdir={tmp_path / 'private'}", "--resume"]
     stored = dict(np.load(models / "together-fold-0.npz"))
     settings = json.loads((tmp_path / "private/flags.json").read_text())
-    del settings["cross_validate"]
+    del settings["cross_validate"], settings["draws"]
     run, names = command._prepare(command._DEFAULTS.replace(**settings), settings)
     images = command._collect_images(run, names, None)
     again = _training.SubsetTrainer(run, images, settings).train(images.training_shards(0), 0)
@@ -397,5 +484,5 @@ def test_an_interrupted_report_is_resumed_with_its_directory_alone(
     assert f"--workdir={tmp_path} --resume" in capsys.readouterr().err.splitlines()[-1]
     monkeypatch.setattr(_progress, "_LINE_SECONDS", 0)
     assert command.main(["report", f"--workdir={tmp_path}", "--resume"]) == 0
-    assert "\n8 of 8 models after " in capsys.readouterr().err
+    assert "\n12 of 12 models after " in capsys.readouterr().err
     assert [folder.name for folder in (tmp_path / "models").iterdir()] == ["seed-4"]
