@@ -36,7 +36,7 @@ _PHRASES = {
     BETTER_TOGETHER: "better",
     BETTER_ALONE: "worse",
     statistics.NO_DIFFERENCE: "not measurably different",
-    statistics.CANNOT_TELL: "inconclusive (too few images)",
+    statistics.CANNOT_TELL: "inconclusive",
 }
 
 
@@ -240,10 +240,12 @@ def conclusion(rows: Sequence[SiteRow]) -> str:
     *sites, total = rows
     own = _count_verdicts([row.own.verdict for row in sites])
     others = _count_verdicts([row.others.verdict for row in sites])
+    is_open = statistics.CANNOT_TELL in (total.own.verdict, total.others.verdict)
+    remedy = " A conclusive result requires more images or patients." if is_open else ""
     return paragraph(
         f"Over all sites, training together is {_PHRASES[total.own.verdict]} on a site's own images, "
         f"and {_PHRASES[total.others.verdict]} on other sites' images. Site by site, it is {own} on "
-        f"their own images; on other sites' images, it is {others}."
+        f"their own images; on other sites' images, it is {others}.{remedy}"
     )
 
 

@@ -40,8 +40,8 @@ def test_the_report_finds_copies_that_any_draw_separates():
 
 
 def test_a_run_warns_of_an_edited_copy_of_a_training_image(tmp_path, capsys):
-    images = np.random.default_rng(0).integers(0, 250, (24, 8, 8, 3), np.uint8)
-    images[23] = images[5] + 1
+    images = np.random.default_rng(0).integers(0, 250, (21, 8, 8, 3), np.uint8)
+    images[20] = images[6] + 1
     for number, image in enumerate(images):
         path = tmp_path / f"data/{'train' if number < 20 else 'test'}/{number % 2}/{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -57,6 +57,6 @@ def test_a_run_warns_of_an_edited_copy_of_a_training_image(tmp_path, capsys):
         batch_size=4,
         compile_cache="none",
     )
-    assert len(ccl_jax.prepare(config).seen.dataset.test_labels) == 4
+    assert len(ccl_jax.prepare(config).seen.dataset.test_labels) == 1
     warning = capsys.readouterr().err
-    assert "near-duplicate" in warning and "23.png resembles" in warning and "1/5.png" in warning
+    assert "near-duplicate" in warning and "20.png resembles" in warning and "0/6.png" in warning
