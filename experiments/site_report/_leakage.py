@@ -86,8 +86,8 @@ def _split_groups(images: Images) -> list[str]:
     if not (count := len(np.intersect1d(images.groups[is_test], images.groups[~is_test]))):
         return []
     return [
-        f"{count:,} patients have both training and test images in the given split, so the accuracies "
-        "may be too optimistic. Move each patient to one side."
+        f"{count:,} patients have both training and test images, so the accuracies may be "
+        "too optimistic. Move each patient to one side."
     ]
 
 

@@ -56,6 +56,8 @@ def find(
     notes = tuple(note for each in (column, groups) if each for note in each.notes)
     if groups is None and group_column is None and not stock.legacy:
         notes += _patients.subfolder_notes(found)
+    if labels is None and not stock.legacy:
+        notes += _patients.class_level_notes(found)
     without_sites = reading.FOLDER_NAMES if sites else "none found"
     without_groups = NO_PATIENTS if group_column is None else "ignored (--group_column=none)"
     sources = {

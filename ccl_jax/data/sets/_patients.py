@@ -84,6 +84,25 @@ def subfolder_notes(reading: Reading) -> tuple[str, ...]:
     )
 
 
+def class_level_notes(reading: Reading) -> tuple[str, ...]:
+    """Points out that `<class>/<patient>/<name>/` may also be `<site>/<patient>/<class>/`."""
+    if reading.flag != FOLDERS:
+        return ()
+    patients = collections.defaultdict(set)
+    for image, label in reading.labels.items():
+        levels = composed(image.folder).split("/")[-3:]
+        if len(levels) == 3 and levels[0] == label and _PATIENT_FOLDER.match(levels[1]):
+            patients[levels[2]].add(levels[1])
+    shared = sorted(name for name in patients if len(patients[name]) > 1)
+    if len(shared) < 2:
+        return ()
+    return (
+        f"the classes are the outer folders ({_cells.examples(sorted(reading.classes))}). If these are "
+        f"sites, and the folders inside the patient folders ({_cells.examples(shared)}) are the classes, "
+        "pass --labels=site/part/class.",
+    )
+
+
 def _selected(stock: Stock, tables: Sequence[Table], reading: Reading, name: str) -> Annotation:
     """The source that the user has selected. A column takes precedence over a keyword."""
     if name not in (FOLDERS, DICOM) or _annotations.named_cells(tables, name):

@@ -69,7 +69,14 @@ def find_sites(root: pathlib.Path, layout: Layout) -> dict[str, Found]:
         if not shared_label_file and (nested or all(has_label_file.values())):
             if layout.labels == reading.SITES:
                 layout = dataclasses.replace(layout, labels=None)
-            return find_in_folders([root / folder for folder in site_folders], layout, stock)
+            places = [root / folder for folder in site_folders]
+            try:
+                return find_in_folders(places, layout, stock)
+            except reading.Ambiguous:
+                # One site's <class>/<name>/ is ambiguous, but the sites share the names of the classes.
+                if listing_folders or not reading.site_folders(root, layout.legacy):
+                    raise
+            return find_in_folders(places, dataclasses.replace(layout, labels="class"), stock)
     found = _find_whole(stock, layout, nested, has_label_file=bool(listing_folders))
     if found.train.sites is None or found.test.sites is None:
         return {root.resolve().name: found}
@@ -168,7 +175,8 @@ def _find_whole(stock: Stock, layout: Layout, nested: bool, has_label_file: bool
         with contextlib.suppress(ValueError):
             return layout.find(stock.root)
     found = dataclasses.replace(layout, labels=reading.SITES).find(stock.root)
-    notes = dict.fromkeys([*found.notes, *reading.describe_unused_labels(stock)])
+    unused = reading.describe_unused_labels(stock, (layout.group_column, layout.site_column))
+    notes = dict.fromkeys([*found.notes, *unused])
     return found._replace(notes=tuple(notes))
 
 
@@ -226,7 +234,7 @@ def _split_by_site(found: Found) -> Iterator[tuple[str, Found]]:
         present, labels = np.unique(images.labels[here], return_inverse=True)
         site = dataclasses.replace(images.select(here), labels=labels.astype(np.int32))
         tested, drawn = is_test[here], found.test.drawn
-        if not tested.any() or (drawn and site.groups is None):
+        if not tested.any() or (drawn and (site.groups is None or tested.all())):
             tested, drawn = _draw_at_site(name, site), True
         if tested.all():
             raise ValueError(

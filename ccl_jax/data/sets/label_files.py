@@ -156,7 +156,22 @@ def read_table(root: pathlib.Path, file: File, names: "Names") -> _annotations.T
         return None
     place, images = found
     columns = _columns(rows, place, images)
+    for name, cells in columns.items():
+        if not names.legacy and _annotations.matches(_annotations.GROUP_NAMES[0], name):
+            _check_one_patient_each(file, images.values(), cells)
     return {name: dict(zip(images.values(), cells, strict=True)) for name, cells in columns.items()}
+
+
+def _check_one_patient_each(file: File, images: Iterable[File], cells: Sequence[str]) -> None:
+    patients: dict[File, str] = {}
+    for image, cell in zip(images, cells, strict=True):
+        if _cells.may_be_missing(cell):
+            continue
+        if _cells.key(first := patients.setdefault(image, cell)) != _cells.key(cell):
+            raise ValueError(
+                f"{file} lists {image} with the patients {first} and {cell}. Correct one of the rows, "
+                "or pass --group_column=none --site_column=none to ignore these columns."
+            )
 
 
 def _columns(

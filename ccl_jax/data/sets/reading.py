@@ -61,6 +61,10 @@ class NothingSaid(ValueError):
     """Neither folders nor files say what images show, or there are none."""
 
 
+class Ambiguous(ValueError):
+    """Several sources of labels fit the images, and they disagree."""
+
+
 Levels = dict[str, tuple[str, ...]]
 """Of each folder with images, as `File` has it, the names of its levels that say something."""
 
@@ -166,14 +170,17 @@ def describe_problem(error: object) -> str:
     return f"A file that may list images is not used for labels: {error}"
 
 
-def describe_unused_labels(stock: Stock) -> tuple[str, ...]:
-    """Returns notes on the label files of a folder whose labels were taken from the folder names."""
+def describe_unused_labels(stock: Stock, origins: Collection[str | None]) -> tuple[str, ...]:
+    """Returns notes on the label files of a folder whose labels were taken from the folder names.
+
+    `origins` are the columns that the user has selected as groups or sites.
+    """
     listed, problems = _read_files(stock, _listings.candidates(stock), None)
     unused = (
         f"{stock.root}: the labels in {each.source} are not used. To use them, pass "
         f"--labels={each.flag}."
         for each in listed
-        if each.labels and not _has_only_origins(each)
+        if each.labels and not _has_only_origins(each) and each.column not in origins
     )
     return (*unused, *map(describe_problem, problems))
 
@@ -370,7 +377,7 @@ def _decide(root: pathlib.Path, named: Sequence[Reading], listed: Sequence[Readi
             sites = (
                 " To assign one site to each agent, pass --partition=sites." if first.sites else ""
             )
-            raise ValueError(
+            raise Ambiguous(
                 f"{root}: the labels are ambiguous. They could come from {first.source} "
                 f"({_some(first.classes)}) or from {other.source} ({_some(other.classes)}). Pass "
                 f"--labels={first.flag} or --labels={other.flag}.{sites}"

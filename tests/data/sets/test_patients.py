@@ -280,6 +280,34 @@ def test_other_subfolders_are_groups_on_request(tmp_path):
     assert len(groups_of(find_sites(tmp_path, Layout(group_column="folders")))) == 10
 
 
+def test_sites_with_folders_named_after_people(tmp_path):
+    people = ["Abe", "Bo", "Cy", "Di", "Ed", "Flo", "Gus", "Hal"]
+    touch(
+        tmp_path,
+        *(f"{SITES[k // 8]}/{COLOURS[k // 4 % 2]}/{people[k // 2]}/{k}.png" for k in range(16)),
+    )
+    sites = find_sites(tmp_path, Layout(group_column="folders"))
+    assert sites["south"].class_names == ("blue", "red") and len(groups_of(sites)) == 8
+
+
+def test_classes_inside_patient_folders(tmp_path):
+    touch(
+        tmp_path,
+        *(f"{SITES[k // 20]}/patient_{k // 4}/{COLOURS[k % 2]}/{k}.png" for k in range(40)),
+    )
+    assert "--labels=site/part/class" in notes_of(find_sites(tmp_path, Layout()))
+    sites = find_sites(tmp_path, Layout(labels="site/part/class"))
+    assert sites["south"].class_names == ("blue", "red") and len(groups_of(sites)) == 10
+
+
+def test_an_image_with_two_patients_is_refused(tmp_path):
+    root = listed(tmp_path, "label,patient", lambda k: (COLOURS[k % 2], f"P{k}"))
+    with (root / "labels.csv").open("a") as file:
+        file.write("000.png,red,P9")
+    with pytest.raises(ValueError, match=r"000\.png with the patients P0 and P9"):
+        find_sites(root, Layout())
+
+
 def test_sources_of_patients_are_connected(tmp_path):
     """The folders divide ten patients into visits, and the file lists only one image of each visit."""
     paths = [f"{COLOURS[k // 20]}/case_{k // 2}/{k}.png" for k in range(40)]
