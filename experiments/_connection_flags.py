@@ -9,8 +9,8 @@ from typing import Any
 from absl import flags
 
 from ccl_jax.runs.config import Config
-from ccl_jax.sites import _joining
-from ccl_jax.sites._joining import Connection
+from ccl_jax.sites import _connection, _joining
+from ccl_jax.sites._connection import Connection
 from ccl_jax.sites._transport import site_file
 from ccl_jax.sites._transport.site_file import SiteFile
 
@@ -32,13 +32,15 @@ def define(values: flags.FlagValues) -> None:
     """Adds the flags."""
     for name, text in _TEXTS.items():
         flags.DEFINE_string(name, None, text, flag_values=values)
-    text = "test the connections to the neighbours and compare the settings, without training"
+    text = "test this site, its connections and the neighbours' settings, without training"
     flags.DEFINE_bool("check", False, text, flag_values=values)
+    text = "at a finished site: offer the result to a neighbour that missed the end of the run"
+    flags.DEFINE_bool("serve", False, text, flag_values=values)
     text = (
         "seconds to wait for a disconnected neighbour before continuing without it, if the method "
         "allows that; inf waits forever; also the timeout of --check"
     )
-    flags.DEFINE_float("patience", _joining.PATIENCE_SECONDS, text, flag_values=values)
+    flags.DEFINE_float("patience", _connection.PATIENCE_SECONDS, text, flag_values=values)
     text = "with --coordinator: allow a public address without --certificates; TLS stays on"
     flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
 
@@ -53,10 +55,12 @@ def explain_coordinator(values: flags.FlagValues) -> None:
 
 def given(values: flags.FlagValues) -> dict[str, Any]:
     """Returns the flags that were passed."""
-    names = (*_TEXTS, "check", "patience", "unencrypted")
+    names = (*_TEXTS, "check", "serve", "patience", "unencrypted")
     passed: dict[str, Any] = {name: values[name].value for name in names if values[name].present}
     if math.isnan(patience := passed.get("patience", 0)) or patience < 0:
         raise ValueError(f"--patience must be at least 0 seconds, got {patience:g}.")
+    if passed.get("check") and passed.get("serve"):
+        raise ValueError("--check cannot be combined with --serve. Remove one of them.")
     if "listen" in passed:
         site_file.split_address(passed["listen"])
     return passed
@@ -88,7 +92,7 @@ def with_saved(
 def read_site_file(settings: Mapping[str, Any], connecting: Mapping[str, Any]) -> SiteFile | None:
     """Reads the file of --sites, if there is one, and checks that the other flags fit."""
     if "sites" not in connecting:
-        for name in sorted(connecting.keys() & {"name", "key", "listen", "check"}):
+        for name in sorted(connecting.keys() & {"name", "key", "listen", "check", "serve"}):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
     for name in sorted({*settings, *connecting} & {*_COORDINATOR, "certificates", "unencrypted"}):
@@ -117,7 +121,7 @@ def connection(file: SiteFile, config: Config, connecting: Mapping[str, Any]) ->
     if (beside := Path(connecting["sites"]).parent / default).exists():
         default = beside
     connecting = {"key": str(default), **connecting}
-    found = _joining.from_site_file(
+    found = _connection.from_site_file(
         file, connecting["name"], Path(connecting["key"]), config.agents
     )
     return with_options(found, config, connecting)
@@ -125,11 +129,11 @@ def connection(file: SiteFile, config: Config, connecting: Mapping[str, Any]) ->
 
 def with_options(found: Connection, config: Config, connecting: Mapping[str, Any]) -> Connection:
     """Adds --listen and --patience to a connection, and the flags to save for --resume."""
-    saved = {name: value for name, value in connecting.items() if name != "check"}
+    saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if config.coordinator:
         saved |= {name: getattr(config, name) for name in _COORDINATOR}
-    patience = connecting.get("patience", _joining.PATIENCE_SECONDS)
+    patience = connecting.get("patience", _connection.PATIENCE_SECONDS)
     return dataclasses.replace(
         found, flags=saved, listen=connecting.get("listen"), patience_seconds=patience
     )

@@ -12,7 +12,8 @@ Formats:
 
 By default the consensus model is exported, which is the mean of all agents' models. --agent=K exports
 the model of agent K, and --agent=all stacks all agents' models. The command prints Python code that
-loads the export and predicts with it.
+loads the export and predicts with it. A real site has the consensus model only at the end of its run;
+before that, the default is the site's own model, which is exported as site-K.
 
 For a fine-tuned model, pretrained and onnx contain all parameters, including LoRA updates. The other
 formats contain only the trained parameters, so loading them also requires the pretrained checkpoint.
@@ -73,7 +74,7 @@ def export(
     """
     format_, everybody = check(form), agent == trained.ALL
     _check_model(run, form, everybody)
-    whose = "consensus" if agent is None else "agents" if everybody else f"agent-{agent}"
+    whose = _file_stem(run, agent)
     variables = run.agents if everybody else run.variables(agent)
     if form == "pytorch":
         arrays = to_torch(
@@ -106,6 +107,13 @@ def export(
     with commands.whole(beside) as partial:
         partial.write_text(about)
     return path
+
+
+def _file_stem(run: LoadedRun, agent: int | str | None) -> str:
+    if isinstance(agent, str) and agent == trained.ALL:
+        return "agents" if run.site is None else f"site-{run.site}-agents"
+    name = run.model_name(None if agent is None else int(agent))
+    return name.removesuffix(" model").replace(" ", "-")
 
 
 def check(form: str) -> Format:
@@ -162,11 +170,19 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "format": form,
         "run": str(run.directory.absolute()),
         "step": run.step,
-        "metrics": {} if run.config.dp_epsilon else run.row,  # Training losses are not private.
+        "metrics": _metrics(run, whose),
         "label": run.config.label,
         "agents": run.config.agents,
         "ccl_jax": ccl_jax.__version__,
     }
+
+
+def _metrics(run: LoadedRun, whose: str) -> dict[str, Any] | None:
+    if run.config.dp_epsilon:
+        return {}  # Training losses are not private.
+    if run.row is None or run.site is None or whose == trained.CONSENSUS:
+        return run.row
+    return {name: value for name, value in run.row.items() if not name.startswith("consensus")}
 
 
 def _write_npz(path: Path, arrays: Arrays, _: LoadedRun) -> None:
@@ -290,6 +306,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         run = trained.load(values)
         agent = trained.ALL if everybody else trained.agent(values, run)
         path = export(run, form, agent, values.output and Path(values.output))
+        if agent is None and not run.has_consensus:
+            print(
+                "note: This checkpoint has no consensus model, so the site's own model is exported.",
+                file=sys.stderr,
+            )
         print(f"written: {path}")
         print(f"described in: {path}.json")
         if form == "onnx":

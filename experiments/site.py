@@ -5,8 +5,9 @@ start this command at every site, with the same settings and its own --name and 
 
     python -m experiments.site --sites=sites.toml --name=berlin --data_dir=OWN_IMAGES
 
-Add --check to test the connections and settings without training. After an interruption, the same
-command continues the run. --simulate trains the same run on one machine, from folders
+Add --check to test the site and its connections without training. After an interruption, the same
+command continues the run. At a finished site, --serve offers the result to a neighbour that missed
+the end. --simulate trains the same run on one machine, from folders
 DIR/<site>/<class>/ or a label file with a site column:
 
     python -m experiments.site --simulate=DIR
@@ -33,13 +34,21 @@ from ccl_jax.compat import joined_sites
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
-from ccl_jax.runs import _resume, console, preparation, signals, sweep, trainer
+from ccl_jax.runs import _resume, console, preparation, signals, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import seeds_table
-from ccl_jax.sites import _absences, _joining, _site_images, _site_runs, _training
-from ccl_jax.sites._joining import Connection
+from ccl_jax.sites import (
+    _absences,
+    _check,
+    _connection,
+    _joining,
+    _site_images,
+    _site_runs,
+    _training,
+)
+from ccl_jax.sites._connection import Connection
 from ccl_jax.sites._transport import authority, identity
 from experiments import _connection_flags, _saved_flags, _site_flags, cli, commands
 
@@ -82,6 +91,8 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         raise ValueError(
             "--simulate cannot be combined with --coordinator or --data_dir. Remove them."
         )
+    if is_simulation and connecting.get("serve"):
+        raise ValueError("--serve cannot be combined with --simulate. Remove one of them.")
     if is_simulation:
         given["data_dir"] = simulate
     elif "sites" in connecting:
@@ -104,10 +115,14 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         )
     elif file is not None:
         connection = _connection_flags.connection(file, config, connecting)
+        if connecting.get("serve"):
+            _serve(config, given.keys(), connection)
+            return
         if not connecting.get("check"):
             _data_dir(config)  # Report a missing flag before the backbone is downloaded.
-        action = _check if connecting.get("check") else _train_with_site_file
-        action(_with_defaults(config, given.keys()), connection, "epochs" not in given)
+        action = _print_check if connecting.get("check") else _train_with_site_file
+        config = _with_defaults(config, given.keys(), may_fall_back=False)
+        action(config, connection, "epochs" not in given)
     else:
         _connection_flags.require_coordinator(config)
         if not connecting.get("unencrypted") and not connecting.get("certificates"):
@@ -136,14 +151,19 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     return settings, was_simulation
 
 
-def _with_defaults(config: Config, given: Collection[str]) -> Config:
-    """Chooses the defaults; without access to the default backbone, trains from scratch."""
+def _with_defaults(config: Config, given: Collection[str], may_fall_back: bool = True) -> Config:
+    """Chooses the defaults; without the default backbone, trains from scratch if `may_fall_back`."""
     chosen = _site_runs.with_defaults(config, given)
     if config.resume or chosen.model == config.model or "train" in given:
         return chosen
     try:
         pretrained.image_size(chosen.model)
     except (OSError, ValueError) as error:
+        if not may_fall_back:
+            raise ValueError(
+                f"The default backbone is not available ({error}). Pass a local copy of it as "
+                f"--model=hub:FOLDER, or pass --model={config.model} at all sites to train from scratch."
+            ) from None
         hosts.note(
             f"warning: The default backbone is not available ({error}). Training {config.model} from "
             "scratch instead, which is much less accurate on photographs. Pass --model=hub:FOLDER "
@@ -204,11 +224,7 @@ def _train_here(
     """Simulates sites whose images have been read, prints the results, and returns the summary."""
     known = sites.agree(config, own, names)
     run = _site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
-    # Skipping and rolling back apply to all agents at once, which only the trainer's step can do.
-    execute = (
-        _training.simulate if config.on_divergence == Config.on_divergence else trainer.execute
-    )
-    return _execute(run, own, lambda: execute(run), suggest_commands)
+    return _execute(run, own, lambda: _training.simulate(run), suggest_commands)
 
 
 def _train_with_site_file(config: Config, connection: Connection, choose_epochs: bool) -> None:
@@ -219,8 +235,15 @@ def _train_with_site_file(config: Config, connection: Connection, choose_epochs:
 def _train_connected(
     config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
 ) -> None:
-    with _joining.prepared(config, dataset, connection, choose_epochs) as training:
-        _execute(training.run, [dataset], training.execute)
+    with _joining.prepared(config, dataset, connection, choose_epochs) as (run, execute):
+        _execute(run, [dataset], execute)
+
+
+def _serve(config: Config, given: Collection[str], connection: Connection) -> None:
+    if config.resume:
+        config = _site_runs.with_defaults(config, given)
+    names = _joining.serve(config, connection)
+    hosts.tell(f"Neighbours that have confirmed a saved result: {', '.join(names) or 'none'}.")
 
 
 def _execute(
@@ -255,10 +278,10 @@ def _describe_traffic(measured: Mapping[str, Mapping[str, int]]) -> str:
     return f"Measured traffic, without TLS and TCP headers: {'; '.join(parts) or 'none'}."
 
 
-def _check(config: Config, connection: Connection, choose_epochs: bool) -> None:
+def _print_check(config: Config, connection: Connection, choose_epochs: bool) -> None:
     """Prints the state of each connection; raises ValueError if there is a problem."""
     dataset = sites.read(config, [Path(config.data_dir)])[0] if config.data_dir else None
-    problems = _joining.check(config, dataset, connection, with_epochs=not choose_epochs)
+    problems, unknown = _check.check(config, dataset, connection, choose_epochs)
     for entry in connection.entries:
         if entry.name in problems:
             state = "FAILED" if problems[entry.name] else "ok"
@@ -268,6 +291,11 @@ def _check(config: Config, connection: Connection, choose_epochs: bool) -> None:
         raise ValueError(" ".join(failures))
     images = "" if dataset else " Pass --data_dir to also check the images."
     hosts.tell(f"All neighbours are reachable and have the same settings.{images}")
+    if unknown:
+        hosts.tell(
+            f"The classes and sizes of {', '.join(unknown)} did not arrive, so they were not compared "
+            "and the training step was not compiled. Training makes these checks before it begins."
+        )
 
 
 def _data_dir(config: Config) -> Path:
@@ -321,7 +349,7 @@ def _join(
             "this machine's network address as --coordinator at every site."
         )
     config = _as_begun(config, free)
-    connection, dataset = _joining.from_coordinator(config, certificates)
+    connection, dataset = _connection.from_coordinator(config, certificates)
     if certificates is None:
         hosts.note(
             "warning: The connections are encrypted, but the other sites have not proved their "

@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 # The state of only some agents, as a real site saves it.
 _OF_SITE = "state.npz"
 
+CONSENSUS_FILE = "consensus.npz"
+"""In the last checkpoint of a real site: the mean of all sites' models, in the order of its leaves."""
+
 _TRAIN_AGAIN = "Train the run again with another --workdir and without --resume."
 
 
@@ -196,6 +199,14 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
                 return dict(found)
         with _orbax() as reader:
             return reader.restore(folder / "state")
+
+    def consensus(self, step: int) -> list[np.ndarray] | None:
+        """The leaves of the consensus model that a real site has stored in a checkpoint, or None."""
+        file = self.path / str(step) / CONSENSUS_FILE
+        if not file.exists():
+            return None
+        with np.load(file) as found:
+            return [found[f"arr_{k}"] for k in range(len(found))]
 
     def read(self, step: int, like: TrainState) -> TrainState:
         """The state at a checkpoint, as `restore` does; of what is None in `like`, nothing."""

@@ -2,7 +2,8 @@
 
     1  2e3e69d
     2  66217f7, 26427b1   more settings; dataset.json; what losses and the network remember has names
-    3  after 49ae896d     checkpoints, metrics and records count the communication rounds
+    3  after 49ae896d     checkpoints, metrics and records count the communication rounds; a real site
+                          stores its run's identity, and the consensus model in its last checkpoint
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -43,6 +44,18 @@ def progress(value: Mapping[str, Any]) -> dict[str, Any]:
         totals |= {"losses": computed, "runaway": "model_variant" if totals["runaway"] else ""}
     # The rounds before a checkpoint of format 1 or 2 are unknown.
     return {"communication_rounds": None, **value, "totals": totals}
+
+
+def site_record(value: Mapping[str, Any]) -> dict[str, Any]:
+    """The content of a real site's site.json, as format 3 has it.
+
+    Format 2 has no digests of the sites' images. Empty texts mark them as unknown.
+    """
+    if "data_digest" in value:
+        return dict(value)
+    unknown = {"salt": "", "keyed_digest": "", "certificate": ""}
+    roster = [unknown | entry for entry in value["roster"]]
+    return {**value, "roster": roster, "data_digest": ""}
 
 
 def arrays(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:

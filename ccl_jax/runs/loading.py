@@ -55,7 +55,12 @@ class LoadedRun:
         `(features [n, F], logits [n, classes])`.
       agents: The variables of all agents ("params" and any other collections), with leaves
         `[agents, ...]`.
-      consensus: The variables of the consensus model, the mean of `agents` over the first axis.
+      consensus: The variables of the consensus model, the mean of `agents` over the first axis. At
+        a real site, `agents` has only the site's own agents, and the consensus model is the mean over
+        all sites, which the site stores at the end of the run.
+      site: The number of the real site whose directory this is; None for any other run.
+      has_consensus: False if a real site has not stored the consensus model in this checkpoint.
+        `consensus` is then the mean of the site's own agents.
 
     Example:
       >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, quiet=True)
@@ -73,6 +78,18 @@ class LoadedRun:
     model: nn.Module
     agents: dict[str, PyTree]
     consensus: dict[str, PyTree]
+    site: int | None = None
+    has_consensus: bool = True
+
+    def model_name(self, agent: int | None = None) -> str:
+        """Returns the name of the model that `variables(agent)` selects, such as "agent 3"."""
+        if agent is None and self.has_consensus:
+            return "consensus model"
+        if self.site is None:
+            return f"agent {agent}"
+        if agent is None or self.config.agents == 1:
+            return f"site {self.site}"
+        return f"site {self.site} agent {agent}"
 
     @property
     def preprocessing(self) -> Preprocessing:
@@ -270,9 +287,21 @@ def load_run(
     own = config if held is None else config.replace(agents=len(held))
     with jax.enable_x64(False):  # As in training.
         agents = _models(config, model, info, saved, step, own.agents)
-        return LoadedRun(
+        run = LoadedRun(
             files.path, own, info, step, saved.row(step), model, agents, consensus(agents)
         )
+        return run if held is None or config.process_id is None else _at_real_site(run, saved)
+
+
+def _at_real_site(run: LoadedRun, saved: Checkpoints) -> LoadedRun:
+    """Replaces the mean of a site's own agents by the consensus model, if the site has stored it."""
+    run = dataclasses.replace(run, site=run.config.process_id)
+    if (leaves := saved.consensus(run.step)) is not None:
+        stored = jax.tree.unflatten(jax.tree.structure(run.consensus), jax.device_put(leaves))
+        return dataclasses.replace(run, consensus=stored)
+    # Format 2 did not store it, but after a final merge every agent has it.
+    has_ended = run.row is not None and run.row["epoch"] == run.config.epochs
+    return dataclasses.replace(run, has_consensus=run.config.final_merge and has_ended)
 
 
 def _make_model(files: RunDirectory, config: Config, info: DatasetInfo, given: Any) -> Any:

@@ -40,8 +40,9 @@ from ccl_jax.runs._components import (  # noqa: F401 (public names of this modul
     make_models_of,
     make_step,
 )
+from ccl_jax.runs._fitting import Fitter
 from ccl_jax.runs._result import TrainResult
-from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
+from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.console import Reporter
 from ccl_jax.runs.directory import RunDirectory
@@ -49,7 +50,7 @@ from ccl_jax.runs.preparation import Run, more_epochs, precision
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
 from ccl_jax.runs.summary import Trained, write_data, write_results
 from ccl_jax.runs.trackers import Trackers
-from ccl_jax.training import evaluation, loop
+from ccl_jax.training import evaluation
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Progress
 
@@ -177,7 +178,12 @@ def execute(run: Run) -> dict[str, Any]:
     return dict(_execute(run))  # Lists of runs would otherwise keep all their models in memory.
 
 
-def _execute(run: Run, model: Any = None) -> TrainResult:
+def execute_with(fitter: Fitter) -> dict[str, Any]:
+    """Like `execute`, for a run whose steps are computed in another way, such as at sites."""
+    return dict(_execute(fitter.run, fitter=fitter))
+
+
+def _execute(run: Run, model: Any = None, fitter: Fitter | None = None) -> TrainResult:
     """Like `execute`, with the models. `model` is the module that `train` was given, if any."""
     with contextlib.ExitStack() as stack:
         # Models are of float32; JAX would make parts of a step float64 where a user has allowed it.
@@ -190,7 +196,7 @@ def _execute(run: Run, model: Any = None) -> TrainResult:
         stack.enter_context(precision(run.config))
         stack.enter_context(console.heedless_stderr())
         stack.enter_context(writing_to(run.directory.path))
-        return _train(run, stop)
+        return _train(run, stop, fitter)
 
 
 def _execute_unsaved(run: Run) -> TrainResult:
@@ -282,24 +288,18 @@ def writing_to(path: Path) -> Iterator[None]:
         ) from error
 
 
-def _train(run: Run, stop: Callable[[], int]) -> TrainResult:
+def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
-    config = run.config
+    config, fitter = run.config, fitter or Fitter(run)
     for note in notes(run):
         hosts.note(f"note: {note}")
     write_data(run)
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
-        with _open_checkpoints(run) as saved:
-            trained = _fit(run, saved, trackers, stop)
+        with fitter.open_checkpoints() if run.is_saved else _unsaved.NoCheckpoints() as saved:
+            trained = _fit(fitter, saved, trackers, stop)
         summary = write_results(run, trained, saved.best())
         trackers.finish(summary)
         return _make_result(run, summary, trained)
-
-
-def _open_checkpoints(run: Run) -> Checkpoints:
-    if not run.is_saved:
-        return _unsaved.NoCheckpoints()
-    return Checkpoints(run.directory.checkpoints, run.config.keep)
 
 
 def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainResult:
@@ -328,38 +328,30 @@ def notes(run: Run) -> list[str]:
     return [*run.data.notes, *problems, *privacy.notes(run.privacy)]
 
 
-def _fit(run: Run, saved: Checkpoints, trackers: Trackers, stop: Callable[[], int]) -> Trained:
+def _fit(
+    fitter: Fitter, saved: Checkpoints, trackers: Trackers, stop: Callable[[], int]
+) -> Trained:
     """From the newest checkpoint to the end; goes back to one where the settings say so."""
-    config, feed, models_of, rollbacks = run.config, make_feed(run), make_models_of(run), None
-    every, minutes = config.checkpoint_every, config.checkpoint_minutes
-    options = loop_options(run, feed, models_of)
+    run, feed, options = fitter.run, fitter.feed, fitter.options
+    config, rollbacks = run.config, None
     while True:
         with nothing_to_save(stop):
             state, progress = restore_or_init(run, saved)
         if rollbacks is not None:
             progress = progress._replace(rollbacks=rollbacks)
         parameters = count_parameters(state)
-        state = run.plan.put(state)  # The first one is not kept beside that on the devices.
-        autosave = Autosave(saved, config.epochs, every, minutes, stop)
+        state = fitter.place(state)  # The first one is not kept beside that on the devices.
         trackers.start(progress.rows)
         run.directory.replace_metrics(progress.rows)
         report = Reporter(run, feed, progress, stop, trackers.log, parameters, options=options)
         try:
             with contextlib.closing(report):
-                state, timing = loop.fit(
-                    state,
-                    make_data_step(run, feed, progress.rollbacks),
-                    feed,
-                    start=progress,
-                    class_counts=run.class_counts,
-                    on_epoch=report.epoch,
-                    on_step=report.step,
-                    compiling=report.compiling,
-                    due=autosave.due,
-                    on_progress=autosave,
-                    **vars(options),
+                state, timing = fitter.fit(state, progress, saved, report, stop)
+                *rows, last = report.rows
+                variables = fetch_models(run, fitter.models_of(state))
+                return Trained(
+                    [*rows, last | fitter.summary_entries()], timing, parameters, variables
                 )
-                return Trained(report.rows, timing, parameters, fetch_models(run, models_of(state)))
         except Diverged as error:
             rollbacks = progress.rollbacks + 1
             if config.on_divergence != "rollback" or rollbacks > ROLLBACKS:

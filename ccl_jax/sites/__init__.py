@@ -5,7 +5,8 @@ through this file: what sites have to know of each other is one value, `Sites`, 
 sees batches of its agents alone.
 
 `_training` trains the sites in a process, with the step of `_step`. A real site is connected by
-`_joining`, over the links of `_transport`, and `_neighbors` handles failures.
+`_joining`, over the links of `_transport`. `_start` and `_ending` begin and end its run, and
+`_neighbors` handles failures in between.
 """
 
 import dataclasses

@@ -7,6 +7,8 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from ccl_jax.sites._transport.frames import has_fields, printable
+
 Ranges = list[list[int]]
 """Pairs of a first and a last step, counted from 1."""
 
@@ -49,20 +51,40 @@ def is_valid_record(value: Any) -> bool:
     return all(isinstance(ranges, list) and all(map(is_range, ranges)) for ranges in lists)
 
 
+def is_valid_report(value: Any) -> bool:
+    """Whether a value from another site could be a result of `report`."""
+    by_name = ("absent_sites", "broken_links", "unrecorded_links")
+    lists = ("sites_with_other_consensus", "sites_without_result")
+    types = {"complete": bool, **dict.fromkeys(by_name, dict), **dict.fromkeys(lists, list)}
+    return (
+        has_fields(value, types)
+        and all(is_valid_record({"missed": value[key], "skipped": []}) for key in by_name)
+        and all(
+            type(x) is str and x == printable(x) for key in (*by_name, *lists) for x in value[key]
+        )
+    )
+
+
 def report(
-    records: Mapping[int, Record], graph: nx.Graph, names: Sequence[str], steps: int
+    records: Mapping[int, Record],
+    graph: nx.Graph,
+    names: Sequence[str],
+    steps: int,
+    other_consensus: Sequence[int] = (),
 ) -> dict[str, Any]:
     """Returns the entries of summary.json on absent sites.
 
     A link is down in a step if one of its ends missed the other, and up if an end took the step without
     missing it. A site is absent if it has no record of the step and none of its links was up. Of a
-    site that did not report, only steps in which a neighbour missed it are listed.
+    site that did not report, only steps in which a neighbour missed it are listed. If both ends of a
+    link have lost their records of a step, the link is listed as unrecorded.
 
     Args:
       records: The records of the sites that were reachable at the end of the run.
       graph: The sites and their links.
       names: The names of all sites.
       steps: The number of steps of the run.
+      other_consensus: The sites whose consensus model differs from that of this site.
     """
     unknown = Record(skipped=[[1, steps]])
     took_step = {site: ~_mask(records.get(site, unknown).skipped, steps) for site in graph}
@@ -82,9 +104,20 @@ def report(
         f"{names[one]} - {names[other]}": is_down(one, other) & ~absent[one] & ~absent[other]
         for one, other in sorted(map(sorted, graph.edges))
     }
+    unrecorded = {
+        f"{names[one]} - {names[other]}": ~(
+            took_step[one] | took_step[other] | absent[one] | absent[other] | is_down(one, other)
+        )
+        for one, other in sorted(map(sorted, graph.edges))
+        if one in records and other in records
+    }
     entries = {
         "absent_sites": {names[site]: _ranges(mask) for site, mask in absent.items() if mask.any()},
         "broken_links": {link: _ranges(mask) for link, mask in only_link.items() if mask.any()},
+        "unrecorded_links": {
+            link: _ranges(mask) for link, mask in unrecorded.items() if mask.any()
+        },
+        "sites_with_other_consensus": [names[site] for site in other_consensus],
         "sites_without_result": [name for site, name in enumerate(names) if site not in records],
     }
     return {"complete": not any(entries.values()), **entries}
@@ -92,18 +125,40 @@ def report(
 
 def describe(summary: Mapping[str, Any]) -> str:
     """Returns the lines of the final report on the attendance of the sites."""
+    lines = _describe_steps(summary)
+    if source := summary.get("result_from"):
+        lines.append(
+            f"This site missed the end of the run. It has received the consensus model from {source}, "
+            "which replaces its own model."
+        )
+    if names := summary.get("unconfirmed_neighbors"):
+        lines.append(
+            f"NOT CONFIRMED: {', '.join(names)} may not have saved the result. To let a neighbour fetch "
+            "it later, run this site's command with --serve while the neighbour repeats its command."
+        )
+    return "\n".join(lines)
+
+
+def _describe_steps(summary: Mapping[str, Any]) -> list[str]:
     if summary["complete"]:
-        return f"All sites took part in all {summary['steps']:,} steps."
+        return [f"All sites took part in all {summary['steps']:,} steps."]
     lines = [f"INCOMPLETE RUN: not all sites took part in all {summary['steps']:,} steps."]
     for name, ranges in summary["absent_sites"].items():
         lines.append(f"  {name} was absent for {_describe_ranges(ranges)}.")
     for link, ranges in summary["broken_links"].items():
         lines.append(f"  The link {link} was down for {_describe_ranges(ranges)}.")
+    # Earlier releases did not store the next two entries.
+    for link, ranges in summary.get("unrecorded_links", {}).items():
+        lines.append(
+            f"  Both ends of {link} have lost their records of {_describe_ranges(ranges)}."
+        )
+    for name in summary.get("sites_with_other_consensus", ()):
+        lines.append(f"  {name} has another consensus model, because of a failure at the end.")
     for name in summary["sites_without_result"]:
         lines.append(
             f"  {name} was unreachable at the end. The means and the consensus model omit it."
         )
-    return "\n".join(lines)
+    return lines
 
 
 def _describe_ranges(ranges: Ranges) -> str:

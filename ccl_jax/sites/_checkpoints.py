@@ -2,9 +2,10 @@
 
 Next to the files of any checkpoint, there are:
 
-  site.json     the `Notes` of the site, and the key from which each log is complete
-  copies.npz    its copies of the neighbours' compressed messages, if it has any
-  log-K.frames  the messages that neighbour K may still need, as frames with 4-byte length prefixes
+  site.json      the `Notes` of the site, and the key from which each log is complete
+  copies.npz     its copies of the neighbours' compressed messages, if it has any
+  log-K.frames   the messages that neighbour K may still need, as frames with 4-byte length prefixes
+  consensus.npz  the consensus model, in the checkpoint of the last step
 
 A checkpoint without site.json was written when all sites saved at the same steps and needed no logs.
 """
@@ -20,7 +21,7 @@ from typing import Any, BinaryIO, NamedTuple
 import jax
 import numpy as np
 
-from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.checkpoints import CONSENSUS_FILE, Checkpoints
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Chunk, Key, Message
 
@@ -39,12 +40,16 @@ class Notes:
       scores: The scores of its own models, by the step as a string.
       traffic: The bytes that it has sent to and received from each neighbour, by name.
       report: The entries of summary.json on absent sites, once the run has ended.
+      run_id: The identifier of the run; None in checkpoints of format 2.
+      result_from: The neighbour from which the site has fetched the result, if it missed the end.
     """
 
     absences: dict[str, Any] = dataclasses.field(default_factory=dict)
     scores: dict[str, Any] = dataclasses.field(default_factory=dict)
     traffic: dict[str, dict[str, int]] = dataclasses.field(default_factory=dict)
     report: dict[str, Any] = dataclasses.field(default_factory=dict)
+    run_id: str | None = None
+    result_from: str | None = None
 
 
 class LinkState(NamedTuple):
@@ -53,6 +58,7 @@ class LinkState(NamedTuple):
     notes: Notes
     copies: PyTree | None
     logs: Mapping[int, Log]
+    consensus: PyTree | None = None
 
 
 class SiteCheckpoints(Checkpoints):
@@ -69,6 +75,11 @@ class SiteCheckpoints(Checkpoints):
         steps = [step for step in self.steps() if self._damage(step) is None]
         has_logs = any((self.path / str(step) / "site.json").exists() for step in steps)
         return [] if has_logs else steps
+
+    def read_notes(self, step: int) -> Notes:
+        """Returns the notes of a checkpoint."""
+        file = self.path / str(step) / "site.json"
+        return Notes(**json.loads(file.read_text())["notes"]) if file.exists() else Notes()
 
     def read_link_state(self, step: int, copies_like: PyTree) -> LinkState:
         """Returns the state of the links at a checkpoint; `copies_like` gives the copies' structure."""
@@ -89,12 +100,14 @@ class SiteCheckpoints(Checkpoints):
 
     def _write_state(self, folder: Path, arrays: dict[str, np.ndarray]) -> None:
         super()._write_state(folder, arrays)
-        notes, copies, logs = self.link_state
+        notes, copies, logs, consensus = self.link_state
         starts = {neighbor: start for neighbor, (start, _) in logs.items()}
         stored = {"notes": dataclasses.asdict(notes), "log_starts": starts}
         (folder / "site.json").write_text(json.dumps(stored))
         if leaves := jax.tree.leaves(copies):
             np.savez(folder / "copies.npz", *leaves)
+        if consensus is not None:
+            np.savez(folder / CONSENSUS_FILE, *jax.tree.leaves(consensus))
         for neighbor, (_, messages) in logs.items():
             with (folder / f"log-{neighbor}.frames").open("wb") as file:
                 for frame in itertools.chain.from_iterable(map(frames.encode_message, messages)):

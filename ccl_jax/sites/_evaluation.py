@@ -43,11 +43,15 @@ class Evaluator:
       dataset: The images of the sites in this process, one site after another.
       sites: All sites.
       plan: Not used.
+
+    Attributes:
+      consensus: The variables of the consensus model that was evaluated last, or None.
     """
 
     def __init__(self, model: Model, dataset: Dataset, sites: "Sites", plan: Plan) -> None:
         evaluation.forget_own(model)
         self._model, self._dataset, self._sites = model, dataset, sites
+        self.consensus: PyTree | None = None
         self._exchange = sites.exchange or InMemory(nx.path_graph(len(sites.all)))
         ends = np.cumsum([sites.all[site].tests for site in sites.here])
         self._tests = dict(zip(sites.here, np.split(np.arange(ends[-1]), ends[:-1]), strict=True))
@@ -55,7 +59,7 @@ class Evaluator:
     def __call__(self, params: PyTree, model_state: PyTree) -> evaluation.Evaluation:
         """Evaluates the own models and the mean of all models, together with all reachable sites."""
         models = self._sites.by_site({"params": params, **model_state})
-        mean = mean_model(self._exchange, "consensus model", models)
+        self.consensus = mean = mean_model(self._exchange, "consensus model", models)
         own = {
             site: {
                 "own": self._score_agents(site, models[site]),

@@ -1,243 +1,264 @@
-"""Connects a real site to its neighbours, agrees on the run, and trains it."""
+"""The life of a real site: local checks, the start, training, and the end of its run."""
 
 import contextlib
 import dataclasses
 import functools
-import hashlib
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import networkx as nx
-import numpy as np
-from tqdm import tqdm
-
 from ccl_jax import privacy, sites
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.devices import hosts
-from ccl_jax.runs import preparation
-from ccl_jax.runs.config import MAY_DIFFER, Config
-from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs import preparation, signals, trainer
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
-from ccl_jax.settings import AUTO
-from ccl_jax.sites import _real_site, _routing, _site_runs
+from ccl_jax.sites import _absences, _ending, _preflight, _real_site, _run_identity, _site_runs
 from ccl_jax.sites._checkpoints import SiteCheckpoints
+from ccl_jax.sites._connection import Connection, make_node
 from ccl_jax.sites._neighbors import Neighbors
-from ccl_jax.sites._transport import authority, diagnosis, frames, identity, site_file
-from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._real_site import RealSite
+from ccl_jax.sites._run_identity import Entries, OwnData, SiteRecord
+from ccl_jax.sites._site_log import SiteLog
+from ccl_jax.sites._start import Start
+from ccl_jax.sites._transport import identity
+from ccl_jax.sites._transport.frames import Key
+from ccl_jax.sites._transport.link import REJOIN
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.rendezvous import Rendezvous
-from ccl_jax.sites._transport.roster import Roster
-from ccl_jax.sites._transport.session import Process
-from ccl_jax.sites._transport.site_file import Entry
+from ccl_jax.version import __version__
 
-PATIENCE_SECONDS = 60.0
+Summary = dict[str, Any]
 
-SITE_FILE = "site.json"
-"""In the run directory of a real site: the flags that connect it, and the agreed roster."""
-
-_FACTS = {
-    "classes": "the list of classes",
-    "images": "the number of training images",
-    "tests": "the number of test images",
-    "class_counts": "the number of images per class",
-}
+# An entry of summary.json, which is added when the site leaves.
+_UNCONFIRMED = "unconfirmed_neighbors"
 
 
-@dataclasses.dataclass(frozen=True)
-class Connection:
-    """The information that a site needs to connect to the others.
+class LocalSite:
+    """A site that has passed its local checks, and is not connected yet.
+
+    Args:
+      config: The settings; `agents` is the number of agents of this site.
+      dataset: The site's images.
+      connection: The information with which it connects.
+      choose_epochs: Whether the number of epochs is chosen for the images of all sites.
+      log: Receives its notes.
 
     Attributes:
-      entries: All sites.
-      agents: The number of agents of each site.
-      site: The number of this site.
-      key: Its private key.
-      flags: The flags from which this connection was made, which are saved for --resume.
-      listen: The local HOST:PORT, if it differs from the site's address.
-      patience_seconds: How long to wait for a disconnected neighbour, also in a check.
-      is_temporary: Whether addresses and keys are valid for these processes only.
+      own: The record of its data.
+      record: The content of its site.json, if it resumes a run.
+      resumed: That run.
+
+    Raises:
+      ValueError: If the settings, the images or the run directory cannot be used.
     """
 
-    entries: Sequence[Entry]
-    agents: Sequence[int]
-    site: int
-    key: bytes = dataclasses.field(repr=False)
-    flags: dict[str, Any] = dataclasses.field(default_factory=dict)
-    listen: str | None = None
-    patience_seconds: float = PATIENCE_SECONDS
-    is_temporary: bool = False
+    def __init__(
+        self,
+        config: Config,
+        dataset: Dataset,
+        connection: Connection,
+        choose_epochs: bool,
+        log: SiteLog,
+    ) -> None:
+        self._config = config.replace(
+            num_processes=len(connection.entries), process_id=connection.site
+        )
+        self._dataset, self._connection, self._log = dataset, connection, log
+        self._choose_epochs = choose_epochs
+        _preflight.check(config, dataset, connection)
+        directory = RunDirectory(config.workdir or "")
+        self.record = _run_identity.resumed_record(directory, connection) if config.resume else None
+        old_checkpoints = []
+        if config.resume and self.record is None:
+            old_checkpoints = SiteCheckpoints(directory.checkpoints).steps_without_logs()
+        self.own = OwnData(dataset, sites.facts_of(config, dataset), connection, old_checkpoints)
+        self.resumed: Run | None = None
+        if self.record is not None:
+            self.own.check_resumed(self.record)
+            self.resumed = self.build(self.record.roster)
 
-
-def from_site_file(file: site_file.SiteFile, name: str, key_path: Path, agents: int) -> Connection:
-    """Returns the connection of the site `name`, after checking its key and certificate."""
-    site = file.number_of(name)
-    certificate = file.entries[site].certificate
-    key = identity.read_key(key_path, name, certificate)
-    if problem := identity.validity_problem(name, certificate):
-        raise ValueError(problem)
-    return Connection(file.entries, [agents] * len(file.entries), site, key)
-
-
-def from_coordinator(
-    config: Config, certificates: authority.Certificates | None
-) -> tuple[Connection, Dataset]:
-    """Finds the other sites through process 0, reads this site's images, and compares the settings."""
-    hosts.check_flags(config.coordinator, config.num_processes, config.process_id)
-    assert config.coordinator and config.num_processes and config.process_id is not None
-    place = (config.coordinator, config.num_processes, config.process_id)
-
-    def is_valid(value: Any) -> bool:
-        return frames.has_fields(value, {"agents": int, "settings": dict}) and value["agents"] > 0
-
-    with Rendezvous(*place, config.join_seconds, certificates) as rendezvous:
-        entries = rendezvous.entries()
-        (dataset,) = sites.read(config, [Path(config.data_dir or "")])
-        own = {"agents": config.agents, "settings": _settings(config, dataset, with_epochs=True)}
-        values = rendezvous.exchange(own, is_valid)
-    hosts.check_equal({x.name: v["settings"] for x, v in zip(entries, values, strict=True)})
-    agents = [value["agents"] for value in values]
-    return Connection(
-        entries, agents, config.process_id, rendezvous.key, is_temporary=True
-    ), dataset
-
-
-def check(
-    config: Config, dataset: Dataset | None, connection: Connection, with_epochs: bool
-) -> dict[str, str | None]:
-    """Tests the links and settings without training; returns a problem or None for each site."""
-    node, _ = _make_node(config, dataset, connection, with_epochs)
-    node.process.is_check = True
-    with node:
-        return diagnosis.check(node, connection.patience_seconds)
+    def build(self, entries: Entries) -> Run:
+        """Builds the run for the sites with these entries of the roster."""
+        connection, config = self._connection, self._config
+        names = [entry.name for entry in connection.entries]
+        if not connection.is_temporary:
+            names = [f"site {number} ({name})" for number, name in enumerate(names)]
+        facts = [entry["facts"] for entry in entries]
+        known = sites.from_facts(config, names, facts, here=[connection.site])
+        plan = sites.make_plan(known)
+        run = _site_runs.build_for(config, [self._dataset], known, self._choose_epochs, plan)
+        if config.resume and not (self.record and self.record.data_digest):
+            _run_identity.check_recorded_checksums(run, entries)
+        return privacy.with_secret(_with_supported_recovery(run, self._log))
 
 
 @contextlib.contextmanager
 def prepared(
     config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
-) -> Iterator[_real_site.RealSite]:
-    """Waits for all sites, and yields this site's training. The links are open inside the context."""
-    config = config.replace(num_processes=len(connection.entries), process_id=connection.site)
-    node, graph = _make_node(config, dataset, connection, not choose_epochs or config.resume)
-    neighbors = Neighbors(node, graph, connection.patience_seconds, connection.is_temporary, _note)
-    with node:
-        roster = _agree(config, dataset, connection, neighbors)
-        names = [entry.name for entry in connection.entries]
-        if not connection.is_temporary:
-            names = [f"site {number} ({name})" for number, name in enumerate(names)]
-        facts = [entry["facts"] for entry in roster]
-        known = sites.from_facts(config, names, facts, here=[connection.site])
-        run = _site_runs.build_for(config, [dataset], known, choose_epochs, sites.make_plan(known))
-        shared = {
-            "epochs": run.config.epochs,
-            "batch_size": run.config.batch_size,
-            "the checksum of the graph": run.checksums["data"]["graph"],
-            "the checksum of all sites' classes and sizes": _checksum(facts),
-        }
+) -> Iterator[tuple[Run, Callable[[], Summary]]]:
+    """Waits until the run begins, and yields it with a function that trains it and returns its summary.
 
-        def on_open(saved: SiteCheckpoints) -> None:
-            run.directory.write_json(SITE_FILE, {"flags": connection.flags, "roster": roster})
-            _keep_common_checkpoints(saved, roster)
+    The links are open inside the context.
+    """
+    directory = RunDirectory(config.workdir or preparation.new_workdir(config))
+    if config.workdir is None:
+        directory.claim()
+        config = config.replace(workdir=str(directory.path))
+    log = SiteLog(directory.path)
+    with log.recording_errors():
+        local = LocalSite(config, dataset, connection, choose_epochs, log)
+        with_epochs = not choose_epochs or config.resume
+        is_valid = _run_identity.is_valid_entry
+        node, graph = make_node(config, dataset, connection, with_epochs, log, is_valid)
+        if local.record is not None:
+            node.process.roster.agree(local.record.roster)
+        if local.resumed and (summary := trainer.read_result(local.resumed.config)) is not None:
+            yield local.resumed, lambda: _finish_again(node, connection, directory, summary, log)
+            return
+        directory.path.mkdir(parents=True, exist_ok=True)
+        _log_start(connection, log)
+        patience = connection.patience_seconds
+        neighbors = Neighbors(node, graph, patience, connection.is_temporary, log.note)
+        with node:
+            site = _wait_for_start(local, node, neighbors, log)
+            record = SiteRecord(connection.flags, node.process.roster.agreed, local.own.digest)
+            yield site.run, functools.partial(_train, site, record, node, connection, log)
 
-        run = privacy.with_secret(_with_supported_recovery(run))
-        yield _real_site.RealSite(run, neighbors, shared, _note, on_open)
+
+def serve(config: Config, connection: Connection) -> list[str]:
+    """Offers the result of a finished site, and returns the neighbours that are known to have one."""
+    directory = RunDirectory(config.workdir or "")
+    summary = directory.summary() if config.resume else None
+    record = _run_identity.resumed_record(directory, connection) if summary else None
+    if summary is None or record is None or summary["epochs"] != config.epochs:
+        raise ValueError(
+            f"{directory.path} holds no finished run, so there is no result to serve. Pass the "
+            "--workdir of a finished run, or remove --serve to continue training."
+        )
+    saved = SiteCheckpoints(directory.checkpoints)
+    result = _ending.read_result(saved, saved.choose(summary["steps"]))
+    if result is None:
+        raise ValueError(
+            f"An earlier release finished {directory.path}, and did not store the consensus model. "
+            "Send the neighbour this site's own model instead, from experiments.export."
+        )
+    log = SiteLog(directory.path)
+    node, _ = make_node(config, None, connection, True, log, _run_identity.is_valid_entry)
+    node.process.roster.agree(record.roster)
+    _log_start(connection, log)
+    with log.recording_errors(), signals.stop_signals() as stop, _after_end(node, summary):
+        log.note(
+            f"Serving the result of the run {node.process.roster.run_id} until a neighbour has saved "
+            "it. Repeat the training command at that neighbour."
+        )
+        finished = _ending.Ending(node.process, result, stop, log.note).serve()
+    unconfirmed = [name for name in summary.get(_UNCONFIRMED, ()) if name not in finished]
+    _record_unconfirmed(directory, summary, unconfirmed, log)
+    return finished
 
 
 def saved_flags(workdir: Path) -> dict[str, Any]:
     """Returns the flags that connected the site of a run directory; {} if none are saved."""
-    return _read_site_file(workdir).get("flags", {})
-
-
-def _read_site_file(workdir: Path) -> dict[str, Any]:
     try:
-        return RunDirectory(workdir).read_json(SITE_FILE)
-    except (OSError, ValueError):  # Its content can also be had from the flags and the neighbours.
+        return RunDirectory(workdir).read_json(_run_identity.SITE_FILE).get("flags", {})
+    except (OSError, ValueError):  # The flags can also be passed again.
         return {}
 
 
-def _make_node(
-    config: Config, dataset: Dataset | None, connection: Connection, with_epochs: bool
-) -> tuple[Node, nx.Graph]:
-    """Returns a site's node, which is not open yet, and the graph of the sites."""
-    entries, site = connection.entries, connection.site
-    site_of_agent = np.repeat(np.arange(len(entries)), connection.agents)
-    topology = preparation.make_topology(config.replace(agents=len(site_of_agent)))
-    graph = _routing.graph_of_sites(topology, site_of_agent)
-    settings = _settings(config, dataset, with_epochs)
-    settings |= {"the list of sites": [x.name for x in entries], "agents": list(connection.agents)}
-    links = {neighbor: Link(entries[neighbor].name) for neighbor in sorted(graph[site])}
-    # A neighbour with a problem reconnects every second, so each warning is shown only once.
-    warn = functools.lru_cache(maxsize=64)(_note)
-    process = Process(
-        entries[site].name, settings, Roster(len(entries), _is_valid_entry), links, warn
+def _log_start(connection: Connection, log: SiteLog) -> None:
+    own = connection.entries[connection.site]
+    log.write(
+        f"Starting {own.name} with ccl_jax {__version__}, at {own.address or 'no address'}, "
+        f"fingerprint {identity.fingerprint(own.certificate)}."
     )
-    return Node(entries, site, connection.key, process, connection.listen), graph
+    for warning in _preflight.certificate_warnings(connection):
+        log.note(warning)
 
 
-def _settings(config: Config, dataset: Dataset | None, with_epochs: bool) -> dict[str, Any]:
-    """The settings that must be equal, without those that are chosen once all sites are known."""
-    is_open = {
-        "epochs": not with_epochs,
-        "batch_size": config.batch_size == 0,
-        "eval_every": config.eval_every == AUTO,
-    }
-    shared = sites.must_agree(config, dataset)
-    return plain({k: v for k, v in shared.items() if k not in MAY_DIFFER and not is_open.get(k)})
-
-
-def _agree(
-    config: Config, dataset: Dataset, connection: Connection, neighbors: Neighbors
-) -> list[dict[str, Any]]:
-    """Returns the roster, and checks that this site's images are those that it describes."""
-    directory = RunDirectory(config.workdir or "")
-    saved, old_checkpoints = None, []
-    if config.resume:
-        saved = _read_site_file(directory.path).get("roster")
-        old_checkpoints = SiteCheckpoints(directory.checkpoints).steps_without_logs()
-    if saved is not None and len(saved) != len(connection.entries):
-        raise ValueError(
-            f"{directory.path} holds a run of {len(saved)} sites, but there are now "
-            f"{len(connection.entries)}. To start a new run, pass a new --workdir at every site."
+def _wait_for_start(local: LocalSite, node: Node, neighbors: Neighbors, log: SiteLog) -> RealSite:
+    """Returns this site's training, compiled for the agreed roster."""
+    roster = node.process.roster
+    if local.resumed is not None:
+        site = RealSite(local.resumed, neighbors, log)
+        site.prepare()
+        log.write(f"Resuming the run {roster.run_id}.")
+        return site
+    start = Start(node, neighbors, local.own.entry, log.note)
+    while True:
+        entries = start.wait_for_entries()
+        local.own.check_joined(entries)
+        site = RealSite(local.build(entries), neighbors, log)
+        site.prepare()
+        if start.wait_until_ready(entries, site.shared):
+            break
+        log.note("A site has returned with other images. Preparing the run again.")
+    local.own.check_joined(roster.agreed)
+    if local.own.entry in roster.agreed:
+        log.note(f"All sites are ready. The run {roster.run_id} begins.")
+    else:
+        log.note(
+            f"Joining the run {roster.run_id}, which the other sites have already begun. To start a "
+            "new run instead, stop all sites and pass a new --workdir at every site."
         )
-    facts = sites.facts_of(config, dataset)
-    roster = neighbors.agree({"facts": facts, "old_checkpoints": old_checkpoints}, saved)
-    _check_agents(roster, connection)
-    agreed = roster[connection.site]["facts"]
-    changes = [
-        f"{_FACTS[key]} was {agreed[key]} and is now {facts[key]}"
-        for key in _FACTS
-        if facts[key] != agreed[key]
-    ]
-    if changes:
-        raise ValueError(
-            f"This site's images have changed since the run began: {'; '.join(changes)}. Pass the "
-            "original images as --data_dir, or start a new run with a new --workdir at every site."
+    return site
+
+
+def _train(
+    site: RealSite, record: SiteRecord, node: Node, connection: Connection, log: SiteLog
+) -> Summary:
+    directory, site.run_id = site.run.directory, node.process.roster.run_id
+    # This file comes before config.json, so that every directory that can be resumed has it.
+    with trainer.writing_to(directory.path):
+        directory.write_json(_run_identity.SITE_FILE, record._asdict())
+    _keep_common_checkpoints(SiteCheckpoints(directory.checkpoints), record.roster)
+    with signals.stop_signals() as stop:
+        summary = trainer.execute_with(site)
+        result = _ending.read_result(SiteCheckpoints(directory.checkpoints), summary["steps"])
+        if result is None:  # An earlier release saved the last checkpoint.
+            return summary
+        log.write("Saved the result.")
+        ending = _ending.Ending(node.process, result, stop, log.note)
+        return _record_unconfirmed(
+            directory, summary, ending.stay(connection.patience_seconds), log
         )
-    return roster
 
 
-def _check_agents(roster: Sequence[dict[str, Any]], connection: Connection) -> None:
-    """Raises ValueError if the number of agents of a site has changed since the run began."""
-    # This site comes first, because a site file applies its --agents to all sites.
-    for site in (connection.site, *range(len(roster))):
-        before, now = roster[site]["facts"]["agents"], connection.agents[site]
-        if before != now:
-            raise ValueError(
-                f"The run began with --agents={before} at {connection.entries[site].name}, but it is "
-                f"now {now}. Pass --agents={before} at that site."
-            )
+def _finish_again(
+    node: Node, connection: Connection, directory: RunDirectory, summary: Summary, log: SiteLog
+) -> Summary:
+    """Completes the wait of a finished site if it was cut short; otherwise the site stays offline."""
+    # With --coordinator, all sites are restarted together, and the others may need the result.
+    if _UNCONFIRMED in summary and not connection.is_temporary:
+        return summary
+    result = _ending.read_result(SiteCheckpoints(directory.checkpoints), summary["steps"])
+    if result is None:
+        return summary
+    _log_start(connection, log)
+    with signals.stop_signals() as stop, _after_end(node, summary):
+        ending = _ending.Ending(node.process, result, stop, log.note)
+        unconfirmed = ending.stay(connection.patience_seconds, is_restarted=True)
+    return _record_unconfirmed(directory, summary, unconfirmed, log)
 
 
-def _is_valid_entry(entry: Any) -> bool:
-    return (
-        frames.has_fields(entry, {"facts": dict, "old_checkpoints": list})
-        and sites.is_valid_facts(entry["facts"])
-        and all(type(step) is int for step in entry["old_checkpoints"])
-    )
+def _after_end(node: Node, summary: Summary) -> Node:
+    """Sets up the node of a finished site, which needs no messages and has none logged."""
+    for link in node.process.links.values():
+        link.start(summary["steps"], Key(summary["steps"], REJOIN))
+    node.process.run = {"epochs": summary["epochs"]}
+    return node
 
 
-def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Sequence[dict[str, Any]]) -> None:
+def _record_unconfirmed(
+    directory: RunDirectory, summary: Summary, names: Sequence[str], log: SiteLog
+) -> Summary:
+    summary = summary | {_UNCONFIRMED: list(names)}
+    log.write(_absences.describe(summary))
+    with trainer.writing_to(directory.path):
+        directory.write_json("summary.json", summary)
+    return summary
+
+
+def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Entries) -> None:
     """Checkpoints without logs can only be resumed from the same step at all sites."""
     if not (own := saved.steps_without_logs()):
         return
@@ -252,12 +273,12 @@ def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Sequence[dict[str, 
             saved.drop(step)
 
 
-def _with_supported_recovery(run: Run) -> Run:
+def _with_supported_recovery(run: Run, log: SiteLog) -> Run:
     """A site can skip a step only if the method tolerates loss, and it cannot roll back alone."""
     recovery = run.config.on_divergence
     if recovery == "rollback" or (recovery == "skip" and not _real_site.tolerates_loss(run)):
         condition = " with this method" if recovery == "skip" else ""
-        _note(
+        log.note(
             f"warning: --on_divergence={recovery} is not supported at real sites{condition}. This site "
             "stops if its loss is not finite."
         )
@@ -265,11 +286,3 @@ def _with_supported_recovery(run: Run) -> Run:
             run, config=run.config.replace(on_divergence=Config.on_divergence)
         )
     return run
-
-
-def _checksum(value: Any) -> str:
-    return hashlib.sha256(frames.encode_json(value)).hexdigest()[:12]
-
-
-def _note(text: str) -> None:
-    tqdm.write(text, file=sys.stderr)  # Above the progress bar, if there is one.

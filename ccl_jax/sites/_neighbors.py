@@ -1,18 +1,22 @@
 """The exchange of a real site, and what it does when a neighbour fails.
 
 A site waits for a neighbour as long as the two are connected, however slow the neighbour is. If the
-connection has been lost for longer than the patience, there are three cases:
+neighbour has been away for longer than the patience since it last completed a step, there are
+three cases:
 
   * A method that tolerates dropped messages continues without the neighbour, and readmits it when it
     returns. A site that has lost all of its neighbours waits instead, because it has probably been cut
     off itself, and would otherwise run ahead of the others. Of two sites, either continues alone.
   * Any other method waits.
   * In a run with --coordinator, a restarted site cannot be found again, so all sites save and exit.
+
+If a neighbour has already finished the run, the site repeats its missing steps with the logged messages
+if it can, and otherwise fetches the result.
 """
 
 import functools
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import networkx as nx
@@ -24,7 +28,7 @@ from ccl_jax.sites._exchange import Edge, Exchange, Outgoing, Receive
 from ccl_jax.sites._transport import diagnosis
 from ccl_jax.sites._transport.formats import Arrays, Format, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
-from ccl_jax.sites._transport.link import REJOIN, Link
+from ccl_jax.sites._transport.link import REJOIN, RESULT, Link
 from ccl_jax.sites._transport.node import Node
 
 START = -1
@@ -47,6 +51,14 @@ _FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
 
 class Behind(Exception):
     """A neighbour is far ahead, and has offered its model. This site should skip to its step."""
+
+    def __init__(self, neighbor: int) -> None:
+        super().__init__(neighbor)
+        self.neighbor = neighbor
+
+
+class MissedEnd(Exception):
+    """A neighbour has finished, and this site cannot catch up. It should fetch the result."""
 
     def __init__(self, neighbor: int) -> None:
         super().__init__(neighbor)
@@ -93,39 +105,30 @@ class Neighbors(Exchange):
         super().__init__(graph, [node.site])
         self._node, self._process, self._note = node, node.process, note
         self._patience_seconds, self.stops_together = patience_seconds, stops_together
-        self._next = Key(START, 0)
+        self._next = self._awaited = Key(START, 0)
         self._next_note = 0.0
         self.links = node.process.links
         self.stop: Callable[[], int] = lambda: 0
         self._rejoining: Rejoining | None = None
         self.record = Record()
 
-    def agree(self, entry: Any, saved: Sequence[Any] | None) -> list[Any]:
-        """Waits until the entries of all sites are known, and returns them.
-
-        Args:
-          entry: This site's entry.
-          saved: The entries with which the run was started, if it is resumed.
-        """
-        roster = self._process.roster
-        if saved is None:
-            roster.set_own(self._node.site, entry)
-        else:
-            roster.restore(saved)
-        self._announce(Kind.ROSTER, **roster.to_fields())
+    def begin_waiting(self) -> None:
+        """Starts the time after which `is_time_for_note` is true."""
         self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
-        while missing := roster.missing():
-            self._raise_if_ended()
-            if self._is_time_for_note():
-                names = ", ".join(self._node.entries[site].name for site in missing)
-                lost = [site for site, link in self.links.items() if link.connection is None]
-                reasons = [diagnosis.explain(self._node, site) for site in lost]
-                self._note(" ".join([f"Waiting for {names} to start.", *reasons]))
-            if self.stops_together:
-                for neighbor in self.links:
-                    self._review(neighbor)
-            time.sleep(0.05)
-        return roster.entries()
+
+    def is_time_for_note(self) -> bool:
+        """Whether a wait has lasted long enough to be reported, or to be reported again."""
+        if time.monotonic() < self._next_note:
+            return False
+        self._next_note = time.monotonic() + _NOTE_INTERVAL_SECONDS
+        return True
+
+    def check_before_start(self) -> None:
+        """Raises the error, if any, that ends the wait for the other sites."""
+        self._raise_if_ended()
+        for link in self.links.values():
+            if self.stops_together and self._is_overdue(link):
+                raise ConnectionError(self._explain_loss(link))
 
     def start(self, run: Mapping[str, Any], rejoining: Rejoining | None = None) -> None:
         """Asks the neighbours for messages.
@@ -147,7 +150,7 @@ class Neighbors(Exchange):
         This waits for each neighbour that is not given up.
         """
         for neighbor, link in self.links.items():
-            self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
+            self.begin_waiting()
             while link.last_step_delivered is None and not link.is_dropped:
                 self._wait_for(neighbor)
                 time.sleep(0.05)
@@ -163,6 +166,7 @@ class Neighbors(Exchange):
             self._readmit(link, step)
             if not link.is_used(step):
                 self._record_absence(neighbor)
+        self._check_for_end(step)
 
     def is_connected(self, edge: Edge) -> bool:
         return self.links[edge[1]].is_used(self._next.step)
@@ -172,7 +176,7 @@ class Neighbors(Exchange):
         self._next = Key(key.step, key.slot + 1)
         for edge, (format, value) in outgoing.items():
             if self.is_connected(edge):
-                self.links[edge[1]].send(_message(key, name, format, value))
+                self.links[edge[1]].send(make_message(key, name, format, value))
         return functools.partial(self._receive_all, key, name)
 
     def _receive_all(self, key: Key, name: str, incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
@@ -212,29 +216,43 @@ class Neighbors(Exchange):
     def announce_checkpoint(self, step: int) -> None:
         """Tells the neighbours that they can discard the messages before this step."""
         self._process.saved_step = step
-        self._announce(Kind.SAVED, step=step)
+        self._process.announce(Kind.SAVED, step=step)
 
-    def wait_until_saved(self, step: int) -> None:
-        """Stays available at the end of a run, until no neighbour can need a message again."""
+    def fetch(self, neighbor: int, formats: Mapping[str, Format]) -> list[Any]:
+        """Receives the messages of the result, by name, from a neighbour that has finished."""
+        link = self.links[neighbor]
+        instance = link.outages.instance
+        self._note(f"{link.name} has finished the run without this site. Fetching the result.")
 
-        def is_settled(link: Link) -> bool:
-            has_left = link.name in self._process.farewells or self._is_overdue(link)
-            return not link.is_used(step - 1) or link.peer_saved_step >= step or has_left
+        def wait() -> None:
+            self._raise_if_ended()
+            if self._is_overdue(link) or link.outages.instance != instance:
+                raise ConnectionError(
+                    f"{link.name} was lost while it sent the result. Run the command of a finished "
+                    "neighbour with --serve, and repeat this command."
+                )
 
-        while not all(map(is_settled, self.links.values())) and not self.stop():
-            time.sleep(0.02)
-
-    def _announce(self, kind: Kind, **fields: Any) -> None:
-        for session in self._process.connections():
-            session.send(kind, **fields)
+        link.ask_for_result()
+        try:
+            return [
+                link.receive(Key(RESULT, slot), name, format, wait)
+                for slot, (name, format) in enumerate(formats.items())
+            ]
+        except Refused as refused:
+            raise ConnectionError(
+                f"{link.name} sent {refused}. Use the same version at all sites."
+            ) from None
 
     def _receive(self, neighbor: int, key: Key, name: str, format: Format) -> Any:
-        link = self.links[neighbor]
-        self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
+        link, self._awaited = self.links[neighbor], key
+        self.begin_waiting()
         try:
             return link.receive(key, name, format, functools.partial(self._wait_for, neighbor))
         except Refused as refused:
-            if (session := link.connection) is not None:
+            if link.peer_last_key is not None:
+                raise MissedEnd(neighbor) from None
+            # After several failures at the end, sites may disagree on whether to repeat a sum.
+            if (session := link.connection) is not None and not self._may_drop_at_end():
                 session.refuse(f"{link.name} sent {refused}. {_INVALID_MESSAGE_ADVICE}")
             problem = f"{link.name} sent {refused}"
             if self._rejoining is None:
@@ -243,8 +261,38 @@ class Neighbors(Exchange):
             link.drop()
             return None
 
+    def _may_drop_at_end(self) -> bool:
+        """Whether this is the last step of a method that can continue without a neighbour."""
+        return self._rejoining is not None and self._next.step == self._rejoining.steps - 1
+
+    def _raise_if_neighbor_finished(self) -> None:
+        for neighbor, link in self.links.items():
+            if link.peer_last_key is not None:
+                raise MissedEnd(neighbor)
+
+    def _check_for_end(self, step: int) -> None:
+        """Keeps a site that the others have left out of the end from training on alone."""
+        for neighbor, link in self.links.items():
+            if link.peer_last_key is not None and not link.is_used(step):
+                raise MissedEnd(neighbor)
+        if self._rejoining is None or step >= self._rejoining.steps - 1:
+            return
+        # A neighbour that is in its last step readmits nobody, but it will soon have a result.
+        steps, links = self._rejoining.steps, self.links.values()
+        while all(link.is_dropped or link.first_step >= steps for link in links) and any(
+            link.connection is not None and not link.is_dropped for link in links
+        ):
+            self._raise_if_ended()
+            self._raise_if_neighbor_finished()
+            for link in links:
+                self._readmit(link, step + 1)
+            time.sleep(0.05)
+
     def _wait_for(self, neighbor: int) -> None:
         self._raise_if_ended()
+        last_key = self.links[neighbor].peer_last_key
+        if last_key is not None and last_key < self._awaited:
+            raise MissedEnd(neighbor)
         # A returning site must get an answer from every neighbour, even from one that waits in the
         # middle of a step. That wait may depend, through other sites, on the returning site itself.
         for other, link in self.links.items():
@@ -252,7 +300,7 @@ class Neighbors(Exchange):
             if self._next.step != START:
                 self._readmit(link, self._next.step + 1)
         link = self.links[neighbor]
-        if link.is_dropped or not self._is_time_for_note():
+        if link.is_dropped or not self.is_time_for_note():
             return
         where = f"at step {max(0, self._next.step) + 1}"
         if link.connection is not None:
@@ -261,7 +309,8 @@ class Neighbors(Exchange):
             )
         else:
             self._note(
-                f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)}"
+                f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)} If it has "
+                "already finished the run, start its command there with --serve."
             )
 
     def _review(self, neighbor: int) -> None:
@@ -269,6 +318,8 @@ class Neighbors(Exchange):
         link = self.links[neighbor]
         if link.is_dropped:
             return
+        if (link.has_gap or self._is_overdue(link)) and not self._may_drop_at_end():
+            self._raise_if_neighbor_finished()
         if link.has_gap and self._rejoining:
             link.drop()  # It is readmitted for the next step.
         elif link.has_gap and (session := link.connection) is not None:
@@ -283,8 +334,9 @@ class Neighbors(Exchange):
         elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
             link.drop()
             self._note(
-                f"warning: {link.name} has been disconnected for more than {self._patience_seconds:g} "
-                f"seconds. Continuing without it from step {max(0, self._next.step) + 1}."
+                f"warning: {link.name} has been away for more than {self._patience_seconds:g} seconds "
+                "since it last completed a step. "
+                f"Continuing without it from step {max(0, self._next.step) + 1}."
             )
 
     def _explain_loss(self, link: Link) -> str:
@@ -316,8 +368,7 @@ class Neighbors(Exchange):
         return link.first_step > step + (0 if step == START else self._rejoining.catch_up_steps)
 
     def _is_overdue(self, link: Link) -> bool:
-        seconds = time.monotonic() - link.disconnected_at
-        return link.connection is None and seconds > self._patience_seconds
+        return link.outages.exceed(self._patience_seconds)
 
     def _is_cut_off(self) -> bool:
         return len(self.graph) > 2 and not self._process.connections()
@@ -335,19 +386,14 @@ class Neighbors(Exchange):
                 f"{_RESTART_ADVICE}."
             )
 
-    def _is_time_for_note(self) -> bool:
-        if time.monotonic() < self._next_note:
-            return False
-        self._next_note = time.monotonic() + _NOTE_INTERVAL_SECONDS
-        return True
-
     def _record_absence(self, neighbor: int) -> None:
         self.record.miss(neighbor, max(0, self._next.step) + 1)
 
 
-def _message(key: Key, name: str, format: Format, value: Any) -> Message:
+def make_message(key: Key, name: str, format: Format, value: Any) -> Message:
+    """Encodes a value as the message with this key and name."""
     return Message(key, Label.of(name, format.layout), format.encode(value))
 
 
 def _offer_model(link: Link, step: int, model: list[np.ndarray]) -> None:
-    link.rejoin(_message(Key(step, REJOIN), _MODEL, Arrays(tuple(map(Spec.of, model))), model))
+    link.rejoin(make_message(Key(step, REJOIN), _MODEL, Arrays(tuple(map(Spec.of, model))), model))

@@ -4,7 +4,9 @@ During training a site talks only to its neighbours, and evaluates only its own 
 model and the results of the other sites are exchanged once, after the last step.
 """
 
+import contextlib
 import dataclasses
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -14,21 +16,26 @@ import numpy as np
 
 from ccl_jax import algorithms, privacy, training
 from ccl_jax.algorithms import capabilities
+from ccl_jax.devices import hosts
+from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import Faults, Network
-from ccl_jax.runs.checkpoints import Stopped
-from ccl_jax.runs.preparation import Run
-from ccl_jax.sites import _absences, _evaluation
+from ccl_jax.runs import console, provenance
+from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
+from ccl_jax.runs.preparation import Run, precision
+from ccl_jax.sites import _absences, _ending, _evaluation
+from ccl_jax.sites._checkpoint_timer import MANY_BYTES, CheckpointTimer
 from ccl_jax.sites._checkpoints import LinkState, Log, Notes, SiteCheckpoints
-from ccl_jax.sites._neighbors import START, Behind, Neighbors, Rejoining
+from ccl_jax.sites._neighbors import START, Behind, MissedEnd, Neighbors, Rejoining
+from ccl_jax.sites._site_log import SiteLog
 from ccl_jax.sites._training import Training
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
 from ccl_jax.training import loop
 from ccl_jax.training.progress import Progress, Row, Totals
 from ccl_jax.training.step import StepMetrics, TrainState
 
-# A neighbour keeps its messages in memory until this site saves, which it does after this many bytes.
-_MAX_UNSAVED_BYTES = 128 << 20
+PyTree = Any
 
 
 def tolerates_loss(run: Run) -> bool:
@@ -55,76 +62,96 @@ class RealSite(Training):
     Args:
       run: The run, with this site's images only.
       neighbors: The open links.
-      shared: Values that must be equal at all sites, besides those that the handshake has compared.
-      note: Shows a line to the user.
-      on_open: Called when the run directory exists.
+      log: The site's log.
+
+    Attributes:
+      shared: Values that must be equal at all sites, besides those that the handshake compares.
+      run_id: The identifier of the run, which must be set before it is trained.
     """
 
     saved: SiteCheckpoints
+    run_id: str | None
 
-    def __init__(
-        self,
-        run: Run,
-        neighbors: Neighbors,
-        shared: dict[str, Any],
-        note: Callable[[str], None],
-        on_open: Callable[[SiteCheckpoints], None],
-    ) -> None:
+    def __init__(self, run: Run, neighbors: Neighbors, log: SiteLog) -> None:
         super().__init__(run, neighbors)
-        self._neighbors, self._shared, self._note, self._on_open = neighbors, shared, note, on_open
+        self._neighbors, self._log = neighbors, log
         (self._site,) = neighbors.here
+        self.shared = {
+            "epochs": run.config.epochs,
+            "batch_size": run.config.batch_size,
+            "the checksum of the graph": run.checksums["data"]["graph"],
+        }
         self._notes = Notes()
-        self._saved_at_bytes = 0
         self._last_released_step = -1
+        self._is_leaving = False
         # The last completed step: state, progress and copies.
         self._latest: tuple[TrainState, Progress, Any] | None = None
+
+    def prepare(self) -> None:
+        """Compiles the step. This comes before the start, so that a failure here stops no run."""
+        run, config = self.run, self.run.config
+        is_shown = config.progress and not config.quiet
+        with jax.enable_x64(False), precision(config):
+            model = run.seen.model
+            state = self._new_state(model.start if isinstance(model, FineTuned) else None)
+            with (
+                console.waiting("compiling the training step")
+                if is_shown
+                else contextlib.nullcontext()
+            ):
+                self.compile(state)
+        if not config.quiet:
+            hosts.note(run.describe_exchange() or "")
 
     def open_checkpoints(self) -> SiteCheckpoints:
         run = self.run
         saved = _AnnouncingCheckpoints(
             run.directory.checkpoints, run.config.keep, agents=self.sites.agents_here
         )
-        saved.site = self
-        self._on_open(saved)
+        saved.site, self.saved = self, saved
         return saved
 
-    def restore(self) -> tuple[TrainState, Progress]:
-        state, progress = super().restore()
-        if not self.is_restored or len(progress.bytes_sent) == self.run.config.agents:
-            # The trainer counts the bytes of all agents, and so did earlier releases at a site.
-            own = [progress.bytes_sent[k] for k in self.sites.agents_here if progress.bytes_sent]
-            progress = progress._replace(bytes_sent=tuple(own))
-        return self._own_part(state), progress
+    def place(self, state: TrainState) -> TrainState:
+        return self._own_part(state)
 
     def start(self, state: TrainState) -> TrainState:
         self._neighbors.begin_step(START)
         together = super().start(state)
         return state if together is state else self._own_part(together)
 
-    def fit(self, state: TrainState, progress: Progress) -> loop.Timing:
-        self._connect(progress.step)
-        is_started = self.is_restored
-        self._latest = (state, progress, self.step.copies) if is_started else None
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: console.Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        config, is_restored = self.run.config, bool(saved.steps())
+        if not is_restored or len(progress.bytes_sent) == config.agents:
+            # The trainer counts the bytes of all agents, and so did earlier releases at a site.
+            own = [progress.bytes_sent[k] for k in self.sites.agents_here if progress.bytes_sent]
+            progress = progress._replace(bytes_sent=tuple(own))
+        self._report, self._neighbors.stop = report, stop
+        self._autosave = Autosave(saved, config.epochs, config.checkpoint_every, stop=stop)
+        # A checkpoint has the state and, as a first estimate, logs of the same size.
+        size = 2 * sum(x.nbytes for x in jax.tree.leaves(state._replace(key=None)))
+        self._timer = CheckpointTimer(config.checkpoint_minutes, size)
+        self._connect(progress.step, is_restored)
+        self._latest = (state, progress, self.step.copies) if is_restored else None
+        report.skip_to(progress)
         try:
-            if self.run.privacy is not None:
-                self._last_released_step = self._find_last_released_step(progress)
-            while True:
-                try:
-                    if not is_started:
-                        is_started, state = True, self.start(state)
-                    self._latest = (state, progress, self.step.copies)
-                    timing = self.run_loop(state, progress, lambda: lambda: True, self._on_progress)
-                    break
-                except Behind as behind:
-                    state, progress, _ = self._latest or (state, progress, None)
-                    state, progress = self._skip_to(behind, state, progress)
+            try:
+                return self._train(state, progress)
+            except MissedEnd as missed:
+                state, progress, _ = self._latest or (state, progress, None)
+                return self._adopt_result(missed.neighbor, state, progress)
         except (Stopped, ConnectionError, ValueError) as error:
+            self._is_leaving = True
             step = self._save_latest()
             if isinstance(error, Stopped):
                 raise Stopped(error.signal, step) from None
             raise
-        self._neighbors.wait_until_saved(self.run.steps)
-        return timing
 
     def take_step(self, state: TrainState, item: Any) -> tuple[TrainState, StepMetrics]:
         if self.steps_done <= self._last_released_step:
@@ -139,7 +166,8 @@ class RealSite(Training):
         return _evaluation.evaluate_scores(scores)
 
     def summary_entries(self) -> dict[str, Any]:
-        return self._notes.report | {"measured_bytes": self._measured_bytes()}
+        entries = {"run_id": self.run_id, "measured_bytes": self._measured_bytes()}
+        return self._notes.report | entries | {"result_from": self._notes.result_from}
 
     def link_state(self, step: int) -> LinkState:
         """Returns the state of the links for the checkpoint of the last completed step."""
@@ -148,30 +176,62 @@ class RealSite(Training):
             self._notes,
             absences=dataclasses.asdict(self._neighbors.record),
             traffic=self._measured_bytes(),
+            run_id=self.run_id,
         )
         logs = {
-            neighbor: link.logged()
+            neighbor: self._shortened(link.logged(), step)
             for neighbor, link in self._neighbors.links.items()
             if not link.is_dropped and step < self.run.steps
         }
         copies = self._latest[2]
-        return LinkState(notes, copies and copies[self._site], logs)
+        consensus = self.evaluator.consensus if step == self.run.steps else None
+        return LinkState(notes, copies and copies[self._site], logs, consensus)
 
-    def announce_checkpoint(self, step: int) -> None:
+    def announce_checkpoint(self, step: int, seconds: float) -> None:
         """Lets the neighbours discard the messages that this site will not need again."""
         self._neighbors.announce_checkpoint(step)
-        self._saved_at_bytes = self._bytes_received()
+        self._timer.record(seconds, self._bytes_received())
+        self._log.write(f"Saved the checkpoint of step {step} in {seconds:.2f} s.")
 
-    def _connect(self, step: int) -> None:
+    def _train(self, state: TrainState, progress: Progress) -> tuple[TrainState, loop.Timing]:
+        if self.run.privacy is not None and progress.step < self.run.steps:
+            self._last_released_step = self._find_last_released_step(progress)
+        always = lambda: lambda: True
+        while True:
+            try:
+                if self._latest is None:
+                    state = self.start(state)
+                self._latest = (state, progress, self.step.copies)
+                return self.run_loop(state, progress, self._report, always, self._on_progress)
+            except Behind as behind:
+                state, progress, _ = self._latest or (state, progress, None)
+                state, progress = self._skip_to(behind, state, progress)
+                self._latest = (state, progress, self.step.copies)
+
+    def _shortened(self, log: Log, step: int) -> Log:
+        """Reduces a long log to its last exchange, if the method can do without the rest.
+
+        Writing every large message would take longer than training. The earlier ones are needed only if
+        the neighbour fails at the same time as this site, and it can then rejoin instead.
+        """
+        start, messages = log
+        is_leaving = self._is_leaving or self._neighbors.stop()
+        is_long = sum(len(message.payload) for message in messages) > MANY_BYTES
+        if not is_long or is_leaving or not self._may_continue or self._neighbors.stops_together:
+            return log
+        last = max((x.key.step for x in messages if x.key.step < step), default=start.step)
+        return Key(last, REJOIN), [x for x in messages if x.key.step >= last]
+
+    def _connect(self, step: int, is_restored: bool) -> None:
         """Restores the links, and tells the neighbours that this site is ready."""
         neighbors = self._neighbors
         logs: Mapping[int, Log] = {}
-        if self.is_restored:
+        if is_restored:
             like = self.step.zero_copies()[self._site]
-            self._notes, copies, logs = self.saved.read_link_state(step, like)
+            self._notes, copies, logs, _ = self.saved.read_link_state(step, like)
             self.step.copies = None if copies is None else {self._site: copies}
             neighbors.record = _absences.Record(**self._notes.absences)
-        first = step if self.is_restored else START
+        first = step if is_restored else START
         for neighbor, link in neighbors.links.items():
             link.start(first, *logs.get(neighbor, (Key(first, REJOIN), [])))
         averages = any(x.needs_all_sites for requests in self.step.requests for x in requests)
@@ -179,21 +239,23 @@ class RealSite(Training):
         # Connected sites are at most one exchange apart per edge. Random exchanges need the margin.
         catch_up_steps = 4 * len(self.sites.all) * self.run.network.local_steps
         rejoining = Rejoining(self.run.steps, catch_up_steps, self._latest_model)
-        neighbors.stop = self.stop
-        neighbors.start(
-            self._shared, rejoining if self._may_continue and not neighbors.stops_together else None
-        )
-        if self.is_restored:
+        if self._notes.result_from and step < self.run.steps and not self._may_continue:
+            raise ValueError(
+                "This site missed the end of the run and has only its consensus model, from which this "
+                "method cannot continue. Remove --epochs, or start a new run."
+            )
+        may_rejoin = self._may_continue and not neighbors.stops_together
+        neighbors.start(self.shared, rejoining if may_rejoin else None)
+        if is_restored:
             neighbors.announce_checkpoint(step)
 
     def _on_progress(self, state: TrainState, progress: Progress) -> None:
         if progress.step == self.run.steps:
             progress = self._exchange_reports(progress)
         self._latest = (state, progress, self.step.copies)
-        self.autosave.due()()
-        self.autosave(state, progress)
-        has_long_logs = self._bytes_received() - self._saved_at_bytes > _MAX_UNSAVED_BYTES
-        if has_long_logs or self.run.privacy is not None:
+        self._autosave.due()()
+        self._autosave(state, progress)
+        if self._timer.is_due(self._bytes_received()) or self.run.privacy is not None:
             self._save_latest()
 
     def _find_last_released_step(self, progress: Progress) -> int:
@@ -204,7 +266,7 @@ class RealSite(Training):
         neighbours know the step even if the checkpoint is lost.
         """
         if self.run.config.resume and not self._may_continue:
-            self._note(
+            self._log.note(
                 "warning: A private step cannot be repeated exactly. If this site was interrupted in "
                 "the middle of one, it and its neighbours now disagree about one message, which this "
                 "method does not correct. The privacy guarantee is not affected."
@@ -225,35 +287,82 @@ class RealSite(Training):
         self, behind: Behind, state: TrainState, progress: Progress
     ) -> tuple[TrainState, Progress]:
         """Continues at a neighbour's step with its model, and a new state of the algorithm."""
-        run, (model, dataset) = self.run, self.run.seen
         leaves, structure = self._first_model(state)
         step, leaves = self._neighbors.skip_ahead(behind.neighbor, leaves)
-        params, model_state = jax.tree.unflatten(structure, leaves)
-        new = training.step.init_state(
+        return self._continue_at(step, *jax.tree.unflatten(structure, leaves), state, progress)
+
+    def _adopt_result(
+        self, neighbor: int, state: TrainState, progress: Progress
+    ) -> tuple[TrainState, loop.Timing]:
+        """Ends the run with the consensus model and the report of a neighbour that has finished."""
+        run, (params, model_state) = self.run, self.models_of(state)
+        like, structure = jax.tree.flatten({"params": params, **model_state})
+        result = _ending.fetch_result(self._neighbors, neighbor, [np.asarray(x)[0] for x in like])
+        self.evaluator.consensus = jax.tree.unflatten(structure, result.model)
+        model_state = dict(self.evaluator.consensus)
+        params = model_state.pop("params")
+        self._neighbors.record.skipped.append([progress.step + 1, run.steps])
+        state, progress = self._continue_at(run.steps, params, model_state, state, progress)
+
+        scores = self.evaluator.own_scores(*self.models_of(state))
+        measured = _evaluation.evaluate_scores(scores).summary()
+        own = {name: x for name, x in measured.items() if name.endswith(f"_site_{self._site}")}
+        own[f"consensus_accuracy_site_{self._site}"] = own[f"local_accuracy_site_{self._site}"]
+        # The site has not trained in the last epoch, so the row has no training metrics.
+        untrained = Totals().means()
+        row = {name: x for name, x in progress.row().items() if name not in untrained}
+        row |= {"epoch": run.config.epochs, **result.metrics, **own}
+        progress = self._with_rows(progress, (*progress.rows, row))
+
+        self._notes.report = result.report
+        self._notes.result_from = self._neighbors.links[neighbor].name
+        self._latest = (state, progress, self.step.copies)
+        self._save_latest()
+        seconds = (self.seconds_compile, progress.seconds_training, progress.seconds_evaluation)
+        return state, loop.Timing(*seconds, run.steps)
+
+    def _new_state(self, params: PyTree | None) -> TrainState:
+        """This site's part of a state in which all agents have these parameters, or the seed's."""
+        run, (model, dataset) = self.run, self.run.seen
+        state = training.step.init_state(
             *(model, run.algorithm, run.network, run.objective, dataset.image_shape),
             jax.random.key(run.config.seed),
             params=params,
             gossip_batch_stats=run.config.gossip_batch_stats,
         )
+        return self._own_part(state)
+
+    def _continue_at(
+        self, step: int, params: PyTree, model_state: PyTree, state: TrainState, progress: Progress
+    ) -> tuple[TrainState, Progress]:
+        """Returns the state and progress at a later step, in which every agent has the given model."""
         stacked = jax.tree.map(
             lambda x, like: np.broadcast_to(x, like.shape), model_state, state.model_state
         )
-        state = self._own_part(new)._replace(step=jnp.int32(step), model_state=stacked)
+        state = self._new_state(params)._replace(step=jnp.int32(step), model_state=stacked)
         epochs, position = divmod(step, self.feed.steps)
         progress = progress._replace(
             step=step, epoch=epochs + 1, position=position, totals=Totals()
         )
-        self.reporter.skip_to(progress)
+        self._report.skip_to(progress)
         return state, progress
 
     def _exchange_reports(self, progress: Progress) -> Progress:
         """Learns who was absent, and adds the other sites' accuracies to the rows of metrics."""
-        own = {"absences": dataclasses.asdict(self._neighbors.record), "scores": self._notes.scores}
+        consensus = provenance.digest(*jax.tree.leaves(self.evaluator.consensus))
+        own = {
+            "absences": dataclasses.asdict(self._neighbors.record),
+            "scores": self._notes.scores,
+            "consensus": consensus,
+        }
         reports = self._neighbors.all_gather("final report", {self._site: own}, _is_valid_report)
         records = {site: _absences.Record(**report["absences"]) for site, report in reports.items()}
         records[self._site] = self._neighbors.record  # Includes failures during this exchange.
         names = [site.name for site in self.sites.all]
-        self._notes.report = _absences.report(records, self._neighbors.graph, names, self.run.steps)
+        others = [site for site, report in reports.items() if report["consensus"] != consensus]
+        graph, steps = self._neighbors.graph, self.run.steps
+        self._notes.report = _absences.report(records, graph, names, steps, others)
+        self._notes.result_from = None
 
         rows: tuple[Row, ...] = ()
         for row in progress.rows:
@@ -263,7 +372,11 @@ class RealSite(Training):
                 row = row | _evaluation.evaluate_scores(scores).summary()
             accuracy = row.get("local_accuracy_mean_before_merge", row.get("local_accuracy_mean"))
             rows += (row | Progress(rows=rows).last_epochs({"local_accuracy_mean": accuracy}),)
-        self.reporter.rows = list(rows)
+        return self._with_rows(progress, rows)
+
+    def _with_rows(self, progress: Progress, rows: tuple[Row, ...]) -> Progress:
+        """Replaces the metrics of all epochs."""
+        self._report.rows = list(rows)
         self.run.directory.replace_metrics(rows)
         return progress._replace(rows=rows)
 
@@ -301,17 +414,16 @@ class _AnnouncingCheckpoints(SiteCheckpoints):
     site: RealSite
 
     def save(self, state: TrainState, progress: Progress) -> None:
+        began = time.monotonic()
         self.link_state = self.site.link_state(progress.step)
         super().save(state, progress)
         if progress.step in self.steps():  # This waits for the disk. A diverged state is not saved.
-            self.site.announce_checkpoint(progress.step)
+            self.site.announce_checkpoint(progress.step, time.monotonic() - began)
 
 
 def _is_valid_report(value: Any) -> bool:
     return (
-        isinstance(value, dict)
-        and value.keys() == {"absences", "scores"}
+        frames.has_fields(value, {"absences": dict, "scores": dict, "consensus": str})
         and _absences.is_valid_record(value["absences"])
-        and isinstance(value["scores"], dict)
         and all(map(_evaluation.is_valid_scores, value["scores"].values()))
     )

@@ -4,8 +4,10 @@
 on the same split.
 """
 
+import json
 import math
 from collections.abc import Collection, Sequence
+from pathlib import Path
 from typing import Any
 
 from ccl_jax import algorithms, privacy, sites
@@ -31,6 +33,13 @@ DEFAULTS = Config(
 
 BACKBONE = "hub:facebook/dinov2-small"
 _PATCH_SIZE = 14
+# The entries of its config.json by which a local copy is recognised.
+_BACKBONE_ARCHITECTURE = {
+    "model_type": "dinov2",
+    "hidden_size": 384,
+    "num_hidden_layers": 12,
+    "patch_size": _PATCH_SIZE,
+}
 # A quarter of the pixels of the checkpoint's 224 x 224, and so a quarter of the time.
 _IMAGE_SIZE = 112
 # A linear classifier on hundreds of features overfits a small site without it.
@@ -74,7 +83,7 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
         config = config.replace(model=BACKBONE)
     if not pretrained.source_of(config.model):
         return config
-    if config.model == BACKBONE and config.dataset in ("folder", "table"):
+    if _is_default_backbone(config.model) and config.dataset in ("folder", "table"):
         config = choose(config, image_size=_IMAGE_SIZE)
     if not _has_feature_loss(config):
         config = choose(config, train=finetuning.HEAD)
@@ -86,6 +95,18 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
         if "batch_size" not in given:
             config = choose(config, dp_sample_rate=1.0)
     return config
+
+
+def _is_default_backbone(model: str) -> bool:
+    """Whether a model is the default backbone: by name, at some revision, or as a local copy."""
+    if model.partition("@")[0] == BACKBONE:
+        return True
+    try:
+        folder = Path(model.removeprefix("hub:")).expanduser()
+        settings = dict(json.loads((folder / "config.json").read_bytes()))
+    except (OSError, ValueError, TypeError):  # Loading the model reports a damaged folder.
+        return False
+    return all(settings.get(name) == value for name, value in _BACKBONE_ARCHITECTURE.items())
 
 
 def _suits_backbone(config: Config, given: Collection[str]) -> bool:

@@ -29,6 +29,7 @@ class SiteStep:
       site_of_agent: `[agents]`, the site of every agent of the run.
       exchange: Moves the messages.
       state: A state of the agents in this process, for its shapes.
+      rollbacks: The number of rollbacks so far, each of which divides the learning rate by 10.
 
     Attributes:
       requests: The communications of a step, with a list for each time that it waits.
@@ -38,9 +39,16 @@ class SiteStep:
     """
 
     def __init__(
-        self, run: Run, feed: Feed, site_of_agent: np.ndarray, exchange: Exchange, state: TrainState
+        self,
+        run: Run,
+        feed: Feed,
+        site_of_agent: np.ndarray,
+        exchange: Exchange,
+        state: TrainState,
+        rollbacks: int = 0,
     ) -> None:
         self._run, self._feed, self._exchange = run, feed, exchange
+        self._rollbacks = rollbacks
         self._router = Router(run.network.topology, site_of_agent, exchange)
         sizes = np.bincount(site_of_agent)[list(exchange.here)].tolist()
         ends = np.cumsum(sizes).tolist()
@@ -85,7 +93,7 @@ class SiteStep:
             network = SiteNetwork(run.network, tables, copies)
             at_site = dataclasses.replace(run.with_seen(run.seen), network=network)
             site_feed: Any = _FeedOfSite(feed, tables.ids)
-            data_step = trainer.make_data_step(at_site, site_feed)
+            data_step = trainer.make_data_step(at_site, site_feed, self._rollbacks)
             if run.config.on_divergence == "skip":
                 data_step = skip_non_finite(data_step)
             return *data_step(state, constants, item), network.copies

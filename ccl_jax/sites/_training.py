@@ -1,10 +1,10 @@
-"""Trains the sites in this process with the trainer's loop and the staged step of `_step`.
+"""Trains the sites in this process with the trainer's driver and the staged step of `_step`.
 
 `Training` is a complete simulation. A real site adds the handling of failures in `_real_site`.
 """
 
-import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,13 +12,13 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax.devices import hosts
 from ccl_jax.network import Traffic
 from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
-from ccl_jax.runs import console, signals, summary, trainer
-from ccl_jax.runs.checkpoints import Autosave, Checkpoints
-from ccl_jax.runs.preparation import Run, precision
-from ccl_jax.runs.trackers import Trackers
+from ccl_jax.runs import trainer
+from ccl_jax.runs._fitting import Fitter
+from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.console import Reporter
+from ccl_jax.runs.preparation import Run
 from ccl_jax.sites import Sites, _evaluation
 from ccl_jax.sites._exchange import Exchange, InMemory
 from ccl_jax.sites._routing import graph_of_sites
@@ -30,14 +30,17 @@ from ccl_jax.training.step import StepMetrics, TrainState
 
 def simulate(run: Run) -> dict[str, Any]:
     """Trains a run whose sites are all in this process, and returns its summary."""
+    if run.config.on_divergence == "skip":
+        # A simulation skips a step at all agents at once, which only the stacked step can do.
+        return trainer.execute(run)
     sites = run.data.sites
     assert isinstance(sites, Sites)
     graph = graph_of_sites(run.network.topology, sites.of_agents)
-    return Training(run, InMemory(graph)).execute()
+    return trainer.execute_with(Training(run, InMemory(graph)))
 
 
-class Training:
-    """One run, from its start or last checkpoint to its summary.
+class Training(Fitter):
+    """Computes the steps of the sites in this process. `Fitter` documents the methods.
 
     Args:
       run: The run, with the plan of `sites.make_plan`.
@@ -46,47 +49,49 @@ class Training:
 
     def __init__(self, run: Run, exchange: Exchange) -> None:
         assert isinstance(run.data.sites, Sites)
+        super().__init__(run)
         self.sites = dataclasses.replace(run.data.sites, exchange=exchange)
-        self.run, self.exchange = run, exchange
-        self.stop: Callable[[], int] = lambda: 0
+        self.exchange = exchange
 
-    def execute(self) -> dict[str, Any]:
-        """Writes the run directory as `trainer.execute` does, and returns the summary."""
-        run, config = self.run, self.run.config
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(jax.enable_x64(False))
-            trainer.open_directory(run, stack)
-            self.stop = stack.enter_context(signals.stop_signals())
-            if (finished := trainer.go_on(run)) is not None:
-                return finished
-            stack.enter_context(precision(config))
-            stack.enter_context(trainer.writing_to(run.directory.path))
-            for note in trainer.notes(run):
-                hosts.note(f"note: {note}")
-            summary.write_data(run)
-            trackers = Trackers(run.directory, dataclasses.asdict(config), config.label)
-            stack.enter_context(trackers)
-            with self.open_checkpoints() as self.saved:
-                trained = self._train(trackers)
-            results = summary.write_results(run, trained, self.saved.best())
-            trackers.finish(results)
-            return results
+    @functools.cached_property
+    def evaluator(self) -> _evaluation.Evaluator:
+        """Evaluates each model at its own site."""
+        return self.sites.make_evaluator(self.run.config, *self.run.seen, self.run.plan)
 
-    def open_checkpoints(self) -> Checkpoints:
-        """Returns the checkpoints of the agents in this process."""
-        return Checkpoints(self.run.directory.checkpoints, self.run.config.keep)
+    @functools.cached_property
+    def options(self) -> loop.Options:
+        return dataclasses.replace(
+            trainer.loop_options(self.run, self.feed, self.models_of),
+            evaluate=self.evaluate,
+            merge=self._merge if self.run.config.final_merge else None,
+            begin_chunk=self._begin_chunk,
+            chunk_steps=1,
+        )
 
-    def restore(self) -> tuple[TrainState, Progress]:
-        """Returns the state and progress of the last checkpoint, or a state of the right shapes."""
-        state, progress = trainer.restore_or_init(self.run, self.saved)
-        self.is_restored = bool(self.saved.steps())
-        return state, progress
+    def place(self, state: TrainState) -> TrainState:
+        return state
 
-    def fit(self, state: TrainState, progress: Progress) -> loop.Timing:
-        """Trains to the end, once the step is compiled."""
-        if not self.is_restored:
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        with report.compiling("the training step"):
+            self.compile(state, progress.rollbacks)
+        if not saved.steps():
             state = self.start(state)
-        return self.run_loop(state, progress, self.autosave.due, self.autosave)
+        autosave = self.make_autosave(saved, stop)
+        return self.run_loop(state, progress, report, autosave.due, autosave)
+
+    def compile(self, state: TrainState, rollbacks: int = 0) -> None:
+        """Compiles the step for states with the shapes of `state`."""
+        began = time.perf_counter()
+        of_agents = self.sites.of_agents
+        self.step = SiteStep(self.run, self.feed, of_agents, self.exchange, state, rollbacks)
+        self.seconds_compile = time.perf_counter() - began
 
     def start(self, state: TrainState) -> TrainState:
         """Returns the state before the first step, for which the sites may fit a classifier together."""
@@ -99,23 +104,22 @@ class Training:
         )
 
     def run_loop(
-        self, state: TrainState, progress: Progress, due: Any, on_progress: Any
-    ) -> loop.Timing:
+        self, state: TrainState, progress: Progress, report: Reporter, due: Any, on_progress: Any
+    ) -> tuple[TrainState, loop.Timing]:
         """Runs `loop.fit` from `progress` on."""
         self.steps_done = progress.step
-        options: Any = self.options
-        _, timing = loop.fit(
+        state, timing = loop.fit(
             state,
             self.step,
             self.feed,
             start=progress,
-            on_epoch=self.reporter.epoch,
-            on_step=self.reporter.step,
+            on_epoch=report.epoch,
+            on_step=report.step,
             due=due,
             on_progress=on_progress,
-            **vars(options),
+            **vars(self.options),
         )
-        return timing
+        return state, timing._replace(seconds_compile=self.seconds_compile)
 
     def take_step(self, state: TrainState, item: Any) -> tuple[TrainState, StepMetrics]:
         """Runs the step after `steps_done`."""
@@ -125,41 +129,6 @@ class Training:
     def evaluate(self, state: TrainState) -> Any:
         """Evaluates the own models and the consensus model."""
         return self.evaluator(*self.models_of(state))
-
-    def summary_entries(self) -> dict[str, Any]:
-        """Returns further entries of summary.json."""
-        return {}
-
-    def _train(self, trackers: Trackers) -> summary.Trained:
-        run, config = self.run, self.run.config
-        self.feed, self.models_of = trainer.make_feed(run), trainer.make_models_of(run)
-        self.evaluator = self.sites.make_evaluator(config, *run.seen, run.plan)
-        self.options = dataclasses.replace(
-            trainer.loop_options(run, self.feed, self.models_of),
-            evaluate=self.evaluate,
-            merge=self._merge if config.final_merge else None,
-            begin_chunk=self._begin_chunk,
-            chunk_steps=1,
-        )
-        with signals.nothing_to_save(self.stop):
-            state, progress = self.restore()
-        parameters = trainer.count_parameters(state)
-        trackers.start(progress.rows)
-        run.directory.replace_metrics(progress.rows)
-        self.autosave = Autosave(
-            self.saved, config.epochs, config.checkpoint_every, config.checkpoint_minutes, self.stop
-        )
-        self.reporter = console.Reporter(
-            run, self.feed, progress, self.stop, trackers.log, parameters, options=self.options
-        )
-        with contextlib.closing(self.reporter):
-            began = time.perf_counter()
-            with self.reporter.compiling("the training step"):
-                self.step = SiteStep(run, self.feed, self.sites.of_agents, self.exchange, state)
-            seconds_compile = time.perf_counter() - began
-            timing = self.fit(state, progress)._replace(seconds_compile=seconds_compile)
-        *rows, last = self.reporter.rows
-        return summary.Trained([*rows, last | self.summary_entries()], timing, parameters, {})
 
     def _begin_chunk(
         self, state: TrainState, items: list[Any]

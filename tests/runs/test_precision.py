@@ -38,7 +38,7 @@ def precisions() -> list[str]:
 @pytest.mark.parametrize("precision, expected", [("default", None), ("highest", "highest")])
 def test_a_run_is_traced_with_its_precision(precision, expected, monkeypatch, tmp_path):
     seen = []
-    look = lambda run, stop: seen.append(jax.config.jax_default_matmul_precision) or {}
+    look = lambda *_: seen.append(jax.config.jax_default_matmul_precision) or {}
     monkeypatch.setattr(trainer, "_train", look)
     trainer.train(RUN.replace(workdir=str(tmp_path / "run"), precision=precision))
     assert seen == [expected]

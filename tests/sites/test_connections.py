@@ -9,8 +9,11 @@ import grpc
 import networkx as nx
 import numpy as np
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from ccl_jax.sites._neighbors import Behind, Neighbors, Rejoining
+from ccl_jax.sites._start import Start
 from ccl_jax.sites._transport import diagnosis, identity, session
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.link import Link
@@ -45,6 +48,10 @@ class Sites:
         neighbors = Neighbors(node, self.graph, patience, False, self.notes.append)
         neighbors.start({}, rejoining)
         return neighbors
+
+    def start(self, node, facts="facts", stops_together=False):
+        neighbors = Neighbors(node, self.graph, 0, stops_together, self.notes.append)
+        return Start(node, neighbors, {"facts": facts}, self.notes.append)
 
 
 def swap(neighbors, step, values):
@@ -97,8 +104,8 @@ def test_a_site_that_only_dials_out_forwards_the_roster():
     sites = Sites(3)
     nodes = [sites.node(site, sites.changed(1, address=None)) for site in range(3)]
     with nodes[2], nodes[0], nodes[1]:
-        agree = [lambda n=n: sites.neighbors(n).agree(f"of {n.site}", None) for n in nodes]
-        assert in_threads(*agree) == [["of 0", "of 1", "of 2"]] * 3
+        agree = [lambda n=n: sites.start(n, n.site).wait_for_entries() for n in nodes]
+        assert in_threads(*agree) == [[{"facts": 0}, {"facts": 1}, {"facts": 2}]] * 3
 
 
 def test_neighbours_without_any_address_are_refused():
@@ -127,6 +134,58 @@ def test_only_neighbours_with_their_certificates_are_answered():
         assert with_tls() is None
         assert with_tls(*identity.create("b", 1)) is None  # The right name with another key.
         assert with_tls(sites.keys[0], sites.entries[0].certificate) is None  # Not a neighbour.
+
+
+def certificate_for(key, subject, issuer, issuer_key):
+    """A certificate like those of `identity.create`, with any subject and issuer."""
+    _, model = identity.create("model", 1)
+    key, issuer_key = (serialization.load_pem_private_key(x, None) for x in (key, issuer_key))
+    times = (model.not_valid_before_utc, model.not_valid_after_utc)
+    builder = x509.CertificateBuilder(issuer, subject, key.public_key(), 1, *times)
+    for extension in model.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    return builder.sign(issuer_key, hashes.SHA256())
+
+
+def call(server, key, certificate, frames):
+    """Sends frames to a site, and returns its answers."""
+    credentials = grpc.ssl_channel_credentials(
+        identity.to_pem(server.certificate), key, identity.to_pem(certificate)
+    )
+    options = [("grpc.ssl_target_name_override", identity.TLS_NAME)]
+    with grpc.secure_channel(server.address, credentials, options) as channel:
+        return list(channel.stream_stream("/ccl_jax.Sites1/Link")(iter(frames), timeout=10))
+
+
+def test_a_certificate_that_a_listed_site_has_signed_is_refused():
+    sites, (key, own) = Sites(), identity.create("guest", 1)
+    issuer = sites.entries[0].certificate.subject
+    signed = certificate_for(key, own.subject, issuer, sites.keys[0])
+    with sites.node(1) as node, pytest.raises(grpc.RpcError) as refusal:
+        call(sites.entries[1], key, signed, [])
+    assert refusal.value.code() == grpc.StatusCode.PERMISSION_DENIED
+    (warning,) = sites.notes
+    assert "not in the site file" in warning and identity.fingerprint(signed) in warning
+    assert node.process.links[0].bytes_sent == 0
+
+
+def test_the_sender_of_an_oversized_frame_is_named():
+    sites = Sites()
+    with sites.node(1):
+        call(sites.entries[1], sites.keys[0], sites.entries[0].certificate, [bytes(5 << 20)])
+    assert "a sent a frame of 5,242,880 bytes" in sites.notes[0]
+
+
+def test_keys_that_were_created_with_one_name_work_unless_their_subjects_are_equal():
+    sites = Sites()
+    key, certificate = identity.create("a", 1)
+    entries = sites.changed(1, certificate=certificate)
+    with sites.node(1, entries, key), sites.node(0, entries) as first:
+        wait_until(first.process.connections)
+    subject = entries[0].certificate.subject  # As in the certificates of earlier releases.
+    entries = sites.changed(1, certificate=certificate_for(key, subject, subject, key))
+    with pytest.raises(ValueError, match="b and a were created with the same --name"):
+        sites.node(1, entries, key)
 
 
 def check(node, seconds=0.3):
@@ -181,7 +240,7 @@ def test_of_two_sites_with_different_settings_the_later_one_exits():
         time.sleep(0.1)
         with sites.node(0, settings={"lr": 0.2}) as later:
             with pytest.raises(ValueError, match=r"lr is 0.2 at a and 0.1 at b"):
-                sites.neighbors(later).agree("entry", None)
+                sites.start(later).wait_for_entries()
             wait_until(lambda: sites.notes)
         assert earlier.process.failure is None
     assert sites.notes[0].startswith("warning: The sites differ: lr is 0.1 at b")
@@ -200,7 +259,7 @@ def test_a_site_that_is_started_twice_is_named(monkeypatch):
         problems = check(sites.node(0, listen=elsewhere, is_check=True), 20)
         assert all("This site was started twice" in problem for problem in problems.values())
         with sites.node(0, listen=elsewhere) as second, pytest.raises(ValueError, match="twice"):
-            sites.neighbors(second).agree("entry", None)
+            sites.start(second).wait_for_entries()
         assert first.process.links[1].connection is connection
 
 
@@ -208,9 +267,9 @@ def test_a_site_that_never_connects_after_the_coordinator_is_not_told_to_resume(
     """A firewall may allow the coordinator's port, but not the random ports of the links."""
     sites = Sites()
     with sites.node(0) as node:
-        neighbors = Neighbors(node, sites.graph, 0, True, sites.notes.append)
+        start = sites.start(node, stops_together=True)
         with pytest.raises(ConnectionError, match=r"No connection to b .* uses random ports"):
-            neighbors.agree({}, None)
+            start.wait_for_entries()
 
 
 @pytest.mark.parametrize("tolerates_loss", [False, True])

@@ -12,7 +12,7 @@ import pytest
 from ccl_jax.compat import joined_sites
 from ccl_jax.devices import hosts
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _joining
+from ccl_jax.sites import _connection, _run_identity
 from ccl_jax.sites._transport import authority
 from ccl_jax.sites._transport.rendezvous import Rendezvous
 from ccl_jax.sites._transport.site_file import Entry
@@ -165,6 +165,6 @@ def test_all_sites_stop_together_and_resume_exactly(certificates, digits, tmp_pa
 @pytest.mark.parametrize("agents", [[1, 2], [2, 2]], ids=["coordinator", "site file"])
 def test_a_changed_number_of_agents_is_reported_for_this_site(agents):
     entries = [Entry(name, None, None) for name in "ab"]
-    connection = _joining.Connection(entries, agents, site=1, key=b"")
+    connection = _connection.Connection(entries, agents, site=1, key=b"")
     with pytest.raises(ValueError, match=r"--agents=1 at b, but it is now 2. Pass --agents=1"):
-        _joining._check_agents([{"facts": {"agents": 1}}] * 2, connection)
+        _run_identity.check_agents([{"facts": {"agents": 1}}] * 2, connection)

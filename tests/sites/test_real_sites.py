@@ -95,10 +95,18 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     section = page.partition("## What a site sends")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
     only_otherwise = {"batch statistics", "mean of all agents", "rejoin", "REFUSE", "BYE"}
-    only_otherwise |= {"derived values", "copies of params"}
+    only_otherwise |= {
+        "derived values",
+        "copies of params",
+        "CREDIT",
+        "result model",
+        "result report",
+    }
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
-    rosters = [x.fields["entries"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
-    assert rosters[-1]["0"][1]["facts"] == {
+    rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
+    entry = max(rosters, key=len)[0]
+    assert entry.keys() == {"facts", "old_checkpoints", "salt", "keyed_digest", "certificate"}
+    assert entry["facts"] == {
         "classes": ["digit 0", "digit 1", "digit 2"],
         "images": 40,
         "tests": 10,
@@ -108,8 +116,11 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     # Paths are not sent, and neither are training losses or gradient norms.
     texts = [str(x.fields) for x in sent if isinstance(x, frames.Control)]
     assert not [text for text in texts if str(tmp_path.parent) in text]
+    digest = RunDirectory(tmp_path / "a").read_json("site.json")["data_digest"]
+    assert not [text for text in texts if digest in text]
     (report, *_) = [x for x in sent if names.get(getattr(x, "label", [0])[0]) == "final report"]
     (content,) = frames.decode_json(bytes(report.data)).values()
+    assert len(content.pop("consensus")) == 64
     assert content == {"absences": {"missed": {}, "skipped": []}, "scores": {}}
 
 

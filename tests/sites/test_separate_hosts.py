@@ -1,4 +1,6 @@
-"""Sites on separate hosts with delay, firewalls and cut cables. The table in docs/sites.md is from here.
+"""Sites on separate hosts with delay, firewalls and cut cables.
+
+The tables in experiments/results/sites/README.md are from here.
 
 These tests need root and a program that creates hosts as network namespaces, with the addresses
 10.77.0.1, 10.77.0.2 and so on. Set CCL_HOSTS to its path, and run `pytest -m slow -n 0 -s` on this file.

@@ -2,6 +2,7 @@
 
 import math
 import stat
+from pathlib import Path
 
 import networkx as nx
 import pytest
@@ -34,6 +35,27 @@ def test_the_entries_of_all_sites_are_a_site_file_without_secrets(text, tmp_path
     assert identity.read_key(tmp_path / "oslo.key", "oslo", file.entries[2].certificate)
 
 
+@pytest.mark.parametrize("name", ["अखिल भारतीय आयुर्विज्ञान संस्थान", "โรงพยาบาลศิริราช"])
+def test_names_may_have_combining_marks(name, text, tmp_path):
+    assert site_key.main(["site_key", f"--name={name}"]) == 0
+    (tmp_path / "sites.toml").write_text(text + (tmp_path / f"{name}.toml").read_text())
+    assert site_file.read(tmp_path / "sites.toml").number_of(name) == 3
+
+
+@pytest.mark.parametrize(("days", "warns"), [(31, False), (29, True)])
+def test_a_certificate_is_announced_30_days_before_it_expires(days, warns):
+    warning = identity.expiry_warning("oslo", identity.create("oslo", days)[1])
+    assert ("oslo expires on" in (warning or "")) == warns
+
+
+def test_a_real_site_never_trains_another_model_than_the_default(
+    text, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
+    assert site.main(["site", *BERLIN, "--data_dir=images"]) == 2
+    assert "--model=hub:FOLDER" in capsys.readouterr().err
+
+
 def test_a_key_is_never_overwritten(text, tmp_path, capsys):
     key = (tmp_path / "oslo.key").read_bytes()
     assert site_key.main(["site_key", "--name=oslo"]) == 2
@@ -45,6 +67,9 @@ SAVED_AS = {
     "windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
     "powershell": lambda text: text.encode("utf-16"),
     "several marks": lambda text: text.replace("[[site]]", "\ufeff[[site]]").encode(),
+    "no final line breaks": lambda text: text.replace('"""\n\n', '"""').encode(),
+    "no-break spaces": lambda text: text.replace(" ", "\u00a0").encode(),
+    "curly quotes": lambda text: text.replace('= "', "= \u201c").replace('"', "\u201d").encode(),
     "indented": lambda text: text.replace("\n", "\n    ").encode(),
 }
 
@@ -74,6 +99,9 @@ MISTAKES = {
     "The key 'lr' is unknown": (lambda text: f"lr = 0.1\n{text}", BERLIN),
     "has the keys name, adress": (lambda text: text.replace("address", "adress"), BERLIN),
     "is not a valid address": (lambda text: text.replace("127.0.0.1:", "127.0.0.1 "), BERLIN),
+    "contains a private key": (lambda text: text + Path("oslo.key").read_text(), BERLIN),
+    "more than one topology": (lambda text: f'topology = "ring"\n{text}topology = "full"', BERLIN),
+    "--check cannot be combined with --serve": (str, [*BERLIN, "--check", "--serve"]),
     "is damaged": (lambda text: text.replace("MII", "M"), BERLIN),
     "names the unknown site 'rome'": (lambda text: f'edges = [["oslo", "rome"]]\n{text}', BERLIN),
     "specifies the graph chain": (
@@ -138,6 +166,8 @@ def test_absences_are_told_apart_from_broken_links():
         "complete": False,
         "absent_sites": {"a": [[12, 30]], "d": [[90, 100]]},
         "broken_links": {"a - b": [[11, 11]], "b - c": [[40, 42]]},
+        "unrecorded_links": {},
+        "sites_with_other_consensus": [],
         "sites_without_result": ["d"],
     }
     assert "a was absent for 19 steps (12-30)." in _absences.describe(summary | {"steps": 100})

@@ -11,12 +11,12 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.network import compression
-from ccl_jax.sites import _absences, _joining, _real_site
+from ccl_jax.sites import _absences, _real_site, _run_identity
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.link import Link
-from ccl_jax.sites._transport.roster import Roster
+from ccl_jax.sites._transport.roster import Roster, Status
 from ccl_jax.sites._transport.session import Process, Session
 
 VALUES = np.random.default_rng(0).normal(size=1000).astype(np.float32)
@@ -171,11 +171,23 @@ def test_fuzzed_messages_are_refused_or_have_the_expected_form():
 
 
 def test_fuzzed_control_frames_never_raise():
-    entry = {"facts": FACTS, "old_checkpoints": [3]}
+    entry = {
+        "facts": FACTS,
+        "old_checkpoints": [3],
+        "salt": "",
+        "keyed_digest": "",
+        "certificate": "",
+    }
+    status = Status(entry, "x", 1, ["y"], "", {}, "", "")._asdict()
+    hello = {"instance": "x", "uptime_ms": 1, "is_check": False, "settings": {"lr": 1}}
+    position = {"step": 0, "slot": -1, "offset": 0, "crc": 0, "heard": -1}
     conversation = [
-        (Kind.HELLO, {"instance": "x", "uptime_ms": 1, "is_check": False, "settings": {"lr": 1}}),
-        (Kind.ROSTER, {"entries": {"1": [5, entry]}, "is_final": False}),
-        (Kind.READY, {"step": 0, "slot": -1, "heard": -1, "run": {"epochs": 2}}),
+        (Kind.HELLO, hello | {"roster": {"statuses": {}, "agreed": []}}),
+        (Kind.ROSTER, {"statuses": {"1": [5, status]}, "agreed": []}),
+        (Kind.ROSTER, {"statuses": {}, "agreed": [entry, entry]}),
+        (Kind.READY, position | {"run": {"epochs": 2}}),
+        (Kind.CREDIT, {"size": 8}),
+        (Kind.FINISHED, {"step": 3, "slot": 1, "has_heard": True}),
         (Kind.SAVED, {"step": 3}),
         (Kind.BYE, {"signal": 15}),
     ]
@@ -188,13 +200,13 @@ def test_fuzzed_control_frames_never_raise():
             sent[chosen] = mutate(sent[chosen], random)
         else:
             sent[chosen] = bytes([kind]) + frames.encode_json(mutate_json(fields, random))
-        link, roster = Link("peer"), Roster(2, _joining._is_valid_entry)
+        link, roster = Link("peer"), Roster(2, _run_identity.is_valid_entry)
         process = Process("own", {"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
         session = Session(process, link)
         for frame in sent:
             session.handle(frame)
-        if 1 not in roster.missing():
-            assert sites.is_valid_facts(roster.to_fields()["entries"]["1"][1]["facts"])
+        for known in (*roster.agreed, *(x.entry for x in roster.statuses().values())):
+            assert sites.is_valid_facts(known["facts"])
     assert len(warnings) > 1000
     assert all("peer" in line and line.isprintable() for line in warnings)
 
@@ -203,6 +215,7 @@ def test_fuzzed_final_reports_are_refused_or_usable():
     report = {
         "absences": {"missed": {"0": [[2, 5]]}, "skipped": [[7, 9]]},
         "scores": {"10": [[0.5, 1.25, 0.5]]},
+        "consensus": "digest",
     }
     random, format, accepted = np.random.default_rng(3), Json(_real_site._is_valid_report), 0
     for _ in range(1000):

@@ -8,8 +8,10 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites import _joining
 from ccl_jax.sites._transport import identity, site_file
 from experiments import _connection_flags, cli, commands, site
 
@@ -24,11 +26,11 @@ def free_addresses(count):
         return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
 
 
-def write_site_file(folder, names, addresses=None, graph=""):
+def write_site_file(folder, names, addresses=None, graph="", days=365):
     """Writes sites.toml and the keys; returns the path of the file."""
     text = graph + "\n"
     for name, address in zip(names, addresses or free_addresses(len(names)), strict=True):
-        key, certificate = identity.create(name, days=1)
+        key, certificate = identity.create(name, days)
         (folder / f"{name}.key").write_bytes(key)
         text += site_file.format_entry(site_file.Entry(name, address, certificate))
     (folder / "sites.toml").write_text(text)
@@ -53,6 +55,23 @@ def run_in_threads(flags_by_site):
 
     with concurrent.futures.ThreadPoolExecutor(len(flags_by_site)) as pool:
         list(pool.map(run, flags_by_site))
+
+
+@contextlib.contextmanager
+def serving(workdir):
+    """Runs --serve for a finished site in a thread, until the context ends."""
+    is_over = threading.Event()
+    stop_signals = lambda: contextlib.nullcontext(is_over.is_set)
+    with (
+        mock.patch.object(_joining.signals, "stop_signals", stop_signals),
+        concurrent.futures.ThreadPoolExecutor(1) as pool,
+    ):
+        served = pool.submit(run_in_threads, [[f"--workdir={workdir}", "--resume", "--serve"]])
+        try:
+            yield
+        finally:
+            is_over.set()
+            served.result()
 
 
 class Processes(contextlib.AbstractContextManager):

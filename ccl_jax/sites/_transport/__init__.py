@@ -8,6 +8,7 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   formats     the encoding and validation of message contents
   packing     compact encodings of compressed tensors
   link        the ordered messages between two sites, which survive lost connections
+  outages     the time for which a neighbour has held up training
   roster      the facts about all sites, which are forwarded along the edges
   session     the protocol of one connection
   node        one site's gRPC server and clients

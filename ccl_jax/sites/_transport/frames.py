@@ -5,6 +5,7 @@ continues with a fixed header and one chunk of a message. Nothing that a peer se
 """
 
 import enum
+import hashlib
 import json
 import struct
 import zlib
@@ -12,9 +13,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 CHUNK_BYTES = 1 << 20
+MAX_FRAME_BYTES = 4 << 20
 
 # Kind, step, slot, checksum of the name, checksum of the shapes and dtypes, length, offset.
 _HEADER = struct.Struct("<BqiIIQQ")
+HEADER_BYTES = _HEADER.size
 
 
 class Refused(Exception):
@@ -31,16 +34,26 @@ class Kind(enum.IntEnum):
     SAVED = 4
     REFUSE = 5
     BYE = 6
+    CREDIT = 7
+    FINISHED = 8
 
 
 # The fields of control frames and their types.
 _FIELDS: dict[Kind, dict[str, type]] = {
-    Kind.HELLO: {"instance": str, "uptime_ms": int, "is_check": bool, "settings": dict},
-    Kind.ROSTER: {"entries": dict, "is_final": bool},
-    Kind.READY: {"step": int, "slot": int, "heard": int, "run": dict},
+    Kind.HELLO: {
+        "instance": str,
+        "uptime_ms": int,
+        "is_check": bool,
+        "settings": dict,
+        "roster": dict,
+    },
+    Kind.ROSTER: {"statuses": dict, "agreed": list},
+    Kind.READY: {"step": int, "slot": int, "offset": int, "crc": int, "heard": int, "run": dict},
     Kind.SAVED: {"step": int},
     Kind.REFUSE: {"reason": str, "is_duplicate": bool},
     Kind.BYE: {"signal": int},
+    Kind.CREDIT: {"size": int},
+    Kind.FINISHED: {"step": int, "slot": int, "has_heard": bool},
 }
 
 
@@ -93,10 +106,10 @@ def encode_control(kind: Kind, **fields: Any) -> bytes:
     return bytes([kind]) + encode_json(fields)
 
 
-def encode_message(message: Message) -> Iterator[bytes]:
-    """Yields the data frames of a message; an empty message has one."""
+def encode_message(message: Message, start: int = 0) -> Iterator[bytes]:
+    """Yields the data frames of a message from the byte `start` on; an empty message has one."""
     payload = memoryview(message.payload)
-    for offset in range(0, max(1, len(payload)), CHUNK_BYTES):
+    for offset in range(start, max(1, len(payload)), CHUNK_BYTES):
         header = _HEADER.pack(Kind.DATA, *message.key, *message.label, len(payload), offset)
         yield header + payload[offset : offset + CHUNK_BYTES]
 
@@ -105,6 +118,8 @@ def decode(frame: bytes) -> Chunk | Control:
     """Decodes a frame. Raises `Refused` if it is malformed."""
     if not frame:
         raise Refused("an empty frame")
+    if len(frame) > MAX_FRAME_BYTES:
+        raise Refused(f"a frame of {len(frame):,} bytes, above the limit of {MAX_FRAME_BYTES:,}")
     if frame[0] == Kind.DATA:
         return _decode_chunk(frame)
     if frame[0] not in _FIELDS:
@@ -126,6 +141,11 @@ def encode_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
 
 
+def checksum(value: Any) -> str:
+    """Returns a short digest of a JSON value."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
 def decode_json(data: bytes | bytearray) -> Any:
     """Decodes JSON. Raises `Refused` if it is malformed or contains a non-finite number."""
 
@@ -142,7 +162,11 @@ def decode_json(data: bytes | bytearray) -> Any:
 
 def printable(text: str, limit: int = 1000) -> str:
     """Shortens a peer's text and removes control characters, so that it is safe for a terminal."""
-    return "".join(letter if letter.isprintable() else " " for letter in text[:limit])
+    return "".join(letter if _is_printable(letter) else " " for letter in text[:limit])
+
+
+def _is_printable(letter: str) -> bool:
+    return letter.isprintable() or letter in "\u200c\u200d"  # Some scripts need these joiners.
 
 
 def _decode_chunk(frame: bytes) -> Chunk:

@@ -5,6 +5,7 @@ file lists.
 """
 
 import datetime
+import secrets
 from pathlib import Path
 
 from cryptography import x509
@@ -17,13 +18,25 @@ from cryptography.x509.oid import NameOID
 # sites can use IP addresses and change them. The certificate itself identifies the site.
 TLS_NAME = "site.invalid"
 
+_EXPIRY_WARNING = datetime.timedelta(days=30)
+
+# X.509 limits the length of a common name.
+_MAX_COMMON_NAME_BYTES = 64
+
 _PEM = serialization.Encoding.PEM
 
 
 def create(name: str, days: float) -> tuple[bytes, x509.Certificate]:
     """Returns a new private key in PEM format, and its certificate, which expires after `days`."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    common_name = name.encode()[:_MAX_COMMON_NAME_BYTES].decode(errors="ignore")
+    subject = x509.Name(
+        [
+            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
+            # TLS cannot tell certificates with equal subjects apart, and sites may choose equal names.
+            x509.NameAttribute(NameOID.SERIAL_NUMBER, secrets.token_hex(8)),
+        ]
+    )
     expiry = _now() + datetime.timedelta(days=days)
     certificate = (
         x509.CertificateBuilder()
@@ -42,6 +55,13 @@ def create(name: str, days: float) -> tuple[bytes, x509.Certificate]:
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     return private, certificate
+
+
+def secret_of(key: bytes) -> bytes:
+    """Returns the bytes of a private key in a form that does not depend on how its file is laid out."""
+    return serialization.load_pem_private_key(key, password=None).private_bytes(
+        serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
 
 
 def to_pem(certificate: x509.Certificate) -> bytes:
@@ -73,6 +93,17 @@ def validity_problem(name: str, certificate: x509.Certificate) -> str | None:
             f"{certificate.not_valid_before_utc:%Y-%m-%d}. Check the clocks of both machines."
         )
     return None
+
+
+def expiry_warning(name: str, certificate: x509.Certificate) -> str | None:
+    """Returns a warning if the certificate of the site `name` expires within 30 days."""
+    expiry = certificate.not_valid_after_utc
+    if not _now() <= expiry <= _now() + _EXPIRY_WARNING:
+        return None
+    return (
+        f"warning: The certificate of {name} expires on {expiry:%Y-%m-%d}. Create a new key at that "
+        "site with experiments.site_key, and replace its entry in the site file at all sites."
+    )
 
 
 def read_key(path: Path, name: str, certificate: x509.Certificate) -> bytes:

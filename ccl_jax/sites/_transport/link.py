@@ -8,37 +8,52 @@ checkpoint with the same messages.
 If training continues without the neighbour, the link is dropped and its log is discarded. `rejoin`
 starts it again at a later step with a message in the slot `REJOIN`, which tells the neighbour to
 continue from that step. A step after the end of the run means that the link is never used again.
+
+A site that has finished also holds the run's result, as messages of the step `RESULT`. They are sent
+only to a neighbour that asks for them.
 """
 
 import bisect
 import collections
 import threading
-import time
-from collections.abc import Callable, Iterable
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Format
-from ccl_jax.sites._transport.frames import Chunk, Key, Label, Message, Refused
+from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
+from ccl_jax.sites._transport.outages import Outages
 
 # The slot before the first message of a step.
 REJOIN = -1
 
-# The connection is not read while this many bytes wait, which makes a fast sender pause.
-_MAX_WAITING_BYTES = 64 << 20
+# A step after the end of any run.
+RESULT = 2**31
+
+# A key before all messages.
+NOTHING = Key(-2, 0)
+
+# A sender pauses while this many bytes are unread. The receiver therefore never has to stop reading
+# the connection, which would hide control frames and the end of the connection from it.
+_WINDOW_BYTES = 64 << 20
+_CREDIT_BYTES = _WINDOW_BYTES // 8
 _CHUNK_OVERHEAD_BYTES = 1 << 10
+
+_POLL_SECONDS = 0.1
 
 
 class Link:
     """The messages to and from one neighbour.
 
     The training thread calls `send`, `receive`, `drop` and `rejoin`. The threads of a connection call
-    `next_message` and `deliver`. All of them hold `changed` while they use the attributes.
+    `next_frame` and `deliver`. All of them hold `changed` while they use the attributes.
 
     Attributes:
       name: The neighbour's name.
       changed: Notified whenever the link changes.
       connection: The current connection, or None.
-      disconnected_at: The monotonic time at which the last connection ended.
+      outages: The time that was lost since the neighbour last completed a step.
       next_to_send: The key from which the log is sent; None until the neighbour is ready to train.
       next_to_receive: The key of the first message that this site still needs.
       last_step_received: The last step of which a message has arrived, read or not.
@@ -46,7 +61,12 @@ class Link:
       last_rejoin_step: The last step at which the neighbour may rejoin; negative if it may not.
       first_step: The link is not used before this step.
       is_dropped: Whether training continues without the neighbour.
-      peer_saved_step: The step of the neighbour's last checkpoint.
+      peer_last_key: If the neighbour has announced on this connection that it has finished, the last
+        message that it can send; otherwise None.
+      has_peer_finished: Whether the neighbour has ever announced that.
+      has_peer_heard: Whether the neighbour knows that this site has finished.
+      result: The messages of the step `RESULT`, once this site has finished.
+      has_sent_result: Whether the neighbour has fetched them.
       bytes_sent: The bytes of all frames that were sent, including repeated ones.
       bytes_received: The bytes of all frames that were received.
     """
@@ -55,7 +75,7 @@ class Link:
         self.name = name
         self.changed = threading.Condition()
         self.connection: Any = None
-        self.disconnected_at = time.monotonic()
+        self.outages = Outages()
         self.next_to_send: Key | None = None
         self.next_to_receive = Key(0, REJOIN)
         self.last_step_received = -1
@@ -63,13 +83,21 @@ class Link:
         self.last_rejoin_step = -1
         self.first_step = 0
         self.is_dropped = False
-        self.peer_saved_step = 0
+        self.peer_last_key: Key | None = None
+        self.has_peer_finished = False
+        self.has_peer_heard = False
+        self.result: Sequence[Message] = ()
+        self.has_sent_result = False
         self.bytes_sent = 0
         self.bytes_received = 0
         self._log: list[Message] = []
         self._log_start = Key(0, REJOIN)
         self._inbox: collections.deque[Chunk] = collections.deque()
-        self._inbox_bytes = 0
+        self._sending: Iterator[bytes] = iter(())
+        # The bytes on this connection that were sent, received and read, and are not yet credited.
+        self._sent_window = self._received_window = self._read_window = 0
+        # The key, length and CRC of the start of a message that was read here, and at the neighbour.
+        self._read_part = self._peer_part = (NOTHING, 0, 0)
 
     def start(self, step: int, log_start: Key, log: Iterable[Message] = ()) -> None:
         """Sets the step at which this process starts, and the log that its checkpoint holds."""
@@ -77,6 +105,7 @@ class Link:
             self.first_step, self.next_to_receive = step, Key(step, REJOIN)
             self._log_start, self._log = log_start, list(log)
             self.last_step_received = max(-1, step - 1)
+            self.outages.reset()
             self.changed.notify_all()
 
     def logged(self) -> tuple[Key, list[Message]]:
@@ -93,6 +122,22 @@ class Link:
         """Whether the neighbour needs messages that are no longer in the log."""
         with self.changed:
             return self.next_to_send is not None and self.next_to_send < self._log_start
+
+    @property
+    def last_key(self) -> Key:
+        """The last message that the neighbour can get from the log, or `NOTHING`."""
+        with self.changed:
+            return NOTHING if self.has_gap or not self._log else self._log[-1].key
+
+    def position(self) -> dict[str, int]:
+        """Returns the fields of a READY frame that tell the neighbour where to continue."""
+        with self.changed:
+            key, offset, crc = self._read_part
+            if key < self.next_to_receive:
+                key, offset, crc = self.next_to_receive, 0, 0
+            step, slot = key
+            heard = self.last_step_received
+            return {"step": step, "slot": slot, "offset": offset, "crc": crc, "heard": heard}
 
     def begin_step(self, step: int) -> None:
         """Records that messages of earlier steps are no longer needed."""
@@ -125,13 +170,15 @@ class Link:
         """
         label = Label.of(name, format.layout)
         payload, filled = bytearray(), 0
+        with self.changed:
+            self._read_part = (NOTHING, 0, 0)
         while self.is_used(key.step):
             chunk = self._take(key)
             if chunk is None:
                 wait()
                 continue
             _check(chunk, key, label, name, format)
-            if chunk.offset == 0:  # Also after a reconnection, which repeats the whole message.
+            if chunk.offset == 0:  # Also after a reconnection, if the message has changed.
                 payload, filled = bytearray(chunk.length), 0
             if (chunk.offset, chunk.length) != (filled, len(payload)):
                 raise Refused(f"the chunks of {name!r} out of order")
@@ -150,6 +197,7 @@ class Link:
         """Continues without the neighbour."""
         with self.changed:
             self.is_dropped = True
+            self._read_part = (NOTHING, 0, 0)
             self._log.clear()
 
     def rejoin(self, message: Message) -> None:
@@ -162,65 +210,118 @@ class Link:
                 self.next_to_send = max(self.next_to_send, message.key)
             self.changed.notify_all()
 
+    def ask_for_result(self) -> None:
+        """Abandons the messages of training, and asks a neighbour that has finished for the result."""
+        with self.changed:
+            self.is_dropped = False
+            self.next_to_receive = Key(RESULT, 0)
+            self.outages.reset()
+            if self.connection is not None:
+                self.connection.send_ready(again=True)
+
     def connect(self, connection: Any) -> None:
         """Switches to a new connection, on which everything that is unread will be sent again."""
         with self.changed:
-            self.connection, self.next_to_send = connection, None
+            self.connection, self.next_to_send, self.peer_last_key = connection, None, None
+            self.outages.connect(connection.peer_instance)
             self._inbox.clear()
-            self._inbox_bytes = 0
+            self._sending = iter(())
+            self._sent_window = self._received_window = self._read_window = 0
             self.changed.notify_all()
 
-    def disconnect(self, connection: Any) -> None:
-        """Records that a connection has ended. Chunks that have arrived can still be read."""
-        with self.changed:
-            if self.connection is connection:
-                self.connection, self.next_to_send = None, None
-                self.disconnected_at = time.monotonic()
-            self.changed.notify_all()
+    def disconnect(self, connection: Any) -> bool:
+        """Records that a connection has ended, and returns whether it was the current one.
 
-    def resume_at(self, key: Key, last_step_delivered: int) -> None:
-        """Starts sending, from the first message that the neighbour needs."""
+        Chunks that have arrived can still be read.
+        """
         with self.changed:
-            self.next_to_send = key
+            self.changed.notify_all()
+            if self.connection is not connection:
+                return False
+            self.connection, self.next_to_send, self.peer_last_key = None, None, None
+            self.outages.disconnect()
+            return True
+
+    def resume_at(self, step: int, slot: int, offset: int, crc: int, heard: int) -> None:
+        """Starts sending at the neighbour's `position`."""
+        with self.changed:
+            self.next_to_send = Key(step, slot)
+            self._peer_part = (self.next_to_send, offset, crc)
             if self.last_step_delivered is None:
-                self.last_step_delivered = last_step_delivered
+                self.last_step_delivered = heard
             self.changed.notify_all()
 
     def acknowledge(self, step: int) -> None:
         """Discards the messages before the step of the neighbour's new checkpoint."""
         with self.changed:
-            self.peer_saved_step = step
             self._discard_before(Key(step, REJOIN))
 
-    def next_message(self) -> Message | None:
-        """Returns the next message for the current connection, if there is one."""
+    def credit(self, size: int) -> None:
+        """Lets this site send more, because the neighbour has read `size` bytes."""
         with self.changed:
-            if self.next_to_send is None or self.has_gap:
+            self._sent_window -= size
+            self.changed.notify_all()
+
+    def note_finished(self, step: int, slot: int, has_heard: bool) -> None:
+        """Records that the neighbour has saved its result."""
+        with self.changed:
+            self.peer_last_key, self.has_peer_finished = Key(step, slot), True
+            self.has_peer_heard = has_heard
+            self.changed.notify_all()
+
+    def next_frame(self) -> bytes | None:
+        """Returns the next data frame for the current connection, if one may be sent now."""
+        with self.changed:
+            if self._sent_window >= _WINDOW_BYTES:
                 return None
-            position = bisect.bisect_left(self._log, (self.next_to_send,))
-            if position == len(self._log):
-                return None
-            message = self._log[position]
-            self.next_to_send = Key(message.key.step, message.key.slot + 1)
-            return message
+            while (frame := next(self._sending, None)) is None:
+                if (message := self._next_message()) is None:
+                    return None
+                self._sending = frames.encode_message(message, self._bytes_at_peer(message))
+            self._sent_window += len(frame) - frames.HEADER_BYTES + _CHUNK_OVERHEAD_BYTES
+            return frame
 
     def deliver(self, chunk: Chunk, connection: Any) -> None:
-        """Queues a chunk that has arrived; waits while the queue is full."""
+        """Queues a chunk that has arrived."""
         with self.changed:
-            self.changed.wait_for(
-                lambda: self._inbox_bytes < _MAX_WAITING_BYTES or self.connection is not connection
-            )
-            if self.connection is connection:
-                self._inbox.append(chunk)
-                self.last_step_received = max(self.last_step_received, chunk.key.step)
-                self._inbox_bytes += len(chunk.data) + _CHUNK_OVERHEAD_BYTES
-                self.changed.notify_all()
+            if self.connection is not connection:
+                return
+            if self._received_window >= _WINDOW_BYTES:
+                raise Refused("more data than this site has asked for")
+            self._inbox.append(chunk)
+            self._received_window += len(chunk.data) + _CHUNK_OVERHEAD_BYTES
+            # Only a completed step is useful work. A site that fails in every step still begins one.
+            if chunk.key.step > max(self.last_step_received, self.first_step):
+                self.outages.reset()
+            self.last_step_received = max(self.last_step_received, chunk.key.step)
+            self.changed.notify_all()
+
+    def _next_message(self) -> Message | None:
+        if self.next_to_send is None or self.has_gap:
+            return None
+        is_result = self.next_to_send.step == RESULT
+        messages = self.result if is_result else self._log
+        position = bisect.bisect_left(messages, (self.next_to_send,))
+        if position == len(messages):
+            return None
+        message = messages[position]
+        self.next_to_send = Key(message.key.step, message.key.slot + 1)
+        self.has_sent_result |= is_result
+        return message
+
+    def _bytes_at_peer(self, message: Message) -> int:
+        """The length of the start of a message that the neighbour read before a reconnection."""
+        key, offset, crc = self._peer_part
+        if key != message.key or offset <= 0:
+            return 0
+        # After a restart, a site may have computed other values for the same message.
+        return offset if zlib.crc32(memoryview(message.payload)[:offset]) == crc else 0
 
     def _take(self, key: Key) -> Chunk | None:
         """Returns the next chunk that is not older than `key`, or None after a short wait."""
         with self.changed:
             if not self._inbox:
-                self.changed.wait(0.1)
+                self.changed.wait(_POLL_SECONDS)
             while self._inbox:
                 chunk = self._inbox[0]
                 if chunk.key > key and chunk.key.slot == REJOIN:
@@ -230,11 +331,19 @@ class Link:
                     self._discard_before(chunk.key)
                     return None
                 self._inbox.popleft()
-                self._inbox_bytes -= len(chunk.data) + _CHUNK_OVERHEAD_BYTES
-                self.changed.notify_all()
+                self._grant_credit(len(chunk.data) + _CHUNK_OVERHEAD_BYTES)
                 if chunk.key >= key:
+                    crc = zlib.crc32(chunk.data, self._read_part[2] if chunk.offset else 0)
+                    self._read_part = (chunk.key, chunk.offset + len(chunk.data), crc)
                     return chunk
             return None
+
+    def _grant_credit(self, size: int) -> None:
+        self._read_window += size
+        if self._read_window >= _CREDIT_BYTES and self.connection is not None:
+            self.connection.send(Kind.CREDIT, size=self._read_window)
+            self._received_window -= self._read_window
+            self._read_window = 0
 
     def _discard_before(self, key: Key) -> None:
         """Discards messages that the neighbour will not need, whether or not they have been sent."""

@@ -8,10 +8,12 @@ no address.
 import concurrent.futures
 import contextlib
 import ipaddress
+import itertools
 import os
 import socket
 import threading
 import time
+import urllib.parse
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Self
 
@@ -21,7 +23,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import grpc
 
 from ccl_jax.sites._transport import identity, site_file
-from ccl_jax.sites._transport.frames import Kind
+from ccl_jax.sites._transport.frames import MAX_FRAME_BYTES, Kind, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.session import Process, Session
 from ccl_jax.sites._transport.site_file import Entry
@@ -41,6 +43,8 @@ _OPTIONS = (
     ("grpc.so_reuseport", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
+    # gRPC does not tell a server why it dropped a call, so `frames` enforces the lower, real limit.
+    ("grpc.max_receive_message_length", 16 * MAX_FRAME_BYTES),
     ("grpc.service_config_disable_resolution", 1),
     # Each attempt opens a new connection, instead of sharing the backoff of the failed one.
     ("grpc.use_local_subchannel_pool", 1),
@@ -66,7 +70,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
       listen: The HOST:PORT to listen on. The default is the port of its address, on all interfaces.
 
     Raises:
-      ValueError: If neither end of an edge has an address, or if the port is in use.
+      ValueError: If neither end of an edge has an address, if TLS cannot tell two certificates apart,
+        or if the port is in use.
     """
 
     def __init__(
@@ -90,6 +95,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
                     "address, so neither can connect to the other. Add an address for one of them to "
                     "the site file, or change the graph."
                 )
+        if entries[site].address is not None:
+            _check_subjects(self._trusted())
 
     def __enter__(self) -> Self:
         if self.entries[self.site].address is not None:
@@ -121,7 +128,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
             private_key=self.key,
             certificate_chain=identity.to_pem(self.entries[self.site].certificate),
         )
-        session = self._new_session(link)
+        session = self._new_session(link, entry, entry.address or "")
         with grpc.secure_channel(f"dns:///{entry.address}", credentials, _OPTIONS) as channel:
             self._channels.add(channel)
             call = channel.stream_stream(f"/{_SERVICE}/{_METHOD}")
@@ -135,10 +142,12 @@ class Node(contextlib.AbstractContextManager["Node"]):
             self.dial(self.entries[neighbor], self.process.links[neighbor])
             self._is_closing.wait(_REDIAL_SECONDS)
 
-    def _serve(self) -> grpc.Server:
-        own = self.entries[self.site]
+    def _trusted(self) -> list[Entry]:
         # A site accepts its own certificate, so that a check can find a second process with its name.
-        trusted = [own, *(self.entries[neighbor] for neighbor in self.process.links)]
+        return [self.entries[site] for site in (self.site, *self.process.links)]
+
+    def _serve(self) -> grpc.Server:
+        own, trusted = self.entries[self.site], self._trusted()
         credentials = grpc.ssl_server_credentials(
             [(self.key, identity.to_pem(own.certificate))],
             root_certificates=b"".join(identity.to_pem(entry.certificate) for entry in trusted),
@@ -167,19 +176,28 @@ class Node(contextlib.AbstractContextManager["Node"]):
 
     def _accept(self, frames: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         (pem,) = context.auth_context()["x509_pem_cert"]
-        certificates = [entry.certificate for entry in self.entries]
-        caller = certificates.index(identity.from_pem(pem.decode()))
-        link = (
-            Link(self.entries[caller].name) if caller == self.site else self.process.links[caller]
-        )
-        session = self._new_session(link)
+        certificate = identity.from_pem(pem.decode())
+        # TLS also accepts any certificate that was signed with the key of a trusted one.
+        callers = [entry for entry in self._trusted() if entry.certificate == certificate]
+        if not callers:
+            self.process.warn(
+                "warning: Refused a caller whose certificate is not in the site file "
+                f"(fingerprint {identity.fingerprint(certificate)})."
+            )
+            context.abort(
+                grpc.StatusCode.PERMISSION_DENIED, "The certificate is not in the site file."
+            )
+        caller = self.entries.index(callers[0])
+        link = self.process.links.get(caller) or Link(callers[0].name)
+        session = self._new_session(link, callers[0], urllib.parse.unquote(context.peer()))
         if not context.add_callback(session.close):
             session.close()
         threading.Thread(target=self._read, args=(session, frames), daemon=True).start()
         yield from session.outgoing()
 
-    def _new_session(self, link: Link) -> Session:
-        session = Session(self.process, link)
+    def _new_session(self, link: Link, entry: Entry, address: str) -> Session:
+        peer = f"{address}, fingerprint {identity.fingerprint(entry.certificate)}"
+        session = Session(self.process, link, peer)
         self._sessions.add(session)
         if self._is_closing.is_set():
             session.end()
@@ -187,12 +205,25 @@ class Node(contextlib.AbstractContextManager["Node"]):
 
     def _read(self, session: Session, frames: Iterable[bytes]) -> None:
         try:
-            with contextlib.suppress(grpc.RpcError):
-                for frame in frames:
-                    session.handle(frame)
+            for frame in frames:
+                session.handle(frame)
+        except grpc.RpcError as error:
+            if isinstance(error, grpc.Call) and "larger than max" in (error.details() or ""):
+                session.reject(Refused(f"a frame above the limit of {MAX_FRAME_BYTES:,} bytes"))
         finally:
             session.close()
             self._sessions.discard(session)
+
+
+def _check_subjects(entries: Sequence[Entry]) -> None:
+    """TLS finds a trusted certificate by its subject, and would try only one of two equal ones."""
+    for one, other in itertools.combinations(entries, 2):
+        if one.certificate.subject == other.certificate.subject:
+            raise ValueError(
+                f"The certificates of {one.name} and {other.name} were created with the same --name, "
+                "so TLS cannot tell them apart. Create a new key at one of these sites with "
+                "experiments.site_key, and replace its entry in the site file."
+            )
 
 
 def _listening_address(address: str) -> str:

@@ -1,12 +1,15 @@
 """The protocol of one connection, which is the same at both ends and independent of gRPC.
 
-HELLO   comes first, with the settings. The connection ends if they differ.
-ROSTER  follows, and is repeated whenever the sender's roster changes.
-READY   is sent once the training step is compiled. It names the first message that is needed.
-DATA    frames carry the messages of the link from there on.
-SAVED   announces a checkpoint, after which older messages can be discarded.
-REFUSE  ends the connection, with a reason.
-BYE     ends it because the sender is interrupted or has failed.
+HELLO     comes first, with the settings and the roster. The connection ends if the settings differ,
+          or if the two sites belong to different runs.
+ROSTER    follows, and is repeated whenever the sender's roster changes.
+READY     is sent once the sender can train. It names the first byte that is needed.
+DATA      frames carry the messages of the link from there on.
+CREDIT    reports that data frames were read, so that more may be sent.
+SAVED     announces a checkpoint, after which older messages can be discarded.
+FINISHED  announces that the sender has saved its result.
+REFUSE    ends the connection, with a reason.
+BYE       ends it because the sender is interrupted or has failed.
 """
 
 import collections
@@ -20,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Refused
+from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
 
@@ -45,6 +48,8 @@ class Process:
       farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
       verdicts: The outcome of the last handshake by name: a problem, or None.
       instance: A random name of this process, which distinguishes a restart from a reconnection.
+      peer_settings: By name, the settings that a neighbour has sent to a check.
+      log: Writes a line to the log file only.
     """
 
     name: str
@@ -61,11 +66,22 @@ class Process:
     instance: str = dataclasses.field(default_factory=lambda: secrets.token_hex(8))
     started_at: float = dataclasses.field(default_factory=time.monotonic)
     refused_as_duplicate_at: dict[str, float] = dataclasses.field(default_factory=dict)
+    peer_settings: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
+    log: Callable[[str], None] = lambda text: None
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
         sessions = [link.connection for link in self.links.values()]
         return [session for session in sessions if session is not None]
+
+    def announce(self, kind: Kind, **fields: Any) -> None:
+        """Sends a control frame on all current connections."""
+        for session in self.connections():
+            session.send(kind, **fields)
+
+    def announce_roster(self) -> None:
+        """Sends the roster on all current connections."""
+        self.announce(Kind.ROSTER, **self.roster.to_fields())
 
 
 class Session:
@@ -73,13 +89,18 @@ class Session:
 
     One thread sends the frames of `outgoing`, and another passes arriving frames to `handle`.
 
+    Args:
+      process: This site.
+      link: The link to the neighbour.
+      peer: The neighbour's address and certificate, for the log.
+
     Attributes:
       closed: Set when the connection has ended.
       peer_instance: The `Process.instance` of the neighbour, once its HELLO has arrived.
     """
 
-    def __init__(self, process: Process, link: Link) -> None:
-        self._process, self._link = process, link
+    def __init__(self, process: Process, link: Link, peer: str = "") -> None:
+        self._process, self._link, self._peer = process, link, peer
         self._control: collections.deque[bytes] = collections.deque()
         self._is_ending = False
         self._is_ready = False
@@ -93,6 +114,7 @@ class Session:
             uptime_ms=self._uptime_ms,
             is_check=process.is_check,
             settings=dict(process.settings),
+            roster=process.roster.to_fields(),
         )
 
     def send(self, kind: Kind, **fields: Any) -> None:
@@ -101,20 +123,19 @@ class Session:
             self._control.append(frames.encode_control(kind, **fields))
             self._link.changed.notify_all()
 
-    def send_ready(self) -> None:
+    def send_ready(self, again: bool = False) -> None:
         """Asks for messages, if this site is ready to train and has not asked yet."""
         with self._link.changed:
-            if self._process.run is None or self._is_ready:
+            if self._process.run is None or (self._is_ready and not again):
                 return
             self._is_ready = True
-            step, slot = self._link.next_to_receive
-            heard = self._link.last_step_received
-            self.send(Kind.READY, step=step, slot=slot, heard=heard, run=dict(self._process.run))
+            self.send(Kind.READY, **self._link.position(), run=dict(self._process.run))
             if self._process.saved_step:
                 self.send(Kind.SAVED, step=self._process.saved_step)
 
     def refuse(self, reason: str, is_duplicate: bool = False) -> None:
         """Ends the connection, and tells the neighbour why."""
+        self._process.log(f"Refused {self._link.name}: {reason}")
         self.send(Kind.REFUSE, reason=reason, is_duplicate=is_duplicate)
         self.end()
 
@@ -122,7 +143,9 @@ class Session:
         """Ends the connection after the queued control frames."""
         with self._link.changed:
             self._is_ending = True
-            self._link.disconnect(self)
+            was_connected = self._link.disconnect(self)
+        if was_connected:
+            self._process.log(f"Disconnected from {self._link.name}.")
 
     def close(self) -> None:
         """Records that the connection has ended."""
@@ -132,19 +155,14 @@ class Session:
     def outgoing(self) -> Iterator[bytes]:
         """Yields the frames to send, until the connection ends."""
         link = self._link
-        chunks: Iterator[bytes] = iter(())
         while True:
             with link.changed:
                 if self._control:
                     frame: bytes | None = self._control.popleft()
                 elif self._is_ending:
                     return
-                elif (frame := next(chunks, None)) is None:
-                    message = link.next_message() if link.connection is self else None
-                    if message is None:
-                        link.changed.wait()
-                    else:
-                        chunks = frames.encode_message(message)
+                elif (frame := link.next_frame() if link.connection is self else None) is None:
+                    link.changed.wait()
             if frame is not None:
                 link.bytes_sent += len(frame)
                 yield frame
@@ -157,8 +175,12 @@ class Session:
         try:
             self._dispatch(frames.decode(frame))
         except Refused as refused:
-            self._process.warn(f"warning: {self._link.name} sent {refused}, and was disconnected.")
-            self.refuse(f"{self._link.name} sent {refused}. Use the same version at all sites.")
+            self.reject(refused)
+
+    def reject(self, refused: Refused) -> None:
+        """Ends the connection because of an invalid frame, and names its sender."""
+        self._process.warn(f"warning: {self._link.name} sent {refused}, and was disconnected.")
+        self.refuse(f"{self._link.name} sent {refused}. Use the same version at all sites.")
 
     def _dispatch(self, frame: Chunk | frames.Control) -> None:
         is_hello = not isinstance(frame, Chunk) and frame.kind == Kind.HELLO
@@ -174,24 +196,37 @@ class Session:
             Kind.ROSTER: self._on_roster,
             Kind.READY: self._on_ready,
             Kind.SAVED: self._link.acknowledge,
+            Kind.CREDIT: self._link.credit,
+            Kind.FINISHED: self._link.note_finished,
             Kind.REFUSE: self._on_refuse,
             Kind.BYE: self._on_bye,
         }
         handlers[frame.kind](**frame.fields)
 
     def _on_hello(
-        self, instance: str, uptime_ms: int, is_check: bool, settings: dict[str, Any]
+        self,
+        instance: str,
+        uptime_ms: int,
+        is_check: bool,
+        settings: dict[str, Any],
+        roster: dict[str, Any],
     ) -> None:
         process, link = self._process, self._link
+        if not frames.has_fields(roster, {"statuses": dict, "agreed": list}):
+            raise Refused("a HELLO frame with unexpected fields")
         self.peer_instance = instance
         self._is_younger = (self._uptime_ms, process.instance) < (uptime_ms, instance)
         difference = self._difference(process.settings, settings)
+        difference = difference or self._other_run(roster["agreed"])
         with link.changed:
             old = link.connection
             if old is not None and old.peer_instance != instance:
                 self.refuse("Another process with this name is connected.", is_duplicate=True)
                 return
             if process.is_check:
+                if not difference:
+                    process.roster.merge(**roster)
+                    process.peer_settings[link.name] = settings
                 process.verdicts[link.name] = difference
                 # A site that trains may still refuse this one, and ends the connection itself.
                 if is_check:
@@ -206,25 +241,31 @@ class Session:
             if old is not None:
                 old.end()
             link.connect(self)
+        process.log(
+            f"Connected to {link.name} ({self._peer}), process {frames.printable(instance)}."
+        )
         process.farewells.pop(link.name, None)
         self.send(Kind.ROSTER, **process.roster.to_fields())
         self.send_ready()
 
-    def _on_roster(self, entries: dict[str, Any], is_final: bool) -> None:
+    def _on_roster(self, statuses: dict[str, Any], agreed: list[Any]) -> None:
         process = self._process
         process.refused_as_duplicate_at.pop(self._link.name, None)
-        if process.roster.merge(entries, is_final):
-            for session in process.connections():
-                session.send(Kind.ROSTER, **process.roster.to_fields())
+        if process.roster.merge(statuses, agreed):
+            process.announce_roster()
+        if difference := self._other_run(agreed):
+            self._end_because_of(difference)
 
-    def _on_ready(self, step: int, slot: int, heard: int, run: dict[str, Any]) -> None:
+    def _on_ready(self, run: dict[str, Any], **position: int) -> None:
         # If this site is not ready yet, the neighbour makes the comparison later.
         if difference := self._difference(self._process.run or {}, run):
             if not self._is_younger:
                 self.send(Kind.REFUSE, reason=difference, is_duplicate=False)
             self._end_because_of(difference)
             return
-        self._link.resume_at(Key(step, slot), heard)
+        with self._link.changed:
+            if self._link.connection is self:
+                self._link.resume_at(**position)
 
     def _on_refuse(self, reason: str, is_duplicate: bool) -> None:
         process, name = self._process, self._link.name
@@ -244,21 +285,22 @@ class Session:
             process.failure = ValueError(problem)
 
     def _on_bye(self, signal: int) -> None:
+        cause = "was interrupted" if signal else "has stopped after an error"
+        self._process.log(f"{self._link.name} {cause}.")
         self._process.farewells[self._link.name] = _known_signal(signal)
         self.end()
 
     def _difference(self, own: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
-        here, there = self._process.name, self._link.name
-        differences = [
-            f"{name} is {value!r} at {here} and {frames.printable(repr(other[name]), 200)} at {there}"
-            for name, value in own.items()
-            if other.get(name, value) != value
-        ]
-        if not differences:
+        return describe_difference(self._process.name, own, self._link.name, other)
+
+    def _other_run(self, agreed: list[Any]) -> str | None:
+        own = self._process.roster.run_id
+        if own is None or not agreed or own == frames.checksum(agreed):
             return None
         return (
-            f"The sites differ: {'; '.join(differences)}. Start all sites with the same settings, site "
-            "file and versions."
+            f"The sites belong to different runs: {self._process.name} continues the run {own}, and "
+            f"{self._link.name} the run {frames.checksum(agreed)}. Pass the --workdir of the same run "
+            "at both sites, or start a new run with a new --workdir at every site."
         )
 
     def _end_because_of(self, difference: str) -> None:
@@ -268,6 +310,23 @@ class Session:
         else:
             self._process.warn(f"warning: {difference}")
         self.end()
+
+
+def describe_difference(
+    here: str, own: Mapping[str, Any], there: str, other: Mapping[str, Any]
+) -> str | None:
+    """Returns an error message on the values that two sites both have and that differ, or None."""
+    differences = [
+        f"{name} is {value!r} at {here} and {frames.printable(repr(other[name]), 200)} at {there}"
+        for name, value in own.items()
+        if other.get(name, value) != value
+    ]
+    if not differences:
+        return None
+    return (
+        f"The sites differ: {'; '.join(differences)}. Start all sites with the same settings, site "
+        "file and versions."
+    )
 
 
 def _known_signal(number: int) -> int:

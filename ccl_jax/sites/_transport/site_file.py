@@ -16,6 +16,7 @@ It contains no secrets, and all sites use the same copy:
 import collections
 import re
 import tomllib
+import unicodedata
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,8 +24,12 @@ from cryptography import x509
 
 from ccl_jax.sites._transport import identity
 
-# A certificate's common name has at most 64 bytes.
-_MAX_NAME_BYTES = 64
+# A name is also part of file names, which have at most 255 bytes.
+_MAX_NAME_BYTES = 200
+
+# Scripts such as Devanagari, Thai and Persian need combining marks and joiners within words.
+_MARK_CATEGORIES = ("Mn", "Mc")
+_JOINERS = "\u200c\u200d"
 
 
 class Entry(NamedTuple):
@@ -64,7 +69,12 @@ class SiteFile(NamedTuple):
 
 def check_name(name: str) -> None:
     """Raises ValueError unless `name` can be used in a certificate and as a file name."""
-    if not re.fullmatch(r"\w[\w. -]*", name) or len(name.encode()) > _MAX_NAME_BYTES:
+    letters = name[:1] + "".join(
+        letter
+        for letter in name[1:]
+        if unicodedata.category(letter) not in _MARK_CATEGORIES and letter not in _JOINERS
+    )
+    if not re.fullmatch(r"\w[\w. -]*", letters) or len(name.encode()) > _MAX_NAME_BYTES:
         raise ValueError(
             f"{name!r} is not a valid site name. Use only letters, digits, spaces, dots, hyphens and "
             f"underscores, at most {_MAX_NAME_BYTES} bytes in UTF-8, and start with a letter or digit."
@@ -93,8 +103,13 @@ def format_entry(entry: Entry) -> str:
 def read(path: Path) -> SiteFile:
     """Reads and validates a site file."""
     try:
-        content = tomllib.loads(_decode(path.read_bytes()))
-        return _parse(content)
+        text = _decode(path.read_bytes())
+        if "PRIVATE KEY" in text:
+            raise ValueError(
+                "The file contains a private key, which must never leave its site. Create a new key "
+                "at that site with experiments.site_key, and combine only the .toml files."
+            )
+        return _parse(tomllib.loads(_repair(text)))
     except OSError as error:
         raise ValueError(
             f"The site file {path} cannot be read ({error.strerror}). Check --sites."
@@ -114,13 +129,25 @@ def _decode(content: bytes) -> str:
     return content.decode("utf-16" if is_utf16 else "utf-8").replace("\ufeff", "")
 
 
+def _repair(text: str) -> str:
+    """Undoes the changes that e-mail programs, word processors and `cat` make to entries."""
+    text = re.sub("[\u00a0\u2007\u202f]", " ", text)
+    text = re.sub("[\u201c\u201d\u201e]", '"', text)
+    # A file without a final line break runs into the next one.
+    text = re.sub(r'(-----END CERTIFICATE-----\s*""")(?=[^\r\n])', "\\1\n", text)
+    return re.sub(r'(?m)^([^#\n]*["\]]) *(?=\[\[site\]\])', "\\1\n", text)
+
+
 def _parse(content: dict[str, Any]) -> SiteFile:
     tables = content.pop("site", [])
     if not isinstance(tables, list) or len(tables) < 2:
         raise ValueError("A site file needs at least two sites. Add a [[site]] table for each.")
     # TOML assigns a line at the end of the file to the last table.
     for table in filter(lambda table: isinstance(table, dict), tables):
-        content |= {key: table.pop(key) for key in ("topology", "edges") if key in table}
+        for key in table.keys() & {"topology", "edges"}:
+            if key in content:
+                raise ValueError(f"The file has more than one {key} line. Keep only one of them.")
+            content[key] = table.pop(key)
     if unknown := content.keys() - {"topology", "edges"}:
         raise ValueError(
             f"The key {min(unknown)!r} is unknown. Use only topology, edges and [[site]] tables, and "

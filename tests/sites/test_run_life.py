@@ -1,0 +1,253 @@
+"""Whole runs of real sites on 127.0.0.1: changed data, local checks, the end, and stored runs."""
+
+import datetime
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+
+import ccl_jax
+from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites import _site_runs
+from ccl_jax.sites._checkpoints import SiteCheckpoints
+from ccl_jax.sites._transport.node import Node
+from experiments import compare, export, predict, site
+from tests.support import digits_of_sites, real_sites
+from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
+from tests.support.real_sites import Processes, flags_of
+
+ROOT = Path(__file__).parents[2]
+SHORT = (*COMMON, "--epochs=2", "--batch_size=20", "--patience=0.2")
+CHAIN = 'edges = [["a", "b"], ["b", "c"]]'
+
+
+def summary_of(folder):
+    return RunDirectory(folder).summary()
+
+
+def correct_one_label(file):
+    """Changes none of the numbers that sites tell each other, so that only the digest can tell."""
+    arrays = dict(np.load(file))
+    arrays["train_labels"][0] = 1 if arrays["train_labels"][0] == 0 else 0
+    np.savez(file, **arrays)
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """A finished run on the chain a - b - c, in which c could not write its last checkpoint."""
+    folder = tmp_path_factory.mktemp("finished")
+    (folder / "data").mkdir()
+    digits_of_sites.write(folder / "data", "abc")
+    real_sites.write_site_file(folder, "abc", graph=CHAIN, days=1)
+    write_state = SiteCheckpoints._write_state
+
+    def fail_at_c(self, place, arrays):
+        if self.path.parent.name == "c" and arrays[".step"] == 10:
+            raise OSError(28, "No space left on device")
+        write_state(self, place, arrays)
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(OSError, match="No space left"):
+        patch.setattr(SiteCheckpoints, "_write_state", fail_at_c)
+        # A long patience, because a busy machine may connect slowly. The sites then leave at once.
+        patch.setattr("ccl_jax.sites._ending.Ending.stay.__defaults__", (True,))
+        patch.setattr("ccl_jax.sites._ending._FAREWELL_SECONDS", 0.2)
+        flags = [[*SHORT, "--patience=60", *flags_of(x, folder / "data", folder)] for x in "abc"]
+        real_sites.run_in_threads(flags)
+    return folder
+
+
+@pytest.fixture
+def folder(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "copy")
+
+
+def command(name, folder, *flags):
+    return [*SHORT, "--patience=60", *flags_of(name, folder / "data", folder), *flags]
+
+
+def test_a_site_that_missed_the_end_fetches_the_consensus_model(folder, capsys):
+    assert summary_of(folder / "b")["unconfirmed_neighbors"] == ["c"]
+    assert summary_of(folder / "a")["unconfirmed_neighbors"] == []
+    assert summary_of(folder / "c") is None
+    shutil.move(folder / "data/b.npz", folder / "gone.npz")  # Serving needs no images.
+    serve = [f"--workdir={folder / 'b'}", "--resume", "--serve"]
+    real_sites.run_in_threads([serve, command("c", folder)])
+    assert "missed the end" in capsys.readouterr().out
+
+    fetched, served = summary_of(folder / "c"), summary_of(folder / "b")
+    assert (fetched["result_from"], served["unconfirmed_neighbors"]) == ("b", [])
+    for key in ("run_id", "steps", "consensus_loss", "consensus_accuracy_site_2"):
+        assert fetched[key] == served[key]
+    assert "cross_entropy" not in fetched
+    here, there = ccl_jax.load_run(folder / "c"), ccl_jax.load_run(folder / "a")
+    jax.tree.map(np.testing.assert_array_equal, here.consensus, there.consensus)
+    jax.tree.map(np.testing.assert_array_equal, here.variables(0), there.consensus)
+    assert compare.main(["compare", str(folder / "c"), f"--output={folder / 'c.csv'}"]) == 0
+    assert (
+        predict.main(["predict", f"--run={folder / 'c'}", f"--data_dir={folder}/data/c.npz"]) == 0
+    )
+
+
+def test_exports_are_named_for_the_model_that_they_hold(folder):
+    def exported(name, stem, *flags):
+        assert export.main(["export", f"--run={folder / name}", "--format=npz", *flags]) == 0
+        about = json.loads((folder / name / f"export/{stem}.npz.json").read_text())
+        assert about["whose"] == stem
+        assert ("consensus_accuracy" in about["metrics"]) == (stem == "consensus")
+        return np.load(folder / name / f"export/{stem}.npz")["params/Dense_0/kernel"]
+
+    sites_file = f"--sites={folder / 'sites.toml'}"
+    assert (
+        simulate(folder / "data", folder / "all", "--epochs=2", "--batch_size=20", sites_file) == 0
+    )
+    kernels = Checkpoints(folder / "all/checkpoints").arrays(10)[".params['Dense_0']['kernel']"]
+    np.testing.assert_array_equal(exported("a", "consensus"), exported("b", "consensus"))
+    # The order of the sum differs.
+    np.testing.assert_allclose(exported("a", "consensus"), kernels.mean(axis=0), rtol=0, atol=1e-6)
+    np.testing.assert_array_equal(exported("b", "site-1", "--agent=0"), kernels[1])
+    assert not np.allclose(exported("c", "site-2"), kernels[2])  # Its last checkpoint is of step 5.
+
+
+def test_the_log_has_times_connections_and_fingerprints(original):
+    lines = (original / "b/site.log").read_text().splitlines()
+    times = [datetime.datetime.fromisoformat(line.split()[0]) for line in lines]
+    assert all(time.tzinfo for time in times)
+    fingerprint = RunDirectory(original / "a").read_json("site.json")["roster"][0]["certificate"]
+    assert [line for line in lines if "Connected to a" in line and fingerprint in line]
+    text = "\n".join(lines)
+    assert summary_of(original / "b")["run_id"] in text and "Disconnected from c" in text
+    assert "The certificate of a expires on" in text  # It is valid for one day.
+    assert "No space left" in (original / "c/site.log").read_text()
+
+
+@pytest.mark.parametrize("action", [[], ["--check"]], ids=["train", "check"])
+def test_a_site_with_changed_labels_cannot_join_the_old_run(action, folder):
+    correct_one_label(folder / "data/c.npz")
+    shutil.rmtree(folder / "c")
+    with real_sites.serving(folder / "b"), pytest.raises(ValueError, match="labels have changed"):
+        real_sites.run_in_threads([command("c", folder, *action)])
+    assert not (folder / "c/config.json").exists()
+
+
+def other_checkpoints(folder):
+    record = RunDirectory(folder / "c").read_json("site.json")
+    record["roster"][0]["salt"] = "of another run"
+    RunDirectory(folder / "c").write_json("site.json", record)
+
+
+LOCAL_PROBLEMS = {
+    "labels have changed": (lambda folder: correct_one_label(folder / "data/c.npz"), []),
+    "belongs to another run": (other_checkpoints, []),
+    "site.json is missing": (lambda folder: (folder / "c/site.json").unlink(), []),
+    "checkpoints but no config.json": (lambda folder: (folder / "c/config.json").unlink(), []),
+    "not a writable directory": (str, ["--workdir=sites.toml/c"]),
+    "exceeds the 20 training images": (str, ["--workdir=new", "--batch_size=21"]),
+    "cannot read images": (str, ["--workdir=new", "--model=vgg11"]),
+}
+
+
+@pytest.mark.parametrize("action", [[], ["--check"]], ids=["train", "check"])
+@pytest.mark.parametrize("message", LOCAL_PROBLEMS)
+def test_a_local_problem_is_found_before_connecting(message, action, folder, monkeypatch, capsys):
+    damage, flags = LOCAL_PROBLEMS[message]
+    damage(folder)
+    monkeypatch.chdir(folder)
+    monkeypatch.setattr(Node, "__enter__", lambda _: pytest.fail("The site has connected."))
+    assert site.main(["site", *command("c", folder, *flags, *action)]) == 2
+    assert message in capsys.readouterr().err
+    assert not (folder / "new").exists()
+
+
+def test_only_a_finished_run_is_served(folder, capsys):
+    assert site.main(["site", *command("c", folder, "--serve")]) == 2
+    assert "no finished run" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("mistake", ["spelling", "epochs"])
+def test_the_check_finds_what_only_the_start_would(mistake, digits, tmp_path):
+    data = digits("ab")
+    real_sites.write_site_file(tmp_path, "ab")
+    flags = {x: [*COMMON, "--check", *flags_of(x, data, tmp_path)] for x in "ab"}
+    if mistake == "spelling":
+        arrays = dict(np.load(data / "b.npz"))
+        np.savez(data / "b.npz", **arrays | {"class_names": np.char.upper(arrays["class_names"])})
+    else:
+        flags["b"].append("--epochs=3")
+    expected = "differ only in case" if mistake == "spelling" else r"epochs is \d+ at a and 3 at b"
+    with pytest.raises(ValueError, match=expected):
+        real_sites.run_in_threads(list(flags.values()))
+    assert not (tmp_path / "a").exists()
+
+
+def test_a_local_copy_of_the_default_backbone_gets_the_same_defaults(tmp_path):
+    small = {"model_type": "dinov2", "hidden_size": 384, "num_hidden_layers": 12, "patch_size": 14}
+    local = site.USUAL.replace(model=f"hub:{tmp_path}")
+    (tmp_path / "config.json").write_text(json.dumps(small))
+    default = _site_runs.with_defaults(site.USUAL, given=())
+    assert _site_runs.with_defaults(local, given=["model"]) == default.replace(model=local.model)
+    (tmp_path / "config.json").write_text(json.dumps(small | {"hidden_size": 768}))
+    assert _site_runs.with_defaults(local, given=["model"]).image_size is None
+
+
+@pytest.fixture
+def stored(tmp_path):
+    """Three sites that 49ae896d trained with CCL on a chain, until step 12 of 20.
+
+    Site c crashed and has only step 10, so it needs the log of b. The keys are not stored, and the
+    paths in site.json were made relative.
+    """
+    with tarfile.open(ROOT / "tests/released/49ae896d/sites.tar.xz") as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
+        tar.extractall(tmp_path)
+    folder = tmp_path / "sites"
+    (folder / "data").mkdir()
+    digits_of_sites.write(folder / "data", "abc")
+    real_sites.write_site_file(folder, "abc", graph=CHAIN)
+    return folder
+
+
+def resume(name, folder):
+    return [*flags_of(name, folder / "data", folder), f"--key={folder / name}.key", "--resume"]
+
+
+def test_a_run_that_49ae896d_stored_ends_as_it_did_there(stored):
+    run = ccl_jax.load_run(stored / "b")
+    assert (run.step, run.model_name()) == (12, "site 1")
+    real_sites.run_in_threads([resume(name, stored) for name in "abc"])
+    summaries = [summary_of(stored / name) for name in "abc"]
+    for summary in summaries:
+        assert summary["complete"] and summary["run_id"] == summaries[0]["run_id"]
+        # Processors round differently.
+        assert summary["consensus_loss"] == pytest.approx(0.8534194, abs=1e-4)
+        assert summary["local_loss_mean"] == pytest.approx(0.8534701, abs=1e-4)
+
+
+def test_a_run_that_49ae896d_stored_refuses_changed_labels(stored):
+    correct_one_label(stored / "data/a.npz")
+    with pytest.raises(ValueError, match="labels have changed"):
+        real_sites.run_in_threads([resume("a", stored)])
+
+
+@pytest.mark.slow
+def test_a_site_whose_last_checkpoint_fails_repeats_its_steps_exactly(digits, tmp_path):
+    data, settings = digits("abc"), ["--epochs=2", "--checkpoint_every=0"]
+    real_sites.write_site_file(tmp_path, "abc", graph=CHAIN)
+    flags = {x: [*COMMON, *settings, "--patience=inf", *flags_of(x, data, tmp_path)] for x in "abc"}
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c/checkpoints").write_text("A file in the place of the folder.")
+    with Processes(tmp_path) as sites:
+        for name in "abc":
+            sites.start(name, flags[name])
+        assert sites.running["c"].wait(200) == 1 and "could not be written" in sites.log("c")
+        assert sites.running["a"].wait(60) == 0 and sites.running["b"].poll() is None
+        (tmp_path / "c/checkpoints").unlink()
+        sites.start("c", flags["c"])
+        sites.wait()
+    assert simulate(data, tmp_path / "simulated", *settings, f"--sites={tmp_path}/sites.toml") == 0
+    assert_same_run(tmp_path / "simulated", tmp_path, "abc")
+    assert summary_of(tmp_path / "c")["result_from"] is None
