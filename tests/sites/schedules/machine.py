@@ -1,0 +1,258 @@
+"""Runs the command of real sites in threads, with a network and disks that can fail.
+
+All of experiments.site runs unchanged, except for three things. Frames cross between sessions in memory
+instead of over gRPC. Compiled programs are shared between restarts. Polls and timeouts are shorter.
+"""
+
+import contextlib
+import dataclasses
+import errno
+import functools
+import signal
+import threading
+from pathlib import Path
+
+import jax
+
+from ccl_jax import models, training
+from ccl_jax.devices import environment
+from ccl_jax.runs import _components, directory, provenance, signals, summary, trainer
+from ccl_jax.sites import _connection, _ending, _evaluation, _preflight, _start, _step
+from ccl_jax.sites._checkpoints import SiteCheckpoints
+from ccl_jax.sites._neighbors import Neighbors
+from ccl_jax.sites._transport import diagnosis, frames, link, node
+from ccl_jax.training import evaluation
+from tests.sites.schedules.plan import STEPS
+
+_FINAL_REPORT = frames.Label.of("final report", "").name
+
+# The schedule that is running, and the process that the calling thread belongs to.
+current = None
+local = threading.local()
+
+
+class Killed(BaseException):
+    """Unwinds a killed process, which meanwhile can neither send nor write."""
+
+
+@dataclasses.dataclass(eq=False)
+class Life:
+    """One process of a site."""
+
+    name: str
+    data_version: int
+    is_serving: bool = False
+    is_dead: bool = False
+    signal: int = 0
+    node: "MemoryNode | None" = None
+    thread: threading.Thread | None = None
+    error: BaseException | None = None
+
+    def check(self):
+        if self.is_dead:
+            raise Killed
+        return self.signal
+
+
+class MemoryNode(node.Node):
+    """A node whose connections are threads that hand frames from one session to the other."""
+
+    def _serve(self):
+        return None
+
+    def __enter__(self):
+        self.life, self.schedule = local.life, current
+        self.life.node = self
+        return super().__enter__()
+
+    def dial(self, entry, own_link, timeout_seconds=None):
+        other = self.schedule.lives.get(entry.name)
+        peer = other and other.node
+        if not peer or peer._is_closing.is_set() or not self._is_up(peer):
+            return
+        own = self._new_session(own_link, entry, "memory")
+        theirs = peer._new_session(peer.process.links[self.site], self.entries[self.site], "memory")
+        pumps = [
+            threading.Thread(target=sender._pump, args=arguments, daemon=True)
+            for sender, arguments in ((self, (own, theirs, peer)), (peer, (theirs, own, self)))
+        ]
+        for pump in pumps:
+            pump.start()
+        while self._is_up(peer) and not (own.closed.wait(0.02) and theirs.closed.wait(0.02)):
+            pass
+        for end, session in ((self, own), (peer, theirs)):
+            session.close()
+            end._sessions.discard(session)
+
+    def _is_up(self, peer):
+        is_cut = self.schedule.is_cut(self.life.name, peer.life.name)
+        return not (is_cut or self.life.is_dead or peer.life.is_dead)
+
+    def _pump(self, source, sink, peer):
+        try:
+            for frame in source.outgoing():
+                for event in _events(frames.decode(frame)):
+                    self.schedule.happen(self.life, event)
+                if not self._is_up(peer):
+                    break
+                sink.handle(frame)
+        except Exception as error:
+            self.schedule.crashes.append(error)
+        finally:
+            sink.close()
+
+
+def _events(frame):
+    if isinstance(frame, frames.Control):
+        return [frame.kind.name]
+    return [f"step {frame.key.step}", *["final report"] * (frame.label.name == _FINAL_REPORT)]
+
+
+def _write(path, event):
+    """Called before a site writes into its run directory."""
+    names = [part for part in Path(path).parts if part.startswith("run-")]
+    if not names:
+        return
+    life = current.lives[names[-1].removeprefix("run-")]
+    current.happen(life, event)
+    life.check()
+    if current.is_disk_full(life.name):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def install(patch):
+    """Applies all changes with a `pytest.MonkeyPatch`."""
+    patch.setattr(_connection, "Node", MemoryNode)
+    patch.setattr(diagnosis, "explain", lambda *_: "")
+    patch.setattr(node, "_REDIAL_SECONDS", 0.03)
+    patch.setattr(link, "_POLL_SECONDS", 0.03)
+    patch.setattr(_start, "_POLL_SECONDS", 0.02)
+    patch.setattr(_ending, "_FAREWELL_SECONDS", 0.5)
+    _install_signals(patch)
+    _install_disks(patch)
+    _install_observers(patch)
+    _install_caches(patch)
+
+
+def _before(patch, owner, name, hook):
+    original = getattr(owner, name)
+
+    def hooked(*arguments, **options):
+        hook(*arguments)
+        return original(*arguments, **options)
+
+    patch.setattr(owner, name, hooked)
+
+
+def _install_signals(patch):
+    def stop_signals():
+        life = getattr(local, "life", None)
+        return contextlib.nullcontext(life.check if life else lambda: 0)
+
+    def before_start(_):
+        if local.life.check():
+            raise KeyboardInterrupt
+
+    patch.setattr(signals, "stop_signals", stop_signals)
+    patch.setattr(trainer, "stop_signals", stop_signals)
+    _before(patch, Neighbors, "check_before_start", before_start)
+
+
+def _install_disks(patch):
+    def write_file(path, text):
+        _write(path, f"write {path.name.removeprefix('.').removesuffix('.partial')}")
+        path.write_text(text)
+
+    def write_checkpoint(saved, folder, arrays):
+        is_last = arrays[".step"] == STEPS
+        _write(folder, "write last checkpoint" if is_last else "write checkpoint")
+
+    patch.setattr(directory, "write_through", write_file)
+    patch.setattr(_preflight, "write_through", write_file)
+    patch.setattr("ccl_jax.runs.checkpoints._sync", lambda *_: None)
+    _before(patch, directory.RunDirectory, "log", lambda run, _: _write(run.path, "write metrics"))
+    _before(patch, SiteCheckpoints, "_write_state", write_checkpoint)
+    _before(patch, SiteCheckpoints, "save", lambda *_: current.back_up(local.life.name))
+
+
+def _install_observers(patch):
+    """Records what really happens, for comparison with the sites' reports."""
+    receive_all = Neighbors._receive_all
+
+    def observe_messages(self, key, name, incoming):
+        received = receive_all(self, key, name, incoming)
+        truth = current.truth_of(self._process.roster.run_id)
+        truth.data_versions[local.life.name].add(local.life.data_version)
+        truth.heard.update((*edge, key.step) for edge in received)
+        truth.has_gaps |= len(received) < len(incoming)
+        return received
+
+    def observe_skip(self, *_):
+        current.truth_of(self._process.roster.run_id).has_gaps = True
+
+    def observe_models(exchange, name, own):
+        if isinstance(exchange, Neighbors):
+            truth = current.truth_of(exchange._process.roster.run_id)
+            leaves = jax.tree.leaves(own[exchange.here[0]])
+            truth.final_models[local.life.name].append([x[0] for x in leaves])
+
+    patch.setattr(Neighbors, "_receive_all", observe_messages)
+    _before(patch, Neighbors, "skip_ahead", observe_skip)
+    _before(patch, link.Link, "rejoin", lambda *_: observe_rejoin())
+    _before(patch, _evaluation, "mean_model", observe_models)
+
+
+def observe_rejoin():
+    current.truth_of(local.life.node.process.roster.run_id).has_gaps = True
+
+
+_programs, _compiling = {}, threading.RLock()
+
+
+def _once(key, compute):
+    with _compiling:
+        if key not in _programs:
+            _programs[key] = compute()
+        return _programs[key]
+
+
+def _install_caches(patch):
+    compile_step, init_state, shapes = (
+        _step.SiteStep._compile,
+        training.step.init_state,
+        models.shapes,
+    )
+    made_with, forward_bytes = provenance.made_with(), models.forward_bytes
+
+    def kind_of_run():
+        return current.plan.method, current.plan.names, current.plan.topology
+
+    def cached_step(self, site, state):
+        sizes = tuple(x.shape for x in jax.tree.leaves(self._feed.constants))
+        program, self._copy_shapes = _once(
+            ("step", kind_of_run(), sizes),
+            lambda: (compile_step(self, site, state), self._copy_shapes),
+        )
+        return program
+
+    def cached_state(model, algorithm, network, objective, shape, key, *, params, **options):
+        def build(params):
+            return init_state(model, algorithm, network, objective, shape, key, params=params)
+
+        if params is None:
+            return _once(("state", kind_of_run()), lambda: build(None))
+        return _once(("state from a model", kind_of_run()), lambda: jax.jit(build))(params)
+
+    patch.setattr(_step.SiteStep, "_compile", cached_step)
+    patch.setattr(training.step, "_for_one_call", jax.jit)  # Its compiler options cannot be nested.
+    patch.setattr(training.step, "init_state", cached_state)
+    patch.setattr(models, "shapes", functools.cache(shapes))
+    patch.setattr(models, "forward_bytes", functools.cache(forward_bytes))
+    patch.setattr(_components, "make_models_of", lambda run: lambda x: (x.params, x.model_state))
+    patch.setattr(evaluation, "forget_own", lambda model: None)
+    patch.setattr(environment, "keep_programs", lambda folder: None)
+    patch.setattr(provenance, "made_with", lambda: made_with)
+    patch.setattr(summary, "made_with", lambda: made_with)
+
+
+INTERRUPT = int(signal.SIGTERM)
