@@ -22,8 +22,10 @@ import jax
 import numpy as np
 
 from ccl_jax.runs.checkpoints import CONSENSUS_FILE, Checkpoints
+from ccl_jax.sites._checkpoint_timer import MANY_BYTES
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Chunk, Key, Message
+from ccl_jax.sites._transport.link import REJOIN
 
 PyTree = Any
 Log = tuple[Key, list[Message]]
@@ -112,6 +114,19 @@ class SiteCheckpoints(Checkpoints):
             with (folder / f"log-{neighbor}.frames").open("wb") as file:
                 for frame in itertools.chain.from_iterable(map(frames.encode_message, messages)):
                     file.write(_LENGTH.pack(len(frame)) + frame)
+
+
+def shorten(log: Log, step: int) -> Log:
+    """Reduces a long log to its last exchange before `step`, for a method that can rejoin.
+
+    Writing every large message would take longer than training. The earlier ones are needed only if the
+    neighbour fails at the same time as this site, and it can then rejoin instead.
+    """
+    start, messages = log
+    if sum(len(message.payload) for message in messages) <= MANY_BYTES:
+        return log
+    last = max((x.key.step for x in messages if x.key.step < step), default=start.step)
+    return Key(last, REJOIN), [x for x in messages if x.key.step >= last]
 
 
 def _read_log(path: Path) -> list[Message]:

@@ -17,7 +17,7 @@ from ccl_jax.sites import _absences
 from ccl_jax.sites._checkpoints import SiteCheckpoints
 from ccl_jax.sites._neighbors import Neighbors, make_message
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites._transport.formats import Arrays, Json, Spec
+from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind
 from ccl_jax.sites._transport.link import RESULT, Link
 from ccl_jax.sites._transport.session import Process
@@ -58,7 +58,10 @@ def read_result(saved: SiteCheckpoints, step: int) -> Result | None:
 
 def fetch_result(neighbors: Neighbors, neighbor: int, like: Sequence[np.ndarray]) -> Result:
     """Receives the result from a neighbour that has finished; `like` has the model's shapes."""
-    formats = {_MODEL: Arrays(tuple(map(Spec.of, like))), _REPORT: Json(_is_valid_report)}
+    formats: dict[str, Format] = {
+        _MODEL: Arrays(tuple(map(Spec.of, like))),
+        _REPORT: Json(_is_valid_report),
+    }
     model, rest = neighbors.fetch(neighbor, formats)
     return Result(model, **rest)
 

@@ -19,16 +19,15 @@ from ccl_jax.algorithms import capabilities
 from ccl_jax.devices import hosts
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import Faults, Network
-from ccl_jax.runs import console, provenance
+from ccl_jax.runs import console
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
 from ccl_jax.runs.preparation import Run, precision
-from ccl_jax.sites import _absences, _ending, _evaluation
-from ccl_jax.sites._checkpoint_timer import MANY_BYTES, CheckpointTimer
-from ccl_jax.sites._checkpoints import LinkState, Log, Notes, SiteCheckpoints
+from ccl_jax.sites import _absences, _ending, _evaluation, _final_report
+from ccl_jax.sites._checkpoint_timer import CheckpointTimer
+from ccl_jax.sites._checkpoints import LinkState, Log, Notes, SiteCheckpoints, shorten
 from ccl_jax.sites._neighbors import START, Behind, MissedEnd, Neighbors, Rejoining
 from ccl_jax.sites._site_log import SiteLog
 from ccl_jax.sites._training import Training
-from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
 from ccl_jax.training import loop
@@ -135,7 +134,7 @@ class RealSite(Training):
         self._report, self._neighbors.stop = report, stop
         self._autosave = Autosave(saved, config.epochs, config.checkpoint_every, stop=stop)
         # A checkpoint has the state and, as a first estimate, logs of the same size.
-        size = 2 * sum(x.nbytes for x in jax.tree.leaves(state._replace(key=None)))
+        size = 2 * sum(x.nbytes for x in jax.tree.leaves((state.params, state.algorithm)))
         self._timer = CheckpointTimer(config.checkpoint_minutes, size)
         self._connect(progress.step, is_restored)
         self._latest = (state, progress, self.step.copies) if is_restored else None
@@ -179,10 +178,13 @@ class RealSite(Training):
             run_id=self.run_id,
         )
         logs = {
-            neighbor: self._shortened(link.logged(), step)
+            neighbor: link.logged()
             for neighbor, link in self._neighbors.links.items()
             if not link.is_dropped and step < self.run.steps
         }
+        is_leaving = self._is_leaving or self._neighbors.stop()
+        if self._may_rejoin and not is_leaving:
+            logs = {neighbor: shorten(log, step) for neighbor, log in logs.items()}
         copies = self._latest[2]
         consensus = self.evaluator.consensus if step == self.run.steps else None
         return LinkState(notes, copies and copies[self._site], logs, consensus)
@@ -208,20 +210,6 @@ class RealSite(Training):
                 state, progress = self._skip_to(behind, state, progress)
                 self._latest = (state, progress, self.step.copies)
 
-    def _shortened(self, log: Log, step: int) -> Log:
-        """Reduces a long log to its last exchange, if the method can do without the rest.
-
-        Writing every large message would take longer than training. The earlier ones are needed only if
-        the neighbour fails at the same time as this site, and it can then rejoin instead.
-        """
-        start, messages = log
-        is_leaving = self._is_leaving or self._neighbors.stop()
-        is_long = sum(len(message.payload) for message in messages) > MANY_BYTES
-        if not is_long or is_leaving or not self._may_continue or self._neighbors.stops_together:
-            return log
-        last = max((x.key.step for x in messages if x.key.step < step), default=start.step)
-        return Key(last, REJOIN), [x for x in messages if x.key.step >= last]
-
     def _connect(self, step: int, is_restored: bool) -> None:
         """Restores the links, and tells the neighbours that this site is ready."""
         neighbors = self._neighbors
@@ -244,8 +232,8 @@ class RealSite(Training):
                 "This site missed the end of the run and has only its consensus model, from which this "
                 "method cannot continue. Remove --epochs, or start a new run."
             )
-        may_rejoin = self._may_continue and not neighbors.stops_together
-        neighbors.start(self.shared, rejoining if may_rejoin else None)
+        self._may_rejoin = self._may_continue and not neighbors.stops_together
+        neighbors.start(self.shared, rejoining if self._may_rejoin else None)
         if is_restored:
             neighbors.announce_checkpoint(step)
 
@@ -289,7 +277,8 @@ class RealSite(Training):
         """Continues at a neighbour's step with its model, and a new state of the algorithm."""
         leaves, structure = self._first_model(state)
         step, leaves = self._neighbors.skip_ahead(behind.neighbor, leaves)
-        return self._continue_at(step, *jax.tree.unflatten(structure, leaves), state, progress)
+        params, model_state = jax.tree.unflatten(structure, leaves)
+        return self._continue_at(step, params, model_state, state, progress)
 
     def _adopt_result(
         self, neighbor: int, state: TrainState, progress: Progress
@@ -349,29 +338,11 @@ class RealSite(Training):
 
     def _exchange_reports(self, progress: Progress) -> Progress:
         """Learns who was absent, and adds the other sites' accuracies to the rows of metrics."""
-        consensus = provenance.digest(*jax.tree.leaves(self.evaluator.consensus))
-        own = {
-            "absences": dataclasses.asdict(self._neighbors.record),
-            "scores": self._notes.scores,
-            "consensus": consensus,
-        }
-        reports = self._neighbors.all_gather("final report", {self._site: own}, _is_valid_report)
-        records = {site: _absences.Record(**report["absences"]) for site, report in reports.items()}
-        records[self._site] = self._neighbors.record  # Includes failures during this exchange.
         names = [site.name for site in self.sites.all]
-        others = [site for site, report in reports.items() if report["consensus"] != consensus]
-        graph, steps = self._neighbors.graph, self.run.steps
-        self._notes.report = _absences.report(records, graph, names, steps, others)
+        self._notes.report, rows = _final_report.exchange(
+            self._neighbors, names, progress, self._notes.scores, self.evaluator.consensus
+        )
         self._notes.result_from = None
-
-        rows: tuple[Row, ...] = ()
-        for row in progress.rows:
-            step = str(row["step"])
-            scores = {k: x["scores"][step] for k, x in reports.items() if step in x["scores"]}
-            if self._site in scores:
-                row = row | _evaluation.evaluate_scores(scores).summary()
-            accuracy = row.get("local_accuracy_mean_before_merge", row.get("local_accuracy_mean"))
-            rows += (row | Progress(rows=rows).last_epochs({"local_accuracy_mean": accuracy}),)
         return self._with_rows(progress, rows)
 
     def _with_rows(self, progress: Progress, rows: tuple[Row, ...]) -> Progress:
@@ -419,11 +390,3 @@ class _AnnouncingCheckpoints(SiteCheckpoints):
         super().save(state, progress)
         if progress.step in self.steps():  # This waits for the disk. A diverged state is not saved.
             self.site.announce_checkpoint(progress.step, time.monotonic() - began)
-
-
-def _is_valid_report(value: Any) -> bool:
-    return (
-        frames.has_fields(value, {"absences": dict, "scores": dict, "consensus": str})
-        and _absences.is_valid_record(value["absences"])
-        and all(map(_evaluation.is_valid_scores, value["scores"].values()))
-    )

@@ -35,7 +35,7 @@ _FACTS = {
     "class_counts": "the number of images per class",
 }
 
-_ENTRY_TYPES = {
+_ENTRY_TYPES: dict[str, type] = {
     "facts": dict,
     "old_checkpoints": list,
     "salt": str,

@@ -5,7 +5,7 @@ import types
 import numpy as np
 import pytest
 
-from ccl_jax.sites import _checkpoint_timer
+from ccl_jax.sites import _checkpoint_timer, _checkpoints
 from ccl_jax.sites._transport import frames, outages
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.frames import Key, Label, Message, Refused
@@ -106,6 +106,14 @@ def test_checkpoints_of_a_large_model_take_at_most_a_tenth_of_the_time(step_seco
             timer.record(4, received)
         assert saving_seconds <= 0.1 * clock.now
     assert saving_seconds >= 4 * 6
+
+
+@pytest.mark.parametrize(("megabytes", "first_step"), [(1, 0), (88, 4)])
+def test_only_the_last_exchange_of_a_long_log_is_written(megabytes, first_step):
+    payload = bytes(megabytes << 20)
+    messages = [Message(Key(step, 0), Label(0, 0), payload) for step in (0, 2, 4)]
+    start, kept = _checkpoints.shorten((Key(0, -1), messages), step=6)
+    assert (start.step, kept[0].key.step, kept[-1].key.step) == (first_step, first_step, 4)
 
 
 def test_a_checkpoint_is_not_put_off_until_the_memory_is_full(clock):

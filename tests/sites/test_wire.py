@@ -11,7 +11,7 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.network import compression
-from ccl_jax.sites import _absences, _real_site, _run_identity
+from ccl_jax.sites import _absences, _final_report, _run_identity
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
@@ -217,7 +217,7 @@ def test_fuzzed_final_reports_are_refused_or_usable():
         "scores": {"10": [[0.5, 1.25, 0.5]]},
         "consensus": "digest",
     }
-    random, format, accepted = np.random.default_rng(3), Json(_real_site._is_valid_report), 0
+    random, format, accepted = np.random.default_rng(3), Json(_final_report.is_valid), 0
     for _ in range(1000):
         try:
             value = format.decode(format.encode(mutate_json(report, random)))

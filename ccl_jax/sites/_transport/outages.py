@@ -17,7 +17,7 @@ class Outages:
     def __init__(self) -> None:
         self.instance: str | None = None
         self._down_since: float | None = time.monotonic()
-        self._first_down_at = self._down_since
+        self._first_down_at: float | None = self._down_since
         self._earlier_seconds = 0.0
 
     def connect(self, instance: str) -> None:
