@@ -278,14 +278,14 @@ class Neighbors(Exchange):
         if self._rejoining is None or step >= self._rejoining.steps - 1:
             return
         # A neighbour that is in its last step readmits nobody, but it will soon have a result.
-        steps, links = self._rejoining.steps, self.links.values()
-        while all(link.is_dropped or link.first_step >= steps for link in links) and any(
-            link.connection is not None and not link.is_dropped for link in links
-        ):
-            self._raise_if_ended()
+        self.begin_waiting()
+        while True:
+            used = {site: link for site, link in self.links.items() if not link.is_dropped}
+            connected = [site for site, link in used.items() if link.connection is not None]
+            if not connected or min(x.first_step for x in used.values()) < self._rejoining.steps:
+                return
             self._raise_if_neighbor_finished()
-            for link in links:
-                self._readmit(link, step + 1)
+            self._wait_for(connected[0])
             time.sleep(0.05)
 
     def _wait_for(self, neighbor: int) -> None:

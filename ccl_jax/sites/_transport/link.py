@@ -90,6 +90,8 @@ class Link:
         self.has_sent_result = False
         self.bytes_sent = 0
         self.bytes_received = 0
+        # The neighbour's process that has asked to continue at `first_step`.
+        self._offered_by: str | None = None
         self._log: list[Message] = []
         self._log_start = Key(0, REJOIN)
         self._inbox: collections.deque[Chunk] = collections.deque()
@@ -204,7 +206,9 @@ class Link:
         """Uses the link again from the step of `message`, whose slot is `REJOIN`."""
         with self.changed:
             self.is_dropped = False
-            self.first_step = max(self.first_step, message.key.step)
+            # A restarted neighbour no longer knows that it has offered a later step.
+            offered = self.first_step if self._offered_by == self.outages.instance else 0
+            self.first_step = max(offered, message.key.step)
             self._log_start, self._log = message.key, [message]
             if self.next_to_send is not None:
                 self.next_to_send = max(self.next_to_send, message.key)
@@ -267,6 +271,7 @@ class Link:
         with self.changed:
             self.peer_last_key, self.has_peer_finished = Key(step, slot), True
             self.has_peer_heard = has_heard
+            self.outages.reset()
             self.changed.notify_all()
 
     def next_frame(self) -> bytes | None:
@@ -327,7 +332,7 @@ class Link:
                 if chunk.key > key and chunk.key.slot == REJOIN:
                     if chunk.key.step > self.last_rejoin_step:
                         raise Refused(f"an invalid request to skip to step {chunk.key.step + 1}")
-                    self.first_step = chunk.key.step
+                    self.first_step, self._offered_by = chunk.key.step, self.outages.instance
                     self._discard_before(chunk.key)
                     return None
                 self._inbox.popleft()

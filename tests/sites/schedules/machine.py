@@ -8,7 +8,6 @@ import contextlib
 import dataclasses
 import errno
 import functools
-import signal
 import threading
 from pathlib import Path
 
@@ -91,7 +90,7 @@ class MemoryNode(node.Node):
     def _pump(self, source, sink, peer):
         try:
             for frame in source.outgoing():
-                for event in _events(frames.decode(frame)):
+                for event in _events(frames.decode(frame), self.site):
                     self.schedule.happen(self.life, event)
                 if not self._is_up(peer):
                     break
@@ -102,9 +101,11 @@ class MemoryNode(node.Node):
             sink.close()
 
 
-def _events(frame):
+def _events(frame, site):
     if isinstance(frame, frames.Control):
-        return [frame.kind.name]
+        others = [x for key, x in frame.fields.get("statuses", {}).items() if key != str(site)]
+        is_ready = any(status["token"] for _, status in others)
+        return [frame.kind.name, *["another site is ready"] * is_ready]
     return [f"step {frame.key.step}", *["final report"] * (frame.label.name == _FINAL_REPORT)]
 
 
@@ -127,7 +128,8 @@ def install(patch):
     patch.setattr(node, "_REDIAL_SECONDS", 0.03)
     patch.setattr(link, "_POLL_SECONDS", 0.03)
     patch.setattr(_start, "_POLL_SECONDS", 0.02)
-    patch.setattr(_ending, "_FAREWELL_SECONDS", 0.5)
+    # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
+    patch.setattr(_ending, "_FAREWELL_SECONDS", 2.5)
     _install_signals(patch)
     _install_disks(patch)
     _install_observers(patch)
@@ -198,11 +200,11 @@ def _install_observers(patch):
 
     patch.setattr(Neighbors, "_receive_all", observe_messages)
     _before(patch, Neighbors, "skip_ahead", observe_skip)
-    _before(patch, link.Link, "rejoin", lambda *_: observe_rejoin())
+    _before(patch, link.Link, "rejoin", lambda *_: _observe_rejoin())
     _before(patch, _evaluation, "mean_model", observe_models)
 
 
-def observe_rejoin():
+def _observe_rejoin():
     current.truth_of(local.life.node.process.roster.run_id).has_gaps = True
 
 
@@ -253,6 +255,3 @@ def _install_caches(patch):
     patch.setattr(environment, "keep_programs", lambda folder: None)
     patch.setattr(provenance, "made_with", lambda: made_with)
     patch.setattr(summary, "made_with", lambda: made_with)
-
-
-INTERRUPT = int(signal.SIGTERM)

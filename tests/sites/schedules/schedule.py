@@ -7,6 +7,7 @@ no injected fault explains fails the schedule, and so does a site that hangs aft
 import collections
 import dataclasses
 import shutil
+import signal
 import threading
 import time
 from pathlib import Path
@@ -22,7 +23,7 @@ from tests.sites.schedules.plan import DAMAGES, EPOCHS, METHODS, Fault, Plan
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
 
 # Generous, because compiling on a busy machine counts too.
-_HANG_SECONDS = 25
+_HANG_SECONDS = 120
 
 # For a part of an error message, the faults that can cause it.
 _CAUSES = {
@@ -151,7 +152,7 @@ class Schedule:
             self._ends[fault.kind, life.name] = end
             life.is_dead = True
         elif fault.kind == "interrupt":
-            life.signal, self._pending[life.name] = machine.INTERRUPT, fault
+            life.signal, self._pending[life.name] = signal.SIGTERM, fault
         else:
             life.is_dead, self._pending[life.name] = True, fault
 

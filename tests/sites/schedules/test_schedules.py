@@ -8,11 +8,12 @@ import pytest
 
 from tests.sites.schedules import machine, plan, schedule, verdict
 
-BY_DEFAULT, TOTAL = 10, 500
+# These have every kind of fault, and most of them share their compiled steps.
+BY_DEFAULT = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
 
 SEEDS = [
-    seed if seed < BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
-    for seed in range(TOTAL)
+    seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
+    for seed in range(500)
 ]
 
 
@@ -35,3 +36,13 @@ def test_every_site_ends_with_the_right_model_and_an_accurate_report(seed, tmp_p
         print(drawn, f"injected: {running.injected}", *running.errors, sep="\n")
         for log in sorted(tmp_path.glob("run-*/site.log")):
             print(f"--- {log.parent.name}\n{log.read_text()}")
+
+
+def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_path):
+    fault = plan.Fault("changed data", "a", "another site is ready", 1, seconds=0, variant=1)
+    drawn = plan.Plan("ab", "chain", "waits", False, plan.PATIENCE_SECONDS, 0, [0, 0], [fault])
+    running = schedule.Schedule(drawn, tmp_path)
+    running.run()
+    verdict.check(running)
+    assert running.versions["a"] == 2 and not running.errors
+    assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
