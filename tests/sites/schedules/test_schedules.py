@@ -1,0 +1,48 @@
+"""Seeded schedules of faults over the whole life of a run.
+
+The seed fixes the faults and the events that trigger them, but not the timing of the threads.
+`pytest -m "" tests/sites/schedules` runs all 500.
+"""
+
+import pytest
+
+from tests.sites.schedules import machine, plan, schedule, verdict
+
+# These have every kind of fault, and most of them share their compiled steps.
+BY_DEFAULT = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
+
+SEEDS = [
+    seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
+    for seed in range(500)
+]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def faulty_machine():
+    with pytest.MonkeyPatch.context() as patch:
+        machine.install(patch)
+        yield
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_site_ends_with_the_right_model_and_an_accurate_report(seed, tmp_path):
+    drawn = plan.draw(seed)
+    other_run = schedule.other_run(drawn, tmp_path / "other")
+    running = schedule.Schedule(drawn, tmp_path, other_run)
+    try:
+        running.run()
+        verdict.check(running)
+    finally:
+        print(drawn, f"injected: {running.injected}", *running.errors, sep="\n")
+        for log in sorted(tmp_path.glob("run-*/site.log")):
+            print(f"--- {log.parent.name}\n{log.read_text()}")
+
+
+def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_path):
+    fault = plan.Fault("changed data", "a", "another site is ready", 1, seconds=0, variant=1)
+    drawn = plan.Plan("ab", "chain", "waits", False, plan.PATIENCE_SECONDS, 0, [0, 0], [fault])
+    running = schedule.Schedule(drawn, tmp_path)
+    running.run()
+    verdict.check(running)
+    assert running.versions["a"] == 2 and not running.errors
+    assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
