@@ -37,10 +37,11 @@ _PACKAGE = str(Path(__file__).parent)
 
 # A command line inside a message keeps its flags. A value does not include the sentence's punctuation.
 _COMMAND_OR_FLAG = re.compile(
-    r"(?P<command>\b(?:python3? -m|pip install|ccl_jax) [^`\n]*?(?=[.,;]\s|`|\n|$))"
+    r"(?P<command>\b(?:python3? -m|pip install|git|ccl_jax) [^`\n]*?(?=[.,;]\s|`|\n|$))"
     r"|(?<![^\s(`])--(?P<name>[a-z][a-z_0-9]*)(?:=(?P<value>[^\s`]*[^\s`.,;:)]))?"
 )
 _NEGATED = {"nodownload": "download", "nofigures": "figures", "noprogress": "progress"}
+_ONLY_IN_COMMANDS = ("help", "helpfull", "extension", "preset")
 _LISTS = ("hparam", "feature_loss", "feature_shift", "domain", "track")
 
 _in_command = False
@@ -87,6 +88,7 @@ def for_reader(text: str) -> str:
     spellings = _spellings.get()
     if _in_command or spellings is None:
         return text
+    text = text.replace("the flag.", "the argument.")
     return _COMMAND_OR_FLAG.sub(lambda match: match["command"] or _spell(match, spellings), text)
 
 
@@ -100,6 +102,8 @@ def warn(text: str) -> None:
 
 def _spell(flag: re.Match[str], spellings: Spellings) -> str:
     name, value = flag["name"], flag["value"]
+    if name in _ONLY_IN_COMMANDS:
+        return flag[0]
     if name in _NEGATED:
         return f"{_NEGATED[name]}=False"
     default = f"{name}=({{value}},)" if name in _LISTS else f"{name}={{value}}"

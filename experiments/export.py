@@ -38,7 +38,7 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.names import look_up
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.directory import plain
+from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun
 from experiments import _onnx_export, commands, extensions, trained
 
@@ -168,13 +168,41 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "dataset": info.name,
         "whose": whose,
         "format": form,
-        "run": str(run.directory.absolute()),
+        # A private export is meant to be shared, and a path can name people or patients.
+        "run": run.directory.name if run.config.dp_epsilon else str(run.directory.absolute()),
+        "privacy": _privacy(run),
         "step": run.step,
         "metrics": _metrics(run, whose),
         "label": run.config.label,
         "agents": run.config.agents,
         "ccl_jax": ccl_jax.__version__,
     }
+
+
+def _privacy(run: LoadedRun) -> dict[str, Any]:
+    """Returns the guarantee of the exported model, or the reason why it has none."""
+    config = run.config
+    if config.dp_epsilon is None:
+        return {
+            "private": False,
+            "statement": "The model was trained without differential privacy.",
+        }
+    has_record = (run.directory / "config.json").exists()
+    is_secret = config.dp_secret or (
+        has_record and "privacy" in RunDirectory(run.directory).made_with()
+    )
+    if not is_secret:
+        statement = (
+            "The model is not private, because its noise was derived from the seed. For a guarantee, "
+            "train with --dp_secret or at real sites."
+        )
+        return {"private": False, "statement": statement}
+    statement = (
+        f"The model is differentially private with epsilon {config.dp_epsilon:g} and delta "
+        f"{config.dp_delta:g} for each {config.dp_unit} in its training data."
+    )
+    guarantee = {"epsilon": config.dp_epsilon, "delta": config.dp_delta, "unit": config.dp_unit}
+    return {"private": True, **guarantee, "statement": statement}
 
 
 def _metrics(run: LoadedRun, whose: str) -> dict[str, Any] | None:
@@ -311,6 +339,8 @@ def main(argv: Sequence[str] | None = None) -> int:
                 "note: This checkpoint has no consensus model, so the site's own model is exported.",
                 file=sys.stderr,
             )
+        if run.config.dp_epsilon:
+            print(f"note: {_privacy(run)['statement']}", file=sys.stderr)
         print(f"written: {path}")
         print(f"described in: {path}.json")
         if form == "onnx":

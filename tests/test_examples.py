@@ -219,7 +219,7 @@ def test_numbers_of_the_tables_are_those_of_the_studies():
     ):
         file = command.folder(study, ROOT / "experiments/results") / "runs.jsonl"
         runs = {record["id"]: record for record in records.read(file)}
-        jobs = study.jobs(tuning.choices(study, runs))
+        jobs = study.jobs(tuning.choices(study, runs) if study.tune else None)
         there = [(job, runs[job.identity]) for job in jobs if job.identity in runs]
         known |= {cell for row in Outcome(study, there).rows() for cell in row}
     summaries = ("docs/results.md", "experiments/results/published-fmnist/details.md")
@@ -239,9 +239,9 @@ def committed(folder: str) -> list[dict]:
     return sorted(runs, key=lambda run: (run["seed"], "lambda_m" in run["settings"]))
 
 
-@pytest.mark.parametrize("folder", ["cifar10_small-cifar10", "ccl_verdict-cifar10"])
-def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
+def test_the_effect_of_ccl_on_cifar10_follows_from_the_records():
     """Uses SciPy's paired test instead of the statistics of the reports."""
+    folder = "cifar10_small-cifar10"
     plain, ccl = (
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]

@@ -2,9 +2,10 @@
 
 from typing import Protocol, Self, TypeVar
 
-from ccl_jax.data.partition import Partition
+import numpy as np
+
 from ccl_jax.privacy._mechanism import Mechanism, calibrate, epoch_length
-from ccl_jax.privacy._settings import RunSettings
+from ccl_jax.privacy._settings import PATIENT, RunSettings
 
 
 class _PreparedRun(Protocol):
@@ -14,17 +15,20 @@ class _PreparedRun(Protocol):
 Run = TypeVar("Run", bound=_PreparedRun)
 
 
-def for_run(config: RunSettings, partition: Partition, secret: bool = False) -> Mechanism | None:
-    """Calibrates the mechanism of a run; returns None for a run without a privacy budget."""
+def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mechanism | None:
+    """Calibrates the mechanism of a run; returns None for a run without a privacy budget.
+
+    `units` is `[agents]`, each agent's number of images, or of patients if these are protected.
+    """
     if config.dp_epsilon is None:
         return None
-    size, rate = int(partition.sizes.max()), _sampling_rate(config, partition)
+    size, rate = int(units.max()), _sampling_rate(config, units)
     if round(rate * size, 6) < 1:
         raise ValueError(
-            f"With --dp_sample_rate={rate:g}, a batch has less than one of an agent's {size:,} images "
-            "on average. Pass a higher rate, or remove the flag."
+            f"With --dp_sample_rate={rate:g}, a batch has less than one of an agent's {size:,} "
+            f"{config.dp_unit}s on average. Pass a higher rate, or remove the flag."
         )
-    steps = config.epochs * steps_per_epoch(config, partition)
+    steps = config.epochs * steps_per_epoch(config, units)
     if steps >= 2**31:
         raise ValueError(
             f"The run would have {steps:,} steps, but the limit is {2**31 - 1:,}. Lower --epochs or "
@@ -38,16 +42,17 @@ def for_run(config: RunSettings, partition: Partition, secret: bool = False) -> 
         clip=config.dp_clip,
         delta=config.dp_delta,
         secret=secret or config.dp_secret,
+        group_size=config.dp_group_size if config.dp_unit == PATIENT else None,
     )
 
 
-def steps_per_epoch(config: RunSettings, partition: Partition) -> int:
+def steps_per_epoch(config: RunSettings, units: np.ndarray) -> int:
     """Returns the length of a private run's epochs, without calibrating its noise."""
-    return epoch_length(_sampling_rate(config, partition))
+    return epoch_length(_sampling_rate(config, units))
 
 
-def _sampling_rate(config: RunSettings, partition: Partition) -> float:
-    return config.dp_sample_rate or min(1.0, config.batch_size / int(partition.sizes.max()))
+def _sampling_rate(config: RunSettings, units: np.ndarray) -> float:
+    return config.dp_sample_rate or min(1.0, config.batch_size / int(units.max()))
 
 
 def with_secret(run: Run) -> Run:
@@ -82,9 +87,10 @@ def notes(mechanism: Mechanism | None) -> list[str]:
         return []
     lines = [mechanism.describe()]
     if mechanism.delta * mechanism.dataset_size >= 1:
+        units = "images" if mechanism.group_size is None else "patients"
         lines.append(
             f"delta is {mechanism.delta:g}, which permits publishing some of an agent's "
-            f"{mechanism.dataset_size:,} images. Use a --dp_delta well below "
+            f"{mechanism.dataset_size:,} {units}. Use a --dp_delta well below "
             f"{1 / mechanism.dataset_size:.1g}."
         )
     return lines

@@ -69,12 +69,12 @@ class Sampler:
                 "To protect groups of examples, pass both `groups` to private_batches and `group_size` "
                 "to calibrate. To protect single examples, pass neither."
             )
-        if (largest := int(count_units(partition, groups).max())) > mechanism.dataset_size:
-            units = "examples" if groups is None else "groups"
-            raise ValueError(
-                f"An agent has {largest} {units}, but the mechanism is for at most "
-                f"{mechanism.dataset_size}. Calibrate it with dataset_size={largest}."
-            )
+        if groups is None:
+            _check_size(int(partition.sizes.max()), "examples", mechanism)
+        else:
+            # The examples of other real sites have positions beyond those that this process has read.
+            known = [shard for shard in partition.indices if shard.max() < len(groups)]
+            _check_size(max(len(np.unique(groups[shard])) for shard in known), "groups", mechanism)
         self._mechanism, self._partition, self._seed = mechanism, partition, seed
         self._groups = groups
         self.steps, self.batch_size = mechanism.steps_per_epoch, mechanism.padded_batch_size
@@ -124,11 +124,12 @@ class Sampler:
         return numbers[agents if isinstance(agents, slice) else list(agents)].tolist()
 
 
-def count_units(partition: Partition, groups: np.ndarray | None) -> np.ndarray:
-    """Returns `[agents]`, the number of groups of each agent; without groups, its number of examples."""
-    if groups is None:
-        return partition.sizes
-    return np.array([len(np.unique(groups[shard])) for shard in partition.indices])
+def _check_size(largest: int, units: str, mechanism: Mechanism) -> None:
+    if largest > mechanism.dataset_size:
+        raise ValueError(
+            f"An agent has {largest} {units}, but the mechanism is for at most "
+            f"{mechanism.dataset_size}. Calibrate it with dataset_size={largest}."
+        )
 
 
 def _uniform(size: int, random_bytes: RandomBytes) -> np.ndarray:

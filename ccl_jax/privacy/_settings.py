@@ -14,6 +14,8 @@ setting = in_group("Differential privacy")
 EPSILON = ranges.Range("0.01 to 100", lambda x: 0.01 <= x <= 100)
 DELTA = ranges.Range("at least 1e-12 and below 1", lambda x: 1e-12 <= x < 1)
 
+PATIENT = "patient"
+
 BATCH_NORM = (
     "Batch norm cannot be used with differential privacy, because its statistics combine the examples "
     "of a batch and are stored without noise. Use another normalisation, such as --norm=group."
@@ -30,7 +32,7 @@ class PrivacySettings:
     _: dataclasses.KW_ONLY
     dp_epsilon: float | None = setting(
         None,
-        "privacy budget epsilon of each training image for the whole run (pip install dp-accounting); "
+        "privacy budget epsilon of each image or patient for the whole run (pip install dp-accounting); "
         "default: no differential privacy",
         EPSILON,
     )
@@ -43,6 +45,15 @@ class PrivacySettings:
         "probability that an image is in a batch, in (0, 1]; 1 uses full batches; default: "
         "--batch_size / the largest agent's number of images",
         ranges.UP_TO_1,
+    )
+    dp_unit: str = setting(
+        "image",
+        "what the guarantee protects: image, or patient (all images of a group; see --group_column)",
+    )
+    dp_group_size: int = setting(
+        8,
+        "with --dp_unit=patient, the largest number of a patient's images in one step",
+        ranges.COUNT,
     )
     dp_secret: bool = setting(
         False,
@@ -60,6 +71,8 @@ class RunSettings(Protocol):
     dp_delta: float
     dp_clip: float
     dp_sample_rate: float | None
+    dp_unit: str
+    dp_group_size: int
     dp_secret: bool
     batch_size: int
     epochs: int
@@ -84,6 +97,13 @@ def check_settings(config: RunSettings) -> None:
                     "example --dp_epsilon=3."
                 )
         return
+    if config.dp_unit not in ("image", PATIENT):
+        raise ValueError(
+            f"--dp_unit={config.dp_unit} is unknown. Use image or patient. To protect other groups, "
+            "pass --dp_unit=patient and name their column with --group_column."
+        )
+    if config.dp_unit != PATIENT and config.dp_group_size != PrivacySettings.dp_group_size:
+        raise ValueError("--dp_group_size applies only to patients. Add --dp_unit=patient.")
     weights = {"data_variant": config.lambda_d, **dict(config.feature_losses())}
     names = [name for name, weight in weights.items() if weight]
     check_objective(names, config.sam_rho, config.measure_heterogeneity)

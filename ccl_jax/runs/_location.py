@@ -25,10 +25,13 @@ class DataLocation:
     Attributes:
       shares_models: Whether models may be sent beyond what the algorithm sends, for diagnostics.
       class_totals: `[classes]` training samples of all agents, if the local data do not show them.
+      patients: `[agents]` numbers of patients, if they are protected and the local data do not show
+        them.
     """
 
     shares_models: ClassVar[bool] = True
     class_totals: np.ndarray | None = None
+    patients: np.ndarray | None = None
 
     def fit_classifier(
         self, features: np.ndarray, labels: np.ndarray, num_classes: int

@@ -64,7 +64,7 @@ class Config(
       batch_size: The number of samples per agent and step.
       epochs: The number of epochs.
       seed: The seed of all random choices.
-      dp_epsilon: The privacy budget of each training image; None for no differential privacy.
+      dp_epsilon: The privacy budget of each training image or patient; None for no differential privacy.
       workdir: The run directory. The default is a new one under `runs/`.
       resume: Whether to continue the run in `workdir`.
 

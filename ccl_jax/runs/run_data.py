@@ -17,7 +17,8 @@ from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
-from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, for_run
+from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, _patients, _runs
+from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import formats
 from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs._location import DataLocation
@@ -49,6 +50,7 @@ class Data:
       batch_size: Samples per agent and step.
       sites: The sites, if each has its own images to train and test on.
       privacy: The mechanism that samples the batches of a private run; see `with_privacy`.
+      groups: `[n]` the patient of each training image; None if unknown.
     """
 
     dataset: AnyDataset
@@ -60,6 +62,13 @@ class Data:
     batch_size: int = _USUAL_BATCH
     sites: DataLocation | None = None
     privacy: Mechanism | None = None
+    groups: np.ndarray | None = None
+
+    @property
+    def privacy_notes(self) -> list[str]:
+        """The guarantee of a private run and any warnings about it, one line each."""
+        weaker = _patients.notes(self.privacy, self.partition, self.groups)
+        return [*_runs.notes(self.privacy), *weaker]
 
     @property
     def steps_per_epoch(self) -> int:
@@ -115,7 +124,9 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     report["domains"] = names
     for shift, degree in zip(shifts, degrees, strict=True):
         report[f"feature_shift {shift.kind}:{shift.strength:g}"] = degree
-    return Data(dataset, held, shifts, degrees, report, tuple(notes), batch_size)
+    return Data(
+        dataset, held, shifts, degrees, report, tuple(notes), batch_size, groups=groups_of(dataset)
+    )
 
 
 def with_privacy(config: Config, data: Data) -> Data:
@@ -124,8 +135,26 @@ def with_privacy(config: Config, data: Data) -> Data:
     return dataclasses.replace(
         data,
         dataset=_without_measured_constants(config, data.dataset),
-        privacy=for_run(config, data.partition, secret),
+        privacy=_runs.for_run(config, count_protected(config, data), secret),
     )
+
+
+def groups_of(dataset: AnyDataset) -> np.ndarray | None:
+    """Returns the patient, user or other group of each training image, if the dataset has them."""
+    origins = getattr(dataset, "train_origins", None)
+    if origins is not None and origins.groups is not None:
+        return origins.groups
+    return getattr(dataset, "users", None)
+
+
+def count_protected(config: Config, data: Data) -> np.ndarray:
+    """Returns `[agents]`, each agent's number of images, or of patients if these are protected."""
+    if config.dp_unit != PATIENT:
+        return data.partition.sizes
+    if data.location.patients is not None:
+        return data.location.patients
+    groups = _patients.require(data.groups, f"the dataset {data.dataset.name}")
+    return np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
 
 
 def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDataset:
@@ -376,7 +405,8 @@ def describe(
 def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> Feed:
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
-    sampler = Sampler(data.privacy, data.partition, config.seed) if data.privacy else None
+    groups = data.groups if config.dp_unit == PATIENT else None
+    sampler = Sampler(data.privacy, data.partition, config.seed, groups) if data.privacy else None
     feed: Feed
     if isinstance(dataset, StreamedDataset):
         feed = Streaming(

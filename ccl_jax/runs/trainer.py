@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import _messages, models, privacy, training
+from ccl_jax import _messages, models, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
@@ -325,7 +325,7 @@ def notes(run: Run) -> list[str]:
     model = run.model.model if isinstance(run.model, _arrays.VectorModel) else run.model
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config), *of_model]
-    return [*run.data.notes, *problems, *privacy.notes(run.privacy)]
+    return [*run.data.notes, *problems, *run.data.privacy_notes]
 
 
 def _fit(

@@ -26,6 +26,8 @@ from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
+from ccl_jax.privacy import _patients
+from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import provenance, run_data
 from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs.config import Config
@@ -67,6 +69,7 @@ class Sites(DataLocation):
       here: The numbers of those whose images this process has.
       class_totals: `[classes]` training images of all sites. None unless balanced class weights need
         them, because sites otherwise keep these numbers to themselves.
+      patients: `[sites]` numbers of patients in the training images. None unless they are protected.
       exchange: Moves messages between the sites while they train. Without it, sums and means are over
         the sites in this process.
     """
@@ -75,6 +78,7 @@ class Sites(DataLocation):
     here: tuple[int, ...]
     class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
     exchange: Exchange | None = dataclasses.field(default=None, compare=False)
+    patients: np.ndarray | None = dataclasses.field(default=None, compare=False)
 
     shares_models: ClassVar[bool] = False
 
@@ -174,20 +178,30 @@ def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites
 def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
     """Returns everything that a site tells all other sites about its images."""
     counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
-    return {
+    facts = {
         "classes": list(dataset.class_names),
         "images": len(dataset.train_labels),
         "tests": len(dataset.test_labels),
         "agents": config.agents,
         "class_counts": counts.tolist() if config.class_weights == BALANCED else [],
     }
+    if config.dp_unit == PATIENT:
+        if config.agents > 1:
+            raise ValueError(
+                "With --dp_unit=patient, a site must have one agent, so that each patient's images "
+                "stay together. Remove --agents."
+            )
+        groups = _patients.require(run_data.groups_of(dataset), "one of the sites")
+        facts["patients"] = len(np.unique(groups))
+    return facts
 
 
 def is_valid_facts(facts: Any) -> bool:
     """Whether a value from another site could be a result of `facts_of`."""
     types = {"classes": list, "images": int, "tests": int, "agents": int, "class_counts": list}
     return (
-        has_fields(facts, types)
+        (has_fields(facts, types) or has_fields(facts, types | {"patients": int}))
+        and 0 < facts.get("patients", 1) <= facts["images"]
         and all(type(name) is str for name in facts["classes"])
         and 0 < facts["agents"] <= facts["images"] <= _MAX_IMAGES
         and 0 <= facts["tests"] < 2**31
@@ -205,7 +219,9 @@ def from_facts(
         for name, own in zip(names, facts, strict=True)
     )
     _site_classes.check_spellings({site.name: site.classes for site in every})
-    known = Sites(every, tuple(here))
+    is_per_patient = config.dp_unit == PATIENT
+    patients = np.array([own.get("patients", 1) for own in facts]) if is_per_patient else None
+    known = Sites(every, tuple(here), patients=patients)
     if len(known.class_names) < 2:
         raise ValueError(
             f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
@@ -282,7 +298,10 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
         *_site_classes.notes({site.name: site.classes for site in sites.all}),
         *notes,
     ]
-    return run_data.Data(dataset, every, (), (), report, tuple(notes), batch_size, sites)
+    groups = run_data.groups_of(dataset)
+    return run_data.Data(
+        dataset, every, (), (), report, tuple(notes), batch_size, sites, None, groups
+    )
 
 
 def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndarray, ...]:

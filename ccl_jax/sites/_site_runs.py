@@ -60,7 +60,7 @@ _CHOSEN = (
     "epochs",
     "batch_size",
     "eval_every",
-    *("dp_epsilon", "dp_delta", "dp_clip", "dp_sample_rate"),
+    *vars(privacy.PrivacySettings()),
 )
 
 
@@ -136,7 +136,8 @@ def default_epochs(config: Config, data: run_data.Data) -> int:
     if config.dp_epsilon is None:
         steps = feeds.steps_per_epoch(data.partition, data.batch_size)
     else:
-        steps = privacy.steps_per_epoch(config.replace(batch_size=data.batch_size), data.partition)
+        units = run_data.count_protected(config, data)
+        steps = privacy.steps_per_epoch(config.replace(batch_size=data.batch_size), units)
     if _is_private_linear(config):
         return -(-_private_steps(config, data) // steps)
     return max(own_images.FEWEST_EPOCHS, -(-own_images.STEPS // steps))
@@ -150,7 +151,7 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
     """
     assert config.dp_epsilon is not None
     one_step = privacy.calibrate(config.dp_epsilon, steps=1, dataset_size=1, delta=config.dp_delta)
-    sizes = data.partition.sizes
+    sizes = run_data.count_protected(config, data)
     signal = int(sizes.max()) * math.sqrt(len(sizes)) / one_step.noise_multiplier
     steps = round(_PRIVATE_STEPS_PER_SIGNAL * signal)
     return min(max(steps, _FEWEST_PRIVATE_STEPS), own_images.STEPS)

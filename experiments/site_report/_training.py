@@ -165,8 +165,9 @@ class SubsetTrainer:
             partition=partition,
             report=report,
             batch_size=batch_size,
-            # The class weights are computed from these shards, not from all sites.
-            sites=dataclasses.replace(self._sites, class_totals=None),
+            groups=self._images.groups,
+            # Class weights and numbers of patients are computed from these shards, not from all sites.
+            sites=dataclasses.replace(self._sites, class_totals=None, patients=None),
         )
         if "epochs" not in self._given:
             config = config.replace(epochs=_site_runs.default_epochs(config, data))

@@ -55,7 +55,7 @@ SETTINGS = (
     *("algorithm", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
     *("lambda_m", "lambda_d", "distance", "feature_loss", "lambda_warmup_epochs"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
-    *("dp_epsilon", "dp_delta", "dp_clip", "dp_sample_rate"),
+    *vars(privacy.PrivacySettings()),
     *("lr", "schedule", "warmup_epochs", "batch_size", "epochs", "seed", "seeds"),
     *("workdir", "resume", "compile_cache", "progress", "quiet", "figures"),
 )
@@ -212,7 +212,7 @@ def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | Non
 def _tell_inputs(run: Run, images: Images, workdir: Path) -> None:
     """Prints what was read, so that a wrong folder is noticed before training."""
     for note in trainer.notes(run):
-        if note not in privacy.notes(run.privacy):  # The first model's run prints these.
+        if note not in run.data.privacy_notes:  # The first model's run prints these.
             hosts.note(f"note: {note}")
     if not run.config.quiet:
         hosts.note(f"{_text.inventory(images)}\nWriting the report to {workdir}")

@@ -34,6 +34,8 @@ REFUSED["average_from"] = {
     *("d2", "ed", "edm", "exact-diffusion", "extra", "nids", "simplegt", "led", "proxskip"),
     *("gut", "qg-gutm", "comp-ngc", "comp-cga", "all-reduce", "fedavg", "isolated", "relaysgd"),
 }
+for refused_methods in REFUSED.values():
+    refused_methods.add("tree-all-reduce")
 VALUES = {
     "average_from": 0,
     "message_noise": 0.1,
@@ -98,7 +100,7 @@ def test_nothing_is_refused_on_a_plain_network():
 
 
 def test_compression_needs_neighbours_that_stay():
-    with pytest.raises(ValueError, match=r"neighbours change. Remove --compression"):
+    with pytest.raises(ValueError, match=r"neighbours change. Remove `compression`"):
         Network(graphs.make("random-matching", 4), compressor=compression.make("int8"))
 
 

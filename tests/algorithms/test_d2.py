@@ -71,5 +71,5 @@ def test_steps_at_rate_zero_change_nothing(eps):
 def test_refuses():
     with pytest.raises(ValueError, match="form is 'newest'; it must be lr-safe or"):
         algorithms.make("d2", form="newest")
-    with pytest.raises(ValueError, match=r"no momentum. Use --hparam=form=correction"):
+    with pytest.raises(ValueError, match=r"no momentum.*form.*correction"):
         algorithms.make("d2", momentum=0.9)

@@ -18,7 +18,7 @@ def test_a_dataset_of_ones_own(registries, tmp_path):
     assert asked == [datasets.Request("mine", tmp_path, None, False)]
     with pytest.raises(
         ValueError,
-        match=r"--image_size .* mine, only to elpv, .*table, .*imagenette, .* Omit the flag",
+        match=r"`image_size` .* mine, only to elpv, .*table, .*imagenette, .* Omit the argument",
     ):
         datasets.load("mine", image_size=8)
     datasets.register("mine", sized=True)(load_mine)

@@ -6,6 +6,7 @@ import pytest
 
 from ccl_jax.runs import console, preparation
 from experiments import (
+    _tuned_presets,
     cifar10,
     cifar100,
     cli,
@@ -171,7 +172,8 @@ def test_a_main_without_presets_says_so(capsys):
 def test_the_main_lists_and_describes(capsys):
     assert presets.main(["presets"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines] == ["quick", *presets.PRESETS, *published.names()]
+    expected = ["quick", *_tuned_presets.names(), *presets.PRESETS, *published.names()]
+    assert [line.split()[0] for line in lines] == expected
     assert [line for line in lines if "fmnist-ring16-0.1/qg-dsgdm" in line] == [
         "dpa2026/fmnist-ring16-0.1/qg-dsgdm                     89.72 ± 0.23"
     ]

@@ -130,7 +130,7 @@ def test_forms_that_say_the_direction(tmp_path, write):
         (b"0,1\n,2\n", "line 2: ',2' is not a list of agents"),
         (b"0,1\n1,2\n#REF!,2\n", "line 3: '#REF!,2' is not a list of agents"),
         (b"graph [ node [ id 0 ]", "g is not a valid GML file: "),
-        (b">>graph6<<Cl\n", "has 4 agents, but the run has 3. Use --agents=4"),
+        (b">>graph6<<Cl\n", "has 4 agents, but the run has 3. Use agents=4"),
         (
             b"*Vertices 3\n1 Ann\n2 Bob\n3 Cy\n*Edges\n1 2\n2 3\n",
             "nodes named Ann, Bob, Cy. Number the nodes",

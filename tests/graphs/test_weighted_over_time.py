@@ -62,7 +62,7 @@ def test_epidemic_learning_averages_what_was_received():
         (
             "base-graph:1",
             {"weights": "metropolis"},
-            "has weights of its own, .* or use --weights=lazy",
+            "has weights of its own, .* or use weights=.lazy",
         ),
         ("alternating:ring+base-graph:1", {}, "cannot be combined with other graphs"),
         ("epidemic:6", {}, "needs 1 to 5"),

@@ -235,7 +235,7 @@ def test_bad_input():
         around = functools.wraps(models.MODELS["untyped"])(lambda **fields: OneLayer())
         patch.setitem(models.MODELS, "around", around)
         models.make("around", 2, norm="batch")
-        with pytest.raises(ValueError, match=r"model plain has no field norm\. Remove --norm"):
+        with pytest.raises(ValueError, match=r"model plain has no field norm\. Remove `norm`"):
             models.make("plain", 2, norm="batch")
         with pytest.raises(ValueError, match=r"untyped has no field dtype\. Add it to the module"):
             models.make("untyped", 2)

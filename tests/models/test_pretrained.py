@@ -264,7 +264,7 @@ def test_a_new_classifier_starts_at_zero(tmp_path):
             r"block0/fc1/bias is \(16,\) in the weights and \(9,\) in",
         ),
         ("vit", {"num_hidden_layers": 3}, {}, "block2/fc1/bias is missing in the weights"),
-        ("resnet", {}, {"lora": 2}, r"requires a vision transformer, .* Use --train=last:N"),
+        ("resnet", {}, {"lora": 2}, r"requires a vision transformer, .* Use train=.last:N"),
         ("vit", {"architecture": "vgg11"}, {}, "architecture is vgg11; the supported"),
     ],
 )

@@ -141,7 +141,7 @@ def test_the_network_composes_its_channel():
     [
         ("ring", Faults(drop=0.1), "dropped messages make the copies differ"),
         ("ring", Faults(offline=0.1), "dropped messages make the copies differ"),
-        ("ring", Faults(drop=0.1, straggle=0.1), "or --drop and --offline"),
+        ("ring", Faults(drop=0.1, straggle=0.1), "or `Faults.drop` and `Faults.offline`"),
         ("random-matching", None, "on random-matching.* neighbours change"),
         ("one-peer-exponential", Faults(straggle=0.1), "or use a static graph"),
     ],
@@ -149,7 +149,7 @@ def test_the_network_composes_its_channel():
 def test_compression_is_refused_where_receivers_know_different_things(graph, faults, why):
     with pytest.raises(ValueError, match=f"the same copy of a model.* {why}") as error:
         Network(graphs.make(graph, 8), compressor=SIGN, faults=faults)
-    assert "\n" not in str(error.value) and "Remove --compression" in str(error.value)
+    assert "\n" not in str(error.value) and "Remove `compression`" in str(error.value)
 
 
 def test_a_start_of_copies_is_one_of_two_and_needs_compression():

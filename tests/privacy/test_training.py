@@ -183,17 +183,17 @@ def test_batch_norm_in_a_model_of_the_user_is_refused():
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"lambda_d": 0.1}, "Pass --lambda_d=0"),
+        ({"lambda_d": 0.1}, "Pass lambda_d=0"),
         ({"feature_loss": ("prototype:1",)}, "sends class sums"),
         ({"norm": "batch"}, "Batch norm cannot"),
-        ({"sam_rho": 0.1}, "Remove --sam_rho"),
+        ({"sam_rho": 0.1}, "Remove `sam_rho`"),
         ({"algorithm": "cga"}, "cross-gradients"),
         ({"measure_heterogeneity": True}, "sends class sums"),
         ({"class_weights": "balanced"}, "images per class"),
         ({"on_divergence": "rollback"}, "repeated steps"),
-        ({"batch_devices": 2}, "Remove --batch_devices"),
+        ({"batch_devices": 2}, "Remove `batch_devices`"),
         ({"dp_sample_rate": 1e-9}, "less than one"),
-        ({"dp_epsilon": None, "dp_clip": 2}, "--dp_clip has no effect"),
+        ({"dp_epsilon": None, "dp_clip": 2}, "`dp_clip` has no effect"),
     ],
 )
 def test_the_trainer_refuses_what_is_not_covered(settings, reason):

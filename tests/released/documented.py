@@ -38,7 +38,9 @@ def taught_names(root):
     programs += map(code_of_notebook, root.glob("experiments/notebooks/*.ipynb"))
     names = {name for program in programs for name in names_in_program(program)}
     for text in texts:
-        for name in re.findall(r"`(?:with )?(?:ccl_jax\.)?(\w+(?:\.\w+)+)[(`]", text):
+        for name in re.findall(
+            r"`(?:with )?(?:ccl_jax\.)?([a-zA-Z]\w*(?:\.[a-zA-Z_]\w*)+)[(`]", text
+        ):
             names.add(f"ccl_jax.{name}")
     return sorted(set(filter(None, map(definition_in, names))))
 

@@ -128,7 +128,9 @@ def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16} | chosen)
     algorithm = algorithms.make(config.algorithm, **config.hyperparameters())
     notes = known_problems.of_graph(config, algorithm, make_topology(config))
-    assert len(notes) == said and all("Use --weights=lazy or another algorithm" in n for n in notes)
+    assert len(notes) == said and all("another algorithm" in note for note in notes)
+    # The weights of the one-peer graph are already lazy.
+    assert all(("--weights=lazy" in note) == ("one-peer" not in note) for note in notes)
 
 
 @pytest.mark.parametrize(

@@ -181,7 +181,7 @@ def test_a_prepared_run_names_only_the_dataset_that_it_was_given():
         ({}, {"data": (VECTORS, LABELS), "model": LinenNet(5)}, "returns 5 logits"),
         ({}, {"model": LinenNet}, "the class LinenNet"),
         ({}, {"optimizer": optax.adam}, "Pass an Optax optimizer"),
-        ({}, {"optimizer": optax.lbfgs()}, "needs more than gradients"),
+        ({}, {"optimizer": optax.lbfgs()}, "needs more than the gradient"),
         ({"lr": 0.3}, {"optimizer": optax.sgd(0.1)}, "lr=0.3 has no effect"),
         ({"algorithm": "dsgd"}, {"optimizer": optax.sgd(0.1)}, "its own update rule"),
         ({}, {"topology": nx.cycle_graph(5)}, "the graph has 5 nodes"),

@@ -60,7 +60,7 @@ def test_a_place_for_no_checkpoint_is_refused_before_training(tmp_path, monkeypa
     (latin := tmp_path / os.fsdecode(b"caf\xe9")).mkdir()
     monkeypatch.chdir(latin)
     config = tiny_main.DEFAULTS.replace(algorithm="dsgd", workdir="run")
-    with pytest.raises(ValueError, match=r"caf\\udce9/run' is not UTF-8.*--workdir whose absolute"):
+    with pytest.raises(ValueError, match=r"caf\\udce9/run' is not UTF-8.*`workdir` whose absolute"):
         trainer.train(config)
     assert not (latin / "run" / "checkpoints").exists()
     checkpoints.check_utf8(tmp_path / "caf\N{LATIN SMALL LETTER E WITH ACUTE}")

@@ -156,7 +156,7 @@ def test_a_table_of_means_and_standard_deviations():
     # The root of (0.1^2 + 0.1^2) / (2 - 1).
     (row,) = seeds_table([[summary(0.5), summary(0.7)]]).splitlines()[2:]
     assert row.split("  ")[:1] == ["ccl"]
-    assert row.count("60.00 ± 14.14%") == 4 and row.endswith(" 2.00") and " 2 " in row
+    assert row.count("60.00 ± 14.14%") == 4 and row.split()[-2] == "2.00" and " 2 " in row
     (row,) = seeds_table([[summary(0.5)]]).splitlines()[2:]
     assert row.count("50.00%") == 4 and "±" not in row
 

@@ -31,6 +31,7 @@ FAMILIES = {
     "qg-adam": "ring",
     "adam": "ring",
     "all-reduce": "ring",
+    "tree-all-reduce": "ring",
     "isolated": "ring",
     "fedavg": "star",
     "relaysgd": "chain",

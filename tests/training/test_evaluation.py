@@ -249,6 +249,8 @@ def test_each_of_eight_devices_does_an_eighth():
     agents, test, batch = 16, 240, 5
     params, _ = models.init(MODEL, jax.random.key(0), IMAGE)
     params, plan = trees.stack(params, agents), Plan(8)
+    # Identical models would be evaluated only once.
+    params = jax.tree.map(lambda x: x.at[0].add(1), params)
     Evaluator(Telling(), dataset(test=test), batch_size=batch, plan=plan)(plan.put(params), {})
     jax.effects_barrier()
     forward_passes = collections.Counter(map(int, SEEN))

@@ -244,7 +244,7 @@ def test_agents_train_from_one_model_afterwards():
 @pytest.mark.parametrize("settings", [{"compressor": SIGN}, {"faults": Faults(drop=0.1)}])
 def test_exact_averages_are_refused_with_what_is_not_exact(settings):
     with pytest.raises(
-        ValueError, match=r"merge_at computes exact averages.* Remove --merge_at, or"
+        ValueError, match=r"merge_at computes exact averages.* Remove `merge_at`, or"
     ):
         Network(RING, average_from=3, **settings)
 

@@ -97,7 +97,7 @@ def test_what_is_folded(found):
         in parts["Cost to reach the target accuracy"]
     )
     assert (
-        "| 80% | alpha 1 | far | 2 of 3 | 24 | 2.5 | 2.84 |"
+        "| 80% | alpha 1 | far | 2 of 3 | 24 | 24 | 2.5 | 2.84 |"
         in parts["Cost to reach the target accuracy"]
     )
     assert "| the loss is \\<b>no\\</b> longer finite |" in parts["Runs that diverged"]
