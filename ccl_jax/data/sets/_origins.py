@@ -60,6 +60,8 @@ def find(
         notes += _patients.class_level_notes(found)
     without_sites = reading.FOLDER_NAMES if sites else "none found"
     without_groups = NO_PATIENTS if group_column is None else "ignored (--group_column=none)"
+    if stock.legacy:
+        without_groups = "none, as when the stored run was started"
     sources = {
         "Sites": column.source if column else without_sites,
         "Patients": groups.source if groups else without_groups,

@@ -98,8 +98,8 @@ def class_level_notes(reading: Reading) -> tuple[str, ...]:
         return ()
     return (
         f"the classes are the outer folders ({_cells.examples(sorted(reading.classes))}). If these are "
-        f"sites, and the folders inside the patient folders ({_cells.examples(shared)}) are the classes, "
-        "pass --labels=site/part/class.",
+        f"sites, and the folders inside the patient folders ({_cells.examples(shared)}) are the "
+        "classes, pass --labels=site/part/class.",
     )
 
 
@@ -133,7 +133,8 @@ def _from_columns(tables: Sequence[Table], label_column: str) -> Iterator[Annota
     """The coarsest column of groups in each table. Tables may spell its name differently."""
     remaining = list(tables)
     for level, pattern in enumerate(_annotations.GROUP_NAMES):
-        names, cells = [], {}
+        names = []
+        cells: dict[File, str] = {}
         for table in tuple(remaining):
             if columns := _annotations.matching_columns(table, [pattern], label_column):
                 remaining.remove(table)
