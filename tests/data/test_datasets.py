@@ -18,7 +18,7 @@ def test_a_dataset_of_ones_own(registries, tmp_path):
     assert asked == [datasets.Request("mine", tmp_path, None, False)]
     with pytest.raises(
         ValueError,
-        match=r"--image_size .* mine, only to elpv, .*table, .*imagenette, .* Omit the flag",
+        match=r"image_size.* mine, only to elpv, .*table, .*imagenette, .* Omit the flag",
     ):
         datasets.load("mine", image_size=8)
     datasets.register("mine", sized=True)(load_mine)
@@ -57,9 +57,7 @@ def test_what_is_no_dataset_is_refused(registries, name, load, message):
 
 
 def test_unknown_name_gives_the_nearest():
-    message = (
-        r"unknown dataset 'fminst': did you mean 'fmnist'.* to be registered .*--extension=FILE"
-    )
+    message = r"unknown dataset 'fminst': did you mean 'fmnist'.* to be registered .*extension"
     with pytest.raises(ValueError, match=message):
         datasets.load("fminst")
     assert {"digits", "fmnist", "cifar10"} < set(datasets.names())

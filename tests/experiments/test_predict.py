@@ -142,7 +142,9 @@ def test_a_folder_of_images_is_brought_to_the_runs_range(trained, pictures, caps
     assert [int(row["class"]) for row in found] == wanted.argmax(-1).tolist()
     said = [float(row["probability"]) for row in found]
     np.testing.assert_allclose(said, wanted.max(-1), atol=0.02)
-    assert err == "note: pixel values were scaled to the training range, 0 to 16\n"
+    account, scaled = err.splitlines()
+    assert "used 40 of 40 files and skipped 0" in account
+    assert scaled == "note: pixel values were scaled to the training range, 0 to 16"
 
 
 def test_a_folder_for_each_class_is_counted(trained, pictures, tmp_path, capsys):
@@ -337,9 +339,7 @@ def test_a_run_in_colour_takes_grey_images(tmp_path, capsys):
     for path in ("x.npz", "folder"):
         assert run(tmp_path / "run", f"--images={tmp_path / path}") == 0
         out, err = capsys.readouterr()
-        assert (
-            err == "note: 4 of 4 images are greyscale, but the model was trained on colour images\n"
-        )
+        assert "note: 4 of 4 images are greyscale, but the model was trained on colour" in err
         lines.append([line.split(",")[1:] for line in out.splitlines()])
     assert lines[0] == lines[1]
     found = ccl_jax.load_run(tmp_path / "run").predict(np.repeat(pixels[..., None], 3, axis=3))

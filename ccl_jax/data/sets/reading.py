@@ -17,7 +17,6 @@ from ccl_jax.data.sets.stock import (
     NO_DICOM_IMAGE,
     PARTS,
     SPREADSHEET,
-    UNSUPPORTED,
     File,
     Stock,
     composed,
@@ -420,7 +419,7 @@ def describe_lack_of_images(stock: Stock, remedy: str) -> str:
     for reason in (NEEDS_PYDICOM, NEEDS_PILLOW_HEIF, NO_DICOM_IMAGE):
         if files := stock.skipped.get(reason):
             return f"{problem} It has {len(files):,} {reason}, for example {files[0]}."
-    packed, others = (".zip", ".tar", ".gz", ".tgz"), stock.skipped.get(UNSUPPORTED, ())
+    packed, others = (".zip", ".tar", ".gz", ".tgz"), stock.others
     if archive := next((file for file in others if file.name.lower().endswith(packed)), None):
         remedy = f"It contains the archive {archive}: unpack it first."
     return f"{problem} {remedy}"

@@ -68,7 +68,9 @@ class Stock(NamedTuple):
       root: The folder.
       images: The image files that can be read.
       tables: Files that can list images and labels.
-      skipped: All other files, by the reason for skipping them.
+      others: Files in an unsupported format.
+      dead: Broken symbolic links.
+      set_aside: All remaining files, by the reason for skipping them.
       dicom: The images that are DICOM files.
       legacy: Whether the folder is read as for a stored run of format 1 or 2, which must keep its
         split: without DICOM and HEIC files, and with labels, sites and groups taken literally.
@@ -77,9 +79,16 @@ class Stock(NamedTuple):
     root: pathlib.Path
     images: tuple[File, ...]
     tables: tuple[File, ...]
-    skipped: Mapping[str, tuple[File, ...]]
-    dicom: tuple[File, ...]
-    legacy: bool
+    others: tuple[File, ...]
+    dead: tuple[File, ...]
+    set_aside: Mapping[str, tuple[File, ...]] = {}
+    dicom: tuple[File, ...] = ()
+    legacy: bool = False
+
+    @property
+    def skipped(self) -> dict[str, tuple[File, ...]]:
+        """All files that are neither images nor tables, by the reason for skipping them."""
+        return {_BROKEN_LINK: self.dead, UNSUPPORTED: self.others, **self.set_aside}
 
 
 def take_stock(root: pathlib.Path, legacy: bool = False) -> Stock:
@@ -112,10 +121,12 @@ def take_stock(root: pathlib.Path, legacy: bool = False) -> Stock:
     # In the alphabetical order of their names, which is the same on all systems.
     for file in sorted(kinds, key=lambda file: (composed(file.name), file.folder, file.name)):
         by_kind[_IMAGE if kinds[file] in (_DICOM, _HEIC) else kinds[file]].append(file)
-    images, tables = tuple(by_kind.pop(_IMAGE, ())), tuple(by_kind.pop(_TABLE, ()))
-    skipped = {reason: tuple(by_kind[reason]) for reason in sorted(by_kind)}
+    images, tables, others, dead = (
+        tuple(by_kind.pop(kind, ())) for kind in (_IMAGE, _TABLE, UNSUPPORTED, _BROKEN_LINK)
+    )
+    set_aside = {reason: tuple(by_kind[reason]) for reason in sorted(by_kind)}
     dicom = tuple(image for image in images if kinds[image] == _DICOM)
-    return Stock(root, images, tables, skipped, dicom, legacy)
+    return Stock(root, images, tables, others, dead, set_aside, dicom, legacy)
 
 
 def _kind(entry: os.DirEntry[str], legacy: bool) -> str:
