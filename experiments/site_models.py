@@ -1,5 +1,6 @@
 """Selects a model by site name, from a site report or a run of sites, for `predict` and `export`."""
 
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -83,5 +84,7 @@ def _agents_by_site(run: LoadedRun) -> dict[str, list[int]]:
     partition = directory.read_json("partition.json")
     agents: dict[str, list[int]] = {}
     for agent, site in enumerate(partition["domain_by_agent"]):
-        agents.setdefault(partition["domains"][site], []).append(agent)
+        # A simulation stores the folder north as "site 0 (north)".
+        name = re.sub(rf"^site {site} \((.*)\)$", r"\1", partition["domains"][site])
+        agents.setdefault(name, []).append(agent)
     return agents

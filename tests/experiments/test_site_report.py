@@ -140,6 +140,7 @@ def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
 def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys):
     flags = [f"--simulate={root / 'data'}", f"--workdir={tmp_path}", "--nofigures"]
     assert site.main(["site", *flags, *common(root)]) == 0
+    assert select(tmp_path, "north").agent == 1
     output = capsys.readouterr()
     assert "site 2 (west)   green\n" in output.err and "no class in common" in output.err
     stored = np.load(root / "report/models/seed-0/together-fold-0.npz")["params/head/kernel"]

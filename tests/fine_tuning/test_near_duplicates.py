@@ -3,8 +3,9 @@
 import numpy as np
 from PIL import Image
 
-import ccl_jax
 from ccl_jax.fine_tuning import _near_duplicates
+from ccl_jax.runs import preparation
+from ccl_jax.runs.config import Config
 from experiments.site_report import _leakage
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import Repetition
@@ -47,7 +48,7 @@ def test_a_run_warns_of_an_edited_copy_of_a_training_image(tmp_path, capsys):
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(image).save(path)
     digits_of_sites.save_network(tmp_path / "network", seed=1)
-    config = ccl_jax.Config(
+    config = Config(
         dataset="folder",
         data_dir=str(tmp_path / "data"),
         model=f"hub:{tmp_path / 'network'}",
@@ -57,6 +58,6 @@ def test_a_run_warns_of_an_edited_copy_of_a_training_image(tmp_path, capsys):
         batch_size=4,
         compile_cache="none",
     )
-    assert len(ccl_jax.prepare(config).seen.dataset.test_labels) == 1
+    assert len(preparation.build(config).seen.dataset.test_labels) == 1
     warning = capsys.readouterr().err
     assert "near-duplicate" in warning and "20.png resembles" in warning and "0/6.png" in warning

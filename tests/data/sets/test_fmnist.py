@@ -106,7 +106,7 @@ def test_fmnist_from_the_system(monkeypatch, small_fmnist, tmp_path_factory):
     place = tmp_path_factory.mktemp("datasets")
     monkeypatch.setattr(datasets, "SYSTEM_DIR", place)
     with pytest.raises(
-        ValueError, match=r"^Fashion-MNIST requires train-im.* --data_dir is not set"
+        ValueError, match=r"^Fashion-MNIST requires train-im.* .*data_dir.? is not set"
     ):
         datasets.load("fmnist")
     small_fmnist[0].rename(place / "fashion-mnist")
@@ -166,9 +166,9 @@ def test_sets_with_the_file_names_of_fmnist_are_told_from_it(
         assert datasets.load("fmnist", raw).class_names[0] == "T-shirt/top"
         return
     reads = (
-        "Pass --dataset=mnist"
+        "Pass .*dataset=.?mnist"
         if found == "MNIST"
-        else "Save it as an .npz file and pass --dataset=npz"
+        else "Save it as an .npz file and pass .*dataset=.?npz"
     )
     for data_dir in (raw, raw.parent):
         with pytest.raises(ValueError, match=rf"{data_dir} contains {found}, .*[.] {reads}"):

@@ -453,7 +453,7 @@ def test_an_incomplete_download_is_refused_offline_and_completed_online(
         shutil.rmtree(tmp_path / "datasets--my--set/trees")
         # huggingface_hub also keeps the list in memory, by the path of the cache.
         tmp_path = shutil.copytree(tmp_path, tmp_path / "copy", symlinks=True)
-    with pytest.raises(ValueError, match=r"download is incomplete: .* without --nodownload"):
+    with pytest.raises(ValueError, match=r"download is incomplete: .* without .*download"):
         load(tmp_path, download=False)
     assert files_of(load(tmp_path)) == expected
 
