@@ -247,7 +247,10 @@ NOT_THE_FILE = bytes(100)
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        (status(404), "the server returned 404 Not Found. Select another server with --mirror=URL"),
+        (
+            status(404),
+            "the server returned 404 Not Found. Select another server with .*mirror=.?URL",
+        ),
         (status(403), "the server returned 403 Forbidden. Select another"),
         (status(503), "the server returned 503 Service Unavailable. Run the same command again"),
         (
@@ -363,7 +366,7 @@ def test_into_data_dir(server, cifar10, tmp_path):
         datasets.load("cifar100", tmp_path / "new", progress=False)
     (tmp_path / "new/own.arrow").touch()
     (tmp_path / "new/cifar10").rename(tmp_path / "moved")
-    with pytest.raises(ValueError, match=r"own\.arrow, .* or omit --data_dir to download them"):
+    with pytest.raises(ValueError, match=r"own\.arrow, .* or omit .*data_dir.? to download them"):
         datasets.load("cifar100", tmp_path / "new")
     assert len(server.asked) == 3
 
@@ -428,7 +431,7 @@ def test_mnist_and_fashion_mnist_are_told_apart(server, publish, tmp_path, monke
     found = datasets.load("mnist", tmp_path / "data", progress=False)
     np.testing.assert_array_equal(found.train_images, digits.train_images)
     np.testing.assert_array_equal(found.test_labels, digits.test_labels)
-    with pytest.raises(ValueError, match=r"data/mnist contains MNIST, .*Pass --dataset=mnist"):
+    with pytest.raises(ValueError, match=r"data/mnist contains MNIST, .*Pass .*dataset=.?mnist"):
         datasets.load("fmnist", tmp_path / "data/mnist")
 
     bright = gzip.compress(idx_bytes(255 - digits.train_images.squeeze()))
@@ -487,12 +490,12 @@ def test_many_at_the_same_time_download_once(server, cifar10, tmp_path):
 
 
 def test_switched_off(server, cifar10, monkeypatch, tmp_path):
-    with pytest.raises(ValueError, match="--data_dir is not set"):
+    with pytest.raises(ValueError, match=r"data_dir.? is not set"):
         datasets.load("cifar10", download=False)
     with pytest.raises(ValueError, match=r"path .*new does not exist"):
         datasets.load("cifar10", tmp_path / "new", download=False)
     monkeypatch.setenv("CCL_DOWNLOAD", "0")
-    with pytest.raises(ValueError, match="--data_dir is not set"):
+    with pytest.raises(ValueError, match=r"data_dir.? is not set"):
         datasets.load("cifar10")
     # It may not be downloaded by anybody.
     monkeypatch.setenv("CCL_DOWNLOAD", "1")

@@ -91,7 +91,7 @@ def test_cifar100_takes_the_fine_label(tmp_path, write_tar):
     path.rename(tmp_path / "cifar-10-binary.tar.gz")
     with pytest.raises(
         ValueError,
-        match=r"cifar-100-binary contains neither. It contains CIFAR-100, .* --dataset=cifar100",
+        match=r"cifar-100-binary contains neither. It contains CIFAR-100, .*dataset=.?cifar100",
     ):
         datasets.load("cifar10", tmp_path)
     write_tar(path, members | {"cifar-100-binary/train.bin": b"\x14" + train[1:]})
@@ -138,7 +138,7 @@ def test_damaged_archives(tmp_path, write_tar, cifar10):
 
 
 def test_missing_files(tmp_path):
-    with pytest.raises(ValueError, match="--data_dir is not set"):
+    with pytest.raises(ValueError, match=r"data_dir.? is not set"):
         datasets.load("cifar10")
     with pytest.raises(ValueError, match=r"path .*nowhere does not exist"):
         datasets.load("cifar10", tmp_path / "nowhere")
@@ -151,15 +151,15 @@ def test_missing_files(tmp_path):
 @pytest.mark.parametrize(
     ("there", "message"),
     [
-        ("cifar-100-python.tar.gz", "It contains CIFAR-100, .* --dataset=cifar100"),
-        ("b/cifar-100-python.tar", "It contains CIFAR-100, .* --dataset=cifar100"),
+        ("cifar-100-python.tar.gz", "It contains CIFAR-100, .*dataset=.?cifar100"),
+        ("b/cifar-100-python.tar", "It contains CIFAR-100, .*dataset=.?cifar100"),
         (
             "plain_text/train-0.arrow",
             r"It contains plain_text/train-0\.arrow, whose format is not supported",
         ),
         ("archive.zip", r"If the archive /\S+/archive\.zip contains CIFAR-10, pass its path"),
         ("CIFAR.TGZ", r"If the archive /\S+/CIFAR\.TGZ contains CIFAR-10, pass its path"),
-        ("train/cat/1.png", "It has a train folder; .* pass --dataset=folder"),
+        ("train/cat/1.png", "It has a train folder; .* pass .*dataset=.?folder"),
     ],
 )
 def test_what_is_there_instead_is_named(tmp_path, there, message):
@@ -386,7 +386,7 @@ def test_checksums(tmp_path, write_tar, cifar10):
     write_folder(tmp_path, files)
     with pytest.raises(ValueError, match=r"is unpacked, corrupt or another version. Download"):
         small.load(checked)
-    with pytest.raises(ValueError, match=r"verify_checksums .* only to cifar10, cifar100, fmnist"):
+    with pytest.raises(ValueError, match=r"verify_checksums.* only to cifar10, cifar100, fmnist"):
         datasets.load("digits", verify_checksums=True)
 
 
