@@ -81,7 +81,9 @@ def main(data_dir: str) -> None:
     originals = rng.choice(size, _COPIES, replace=False)
     ordered = features[np.r_[originals, rng.permutation(np.setdiff1d(range(size), originals))]]
     subsets = [features[rng.choice(size, _SUBSET, replace=False)] for _ in range(_SUBSETS)]
-    rates = {"unedited images flagged": (_flagged(features), np.mean(list(map(_flagged, subsets))))}
+    rates = {
+        "unedited images flagged": (_flagged(features), sum(map(_flagged, subsets)) / _SUBSETS)
+    }
     for name in _EDITS:
         copies = _edited_features(run, images.files[originals], name)
         rates[f"found: {name}"] = (_detected(ordered, copies), _detected(ordered[:_SUBSET], copies))

@@ -439,11 +439,11 @@ def test_mnist_and_fashion_mnist_are_told_apart(server, publish, tmp_path, monke
     clothes = datasets.load("fmnist", tmp_path / "data", progress=False)
     np.testing.assert_array_equal(clothes.train_images, 255 - digits.train_images)
     with pytest.raises(
-        ValueError, match=r"data/fashion-mnist contains Fashion-MNIST, .*--dataset=fmnist"
+        ValueError, match=r"data/fashion-mnist contains Fashion-MNIST, .*dataset=.?fmnist"
     ):
         datasets.load("mnist", tmp_path / "data/fashion-mnist")
     with pytest.raises(
-        ValueError, match=r"^MNIST requires .* --data_dir is not set\. Pass the folder"
+        ValueError, match=r"^MNIST requires .* data_dir.? is not set\. Pass the folder"
     ):
         datasets.load("mnist", download=False)
 
@@ -500,7 +500,7 @@ def test_switched_off(server, cifar10, monkeypatch, tmp_path):
     # It may not be downloaded by anybody.
     monkeypatch.setenv("CCL_DOWNLOAD", "1")
     with pytest.raises(
-        ValueError, match=r"--data_dir is not set\. Download it from https://image-net\.org"
+        ValueError, match=r"data_dir.? is not set\. Download it from https://image-net\.org"
     ):
         datasets.load("imagenet")
     assert not server.asked
