@@ -40,7 +40,7 @@ from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun
-from experiments import _onnx_export, commands, extensions, trained
+from experiments import _onnx_export, commands, extensions, site_models, trained
 
 Arrays = dict[str, np.ndarray]
 
@@ -319,7 +319,9 @@ def how_to_predict(run: LoadedRun) -> str:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Writes what the command line asks for; returns the exit code."""
-    values = trained.define(f"{trained.CONSENSUS}, a number, or {trained.ALL} (stacked)")
+    values = trained.define(
+        f"{trained.CONSENSUS}, a number, {trained.ALL} (stacked), {site_models.HELP}"
+    )
     names = ", ".join(FORMATS)
     output = "path of the export; default: a file in export/ in the run directory"
     values.define_texts(format=f"format of the export: one of {names}", output=output)
@@ -331,8 +333,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         format_, everybody = check(form), values.agent == trained.ALL
         if form == "onnx":
             _onnx_export.check_installed()
-        run = trained.load(values)
-        agent = trained.ALL if everybody else trained.agent(values, run)
+        selection = site_models.select(values, allow_all=True)
+        run, agent = selection.run, trained.ALL if everybody else selection.agent
         path = export(run, form, agent, values.output and Path(values.output))
         if agent is None and not run.has_consensus:
             print(

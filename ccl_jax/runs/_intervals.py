@@ -52,7 +52,9 @@ def accuracy_interval(correct: np.ndarray, groups: np.ndarray | None = None) -> 
     accuracy, size = correct.mean(), float(len(sizes))
     if len(sizes) > 1 and (variance := _jackknife_variance(totals, sizes)) > 0:
         size = np.clip(accuracy * (1 - accuracy) / variance, len(sizes), len(correct))
-    square = _quantile(max(2, len(sizes))) ** 2 / size
+    # Without groups no variance is estimated, so the normal quantile applies.
+    is_grouped = len(sizes) < len(correct)
+    square = _quantile(max(2, len(sizes)) if is_grouped else np.inf) ** 2 / size
     centre = (accuracy + square / 2) / (1 + square)
     margin = np.sqrt(square * (accuracy * (1 - accuracy) + square / 4)) / (1 + square)
     return max(0.0, float(centre - margin)), min(1.0, float(centre + margin))
@@ -70,7 +72,7 @@ def _jackknife_variance(totals: np.ndarray, sizes: np.ndarray) -> float:
     return float((len(means) - 1) * means.var())
 
 
-def _quantile(groups: int) -> float:
+def _quantile(groups: float) -> float:
     from scipy.special import stdtrit  # Importing it takes half a second.
 
     return float(stdtrit(groups - 1, 0.5 + CONFIDENCE / 2))

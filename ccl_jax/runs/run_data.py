@@ -141,9 +141,8 @@ def with_privacy(config: Config, data: Data) -> Data:
 
 def groups_of(dataset: AnyDataset) -> np.ndarray | None:
     """Returns the patient, user or other group of each training image, if the dataset has them."""
-    origins = getattr(dataset, "train_origins", None)
-    if origins is not None and origins.groups is not None:
-        return origins.groups
+    if dataset.train_groups is not None:
+        return dataset.train_groups
     return getattr(dataset, "users", None)
 
 

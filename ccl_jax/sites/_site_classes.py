@@ -2,8 +2,9 @@
 
 import collections
 import itertools
-import re
 from collections.abc import Mapping, Sequence
+
+from ccl_jax.data.sets import _cells
 
 _MOST_LISTED = 5
 
@@ -54,6 +55,6 @@ def _similar_names(classes_by_site: Mapping[str, Sequence[str]]) -> list[dict[st
     by_key: dict[str, dict[str, list[str]]] = collections.defaultdict(dict)
     for site, names in classes_by_site.items():
         for name in names:
-            key = re.sub(r"[\s_]|(?<=\w)-(?=[^\W\d])", "", name.casefold())
+            key = _cells.key(name)
             by_key[key].setdefault(name, []).append(site)
     return [spellings for spellings in by_key.values() if len(spellings) > 1]

@@ -74,13 +74,21 @@ def names_in_program(code):
                 yield f"{imported[first]}.{rest}"
 
 
+def resolve(name):
+    """Prefers attributes: importing the command `ccl_jax.prepare` would replace that function."""
+    parent, _, last = name.rpartition(".")
+    if parent and hasattr(owner := resolve(parent), last):
+        return getattr(owner, last)
+    return pkgutil.resolve_name(name)
+
+
 def definition_in(name):
     """The shortest prefix of a dotted name that is not a module; None if there is none."""
     parts = name.split(".")
     for length in range(2, len(parts) + 1):
         prefix = ".".join(parts[:length])
         try:
-            target = pkgutil.resolve_name(prefix)
+            target = resolve(prefix)
         except (ImportError, AttributeError):
             return None
         if not inspect.ismodule(target):
@@ -112,7 +120,7 @@ def signature_of(target):
 
 def describe(name):
     """Yields a name with its arguments, and likewise the methods and properties of a class."""
-    target = pkgutil.resolve_name(name)
+    target = resolve(name)
     yield name, signature_of(target)
     for base in target.__mro__ if inspect.isclass(target) else ():
         for member in vars(base) if base.__module__.startswith(PACKAGES) else ():

@@ -1,7 +1,6 @@
 """From 49ae896d on, the documented API defines compatibility. There are no exemptions."""
 
 import json
-import pkgutil
 from pathlib import Path
 
 import pytest
@@ -53,7 +52,7 @@ def test_names_accept_their_arguments(release):
     names = SNAPSHOTS[release]["names"]
     assert {"ccl_jax.make_train_step", "ccl_jax.network.Round.send"} <= names.keys()
     problems = {
-        name: incompatibility(before, documented.signature_of(pkgutil.resolve_name(name)))
+        name: incompatibility(before, documented.signature_of(documented.resolve(name)))
         for name, before in names.items()
     }
     assert {name: problem for name, problem in problems.items() if problem} == {}

@@ -96,5 +96,7 @@ def test_accuracy_interval_is_wilsons_and_counts_identical_images_once():
     correct = np.arange(400) < 360
     wilson = stats.binomtest(360, 400).proportion_ci(method="wilson")
     np.testing.assert_allclose(accuracy_interval(correct), wilson, atol=2e-4)
+    few = stats.binomtest(1, 4).proportion_ci(method="wilson")
+    np.testing.assert_allclose(accuracy_interval(np.arange(4) < 1), few)
     copies = accuracy_interval(np.repeat(correct, 5), np.repeat(np.arange(400), 5))
     np.testing.assert_allclose(copies, wilson, atol=2e-4)
