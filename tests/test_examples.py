@@ -271,6 +271,24 @@ def test_the_full_size_cifar10_table_follows_from_the_records():
     ]
 
 
+def test_the_best_cifar10_result_follows_from_the_records():
+    page = (ROOT / "docs/results.md").read_text()
+    table = rows(page.partition("## The best result on CIFAR-10\n")[2].partition("\n## ")[0])[2:]
+    runs = sorted(
+        committed("fast-cifar10-paper"), key=lambda r: -r["summary"]["consensus_accuracy"]
+    )
+    for row, run in zip(table, runs, strict=True):
+        summary = run["summary"]
+        assert row[1:-1] == (
+            f"{100 * summary['local_accuracy_mean']:.2f}",
+            f"{100 * summary['consensus_accuracy']:.2f}",
+            str(run["rows"]["epoch"][-1]),
+            f"{records.communication_rounds(run)[-1]:,}",
+            f"{summary['bytes_sent_per_agent'] / 1e9:.1f}",
+        )
+        assert f"{summary['local_accuracy_mean']:.1%}" in README.read_text()
+
+
 def test_the_page_of_algorithms_lists_all_of_them():
     section = (ROOT / "docs/algorithms.md").read_text().partition("## All methods\n")[2]
     table = rows(section.partition("\n## ")[0])[2:]

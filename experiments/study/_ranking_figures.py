@@ -64,6 +64,7 @@ def _ranked(outcome: Outcome) -> Drawing:
 
 def _costs(outcome: Outcome) -> Drawing:
     """The final value of the first metric against the rounds and megabytes of a whole run."""
+    from matplotlib import ticker
 
     def draw(cell: Cell, axis: str, axes: "Axes") -> None:
         for rank, method in enumerate(ranking.ranked(outcome, cell)):
@@ -76,6 +77,13 @@ def _costs(outcome: Outcome) -> Drawing:
             label = plots.text(method) if is_named else None
             axes.plot(cost, accuracy, "o", color=color, label=label, zorder=2 + is_named)
         axes.set_xscale("log")
+        # The default labels of a logarithmic axis overlap if it spans about one decade.
+        low, high = axes.get_xlim()
+        axes.xaxis.set_major_locator(
+            ticker.LogLocator(subs=(1, 2, 5) if high < 100 * low else (1,))
+        )
+        axes.xaxis.set_major_formatter("{x:,.10g}")
+        axes.xaxis.set_minor_formatter(ticker.NullFormatter())
         axes.set_xlabel(AXES[axis])
         axes.set_ylabel(heading(outcome.metric))
         if axis == "megabytes" and axes.get_legend_handles_labels()[0]:
