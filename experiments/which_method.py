@@ -1,4 +1,4 @@
-"""Compares QG-DSGDm-N, CCL and tree-all-reduce on a small CIFAR-10 task, in a few minutes.
+"""Compares QG-DSGDm-N, CCL and tree-all-reduce on a small CIFAR-10 task, in under ten minutes.
 
     python -m experiments.which_method
     python -m experiments.which_method --alpha=0.1 --seeds=3
@@ -59,7 +59,7 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
     per_method = {name for method in _METHODS for name in _settings_of(method)}
     if fixed := sorted(given & per_method):
         raise ValueError(
-            f"--{fixed[0]} cannot be set, because each method has its own. To change it, train one "
+            f"--{fixed[0]} cannot be set, because each method uses its own value. To change it, train one "
             "method: python -m experiments.cifar10 --preset=small/METHOD."
         )
     dataset = run_data.first_set(config)

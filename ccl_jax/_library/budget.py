@@ -27,7 +27,7 @@ class _SampledBatch(PrivateBatch):
 
 
 def sampled(mechanism: Mechanism, *fields: Any) -> PrivateBatch:
-    """Returns a batch with these fields, whose mechanism `check_batch` can verify."""
+    """Returns a `PrivateBatch` that records its mechanism, so that `check_batch` can verify it."""
     return _SampledBatch.tree_unflatten(mechanism, fields)
 
 

@@ -13,8 +13,8 @@ def require(groups: np.ndarray | None, owner: str) -> np.ndarray:
     """Returns the patient of each training image; raises ValueError if the patients are unknown."""
     if groups is None:
         raise ValueError(
-            f"--dp_unit=patient needs the patient of every image, but {owner} has no patients. Name "
-            "their column with --group_column, or remove --dp_unit."
+            f"--dp_unit=patient needs the patient of every image, but {owner} has no patient "
+            "identifiers. Select their column with --group_column, or remove --dp_unit."
         )
     return groups
 
@@ -37,8 +37,8 @@ def notes(
         if images == 1:
             return []
         return [
-            f"The guarantee is for single images. For the largest patient, who has {images:,} training "
-            f"images, epsilon is about {epsilon_of(images)}. To protect patients, pass "
+            f"The guarantee is for single images. For the patient with the most training images "
+            f"({images:,}), epsilon is about {epsilon_of(images)}. To protect patients, pass "
             "--dp_unit=patient."
         ]
     agents = np.unique(np.concatenate([np.unique(own) for own in by_agent]), return_counts=True)[1]
@@ -46,7 +46,7 @@ def notes(
         return []
     # Each agent adds its own noise, so the influences add in quadrature.
     return [
-        f"Patients with images at several agents have a weaker guarantee. There are "
-        f"{(agents > 1).sum():,}, and for those at {most} agents, epsilon is about "
-        f"{epsilon_of(math.sqrt(most))}. Keep each patient's images at one agent."
+        f"{(agents > 1).sum():,} patients have images at several agents, which weakens their "
+        f"guarantee. For a patient at {most} agents, epsilon is about {epsilon_of(math.sqrt(most))}. "
+        "Keep each patient's images at one agent."
     ]

@@ -39,11 +39,13 @@ class PrivacySettings:
     dp_delta: float = setting(
         1e-5, "privacy parameter delta; choose it below 1 / the number of images", DELTA
     )
-    dp_clip: float = setting(1.0, "largest l2 norm of the gradient of one image", ranges.POSITIVE)
+    dp_clip: float = setting(
+        1.0, "largest l2 norm of the gradient of one image or patient", ranges.POSITIVE
+    )
     dp_sample_rate: float | None = setting(
         None,
-        "probability that an image is in a batch, in (0, 1]; 1 uses full batches; default: "
-        "--batch_size / the largest agent's number of images",
+        "probability that an image or patient is in a batch, in (0, 1]; 1 uses full batches; default: "
+        "--batch_size / the largest agent's number of them",
         ranges.UP_TO_1,
     )
     dp_unit: str = setting(
@@ -57,8 +59,8 @@ class PrivacySettings:
     )
     dp_secret: bool = setting(
         False,
-        "draw batches and noise from the operating system instead of the seed, which makes a run on one "
-        "machine private; real sites always do",
+        "draw batches and noise from the operating system instead of the seed, so that the guarantee "
+        "holds for the models of a run on one machine; real sites always do",
     )
 
 

@@ -43,7 +43,7 @@ def simulation(data, tmp_path, **settings):
 def test_a_guarantee_per_image_comes_with_the_epsilon_of_the_largest_patient(data, tmp_path):
     *_, warning = trainer.notes(simulation(data, tmp_path))
     # One Gaussian mechanism with a third of the noise multiplier 1.391 has epsilon 11.
-    assert "3 training images, epsilon is about 11." in warning and "--dp_unit=patient" in warning
+    assert "(3), epsilon is about 11." in warning and "--dp_unit=patient" in warning
 
 
 def test_a_batch_of_patients_has_one_patient_in_each_group_of_rows(data, tmp_path):
@@ -61,7 +61,7 @@ def test_a_batch_of_patients_has_one_patient_in_each_group_of_rows(data, tmp_pat
 def test_images_without_patients_are_refused(digits, tmp_path, capsys):
     flags = ("--dp_epsilon=3", "--dp_unit=patient")
     assert digits_of_sites.simulate(digits("ab"), tmp_path / "run", *flags) == 2
-    assert "has no patients" in capsys.readouterr().err
+    assert "has no patient identifiers" in capsys.readouterr().err
 
 
 def test_real_sites_protect_patients_and_their_exports_say_so(data, tmp_path, capsys):
