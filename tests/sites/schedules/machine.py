@@ -4,6 +4,7 @@ All of experiments.site runs unchanged, except for three things. Frames cross be
 instead of over gRPC. Compiled programs are shared between restarts. Polls and timeouts are shorter.
 """
 
+import ast
 import contextlib
 import dataclasses
 import errno
@@ -134,6 +135,18 @@ def install(patch):
     _install_disks(patch)
     _install_observers(patch)
     _install_caches(patch)
+    _serialize_parsing(patch)
+
+
+def _serialize_parsing(patch):
+    """NumPy parses the headers of its files with `ast`, which is not thread-safe in Python 3.11."""
+    parse, lock = ast.parse, threading.RLock()
+
+    def parse_alone(*arguments, **options):
+        with lock:
+            return parse(*arguments, **options)
+
+    patch.setattr(ast, "parse", parse_alone)
 
 
 def _before(patch, owner, name, hook):
