@@ -249,8 +249,7 @@ def _show(
             "PIL.ImageOps.invert."
         )
     if in_detail:
-        whose = "consensus model" if agent is None else f"agent {agent}"
-        whose = selection.description or whose
+        whose = selection.description or run.model_name(agent)
         print(report(run, images, found, whose), end="\n\n")
         ending = "" if agent is None else f"-agent-{agent}"
         place = lambda what: (

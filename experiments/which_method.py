@@ -59,8 +59,8 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
     per_method = {name for method in _METHODS for name in _settings_of(method)}
     if fixed := sorted(given & per_method):
         raise ValueError(
-            f"--{fixed[0]} cannot be set, because each method uses its own value. To change it, train one "
-            "method: python -m experiments.cifar10 --preset=small/METHOD."
+            f"--{fixed[0]} cannot be set, because each method uses its own value. To change it, "
+            "train one method: python -m experiments.cifar10 --preset=small/METHOD."
         )
     dataset = run_data.first_set(config)
     data = run_data.load(config, dataset)

@@ -369,7 +369,10 @@ def _describe_exchange(config: Config, network: Network, start_bytes: int) -> st
             " To initialize the classifier, the sites add up their feature sums and image counts per "
             "class, and the covariance matrices of their features."
         )
-    return f"{text} At the end, all sites receive the test results and the mean of all models."
+    text += " At the end, all sites receive the test results and the mean of all models."
+    if config.dp_epsilon is not None:
+        text += " The privacy guarantee does not cover the test images and their results."
+    return text
 
 
 def results(summary: Mapping[str, Any], sites: Sites) -> str:

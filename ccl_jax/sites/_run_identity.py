@@ -33,6 +33,7 @@ _FACTS = {
     "images": "the number of training images",
     "tests": "the number of test images",
     "class_counts": "the number of images per class",
+    "patients": "the number of patients",
 }
 
 _ENTRY_TYPES: dict[str, type] = {
@@ -177,9 +178,9 @@ class OwnData:
         check_agents(roster, self._connection)
         agreed, facts = roster[self._connection.site]["facts"], self.entry["facts"]
         changes = [
-            f"{_FACTS[key]} was {agreed[key]} and is now {facts[key]}"
+            f"{_FACTS[key]} was {agreed.get(key)} and is now {facts.get(key)}"
             for key in _FACTS
-            if facts[key] != agreed[key]
+            if facts.get(key) != agreed.get(key)
         ]
         if changes:
             raise _changed_data(roster, f": {'; '.join(changes)}")

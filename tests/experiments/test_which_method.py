@@ -59,12 +59,19 @@ def test_settings_that_would_make_the_comparison_unfair_are_refused(flag, advice
     assert not (tmp_path / "run").exists()
 
 
-def test_the_presets_have_the_learning_rates_that_the_study_selected():
+def test_the_presets_have_the_best_learning_rates_on_validation_data():
     study = catalogue.load("which_method", "cifar10")
     known = {run["id"]: run for run in records.read(command.folder(study, RESULTS) / "runs.jsonl")}
     tuning.extend_grids(study, known)
-    choices = tuning.choices(study, known)
-    assert choices
-    for (method, _), settings in choices.items():
-        preset = _tuned_presets.get(f"small/{study.methods[method]['preset']}")
-        assert preset["lr"] == settings["lr"], method
+    best, presets = {}, {}
+    for method, cell in study.tuning_pairs():
+        jobs = [study.tuning_job(method, cell, x, 100) for x in study.candidates(method, cell)]
+        scores = {
+            job.config.lr: tuning.score(known[job.identity], "local_accuracy_mean")
+            for job in jobs
+            if job.identity in known
+        }
+        if len(scores) >= 3:  # Otherwise, the first grid is not complete.
+            best[method] = max(scores, key=scores.get)
+            presets[method] = _tuned_presets.get(f"small/{study.methods[method]['preset']}")["lr"]
+    assert len(best) >= 3 and presets == best
