@@ -286,7 +286,7 @@ def test_the_best_cifar10_result_follows_from_the_records():
             f"{records.communication_rounds(run)[-1]:,}",
             f"{summary['bytes_sent_per_agent'] / 1e9:.1f}",
         )
-        assert f"{summary['local_accuracy_mean']:.1%}" in README.read_text()
+    assert f"{runs[0]['summary']['local_accuracy_mean']:.1%}" in README.read_text()
 
 
 def test_the_page_of_algorithms_lists_all_of_them():

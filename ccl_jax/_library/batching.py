@@ -93,7 +93,7 @@ def batches(
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
             order = feeds.epoch_indices(shards, batch_size, epoch, seed)
             for rows, mask in zip(_wrap_around(order), order != feeds.PADDING, strict=True):
-                yield Batch(*jax.tree.map(operator.itemgetter(rows), (inputs, labels)), mask)
+                yield _select(inputs, labels, rows, mask)
 
     return iterate()
 
@@ -210,7 +210,12 @@ def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarra
     first_samples = np.array([shard[0] for shard in shards.indices])
     rows = np.where(mask, indices, first_samples[:, None])
     feeds.fill_gaps(rows, mask)
-    return Batch(*jax.tree.map(operator.itemgetter(rows), (inputs, labels)), mask)
+    return _select(inputs, labels, rows, mask)
+
+
+def _select(inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray) -> Batch:
+    inputs, labels = jax.tree.map(operator.itemgetter(rows), (inputs, labels))
+    return Batch(inputs, labels, mask)
 
 
 def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:

@@ -60,5 +60,6 @@ def enforce(
             )
 
     jax.lax.cond(is_spent, lambda: jax.debug.callback(warn, is_spent), lambda: None)
-    kept = trees.where(is_spent, state._replace(key=()), new_state._replace(key=()))
+    no_key: Any = ()  # The key never changes, and `where` does not accept its type.
+    kept = trees.where(is_spent, state._replace(key=no_key), new_state._replace(key=no_key))
     return kept._replace(key=state.key), metrics._replace(taken=metrics.taken & ~is_spent)

@@ -33,7 +33,8 @@ class Layout:
     """
 
     def __init__(self, shapes: PyTree, trainable: Any) -> None:
-        leaves, self._structure = jax.tree.flatten(shapes)
+        leaves = jax.tree.leaves(shapes)
+        self._structure: Any = jax.tree.structure(shapes)
         self._dtypes = [leaf.dtype for leaf in leaves]
         self._is_trained = [True] * len(leaves) if trainable is None else _mask(shapes, trainable)
         self._is_narrow = [

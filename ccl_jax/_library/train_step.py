@@ -428,7 +428,8 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
                 "sampling and noise keys. Take the batches from ccl_jax.private_batches."
             )
         budget.check_batch(batch, objective.privacy)
-        return PrivateBatch(*stack(*batch[:3], agents), jnp.asarray(batch.noise_key))
+        inputs, labels, mask = stack(*batch[:3], agents)
+        return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(
             "batch is a PrivateBatch, but the step adds no noise. Pass the mechanism to "

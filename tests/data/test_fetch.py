@@ -440,7 +440,7 @@ def test_mnist_and_fashion_mnist_are_told_apart(server, publish, tmp_path, monke
     ):
         datasets.load("mnist", tmp_path / "data/fashion-mnist")
     with pytest.raises(
-        ValueError, match=r"^MNIST requires .* --data_dir is not set\. Pass the folder"
+        ValueError, match=r"^MNIST requires .* `data_dir` is not set\. Pass the folder"
     ):
         datasets.load("mnist", download=False)
 

@@ -6,6 +6,7 @@ Where today's pages show the same, their own tests run it.
 import doctest
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -157,6 +158,9 @@ def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     code = re.sub(r"^( *)%pip .*$", r"\1pass", "\n".join([*cells, checks]), flags=re.MULTILINE)
     (tmp_path / "notebook.py").write_text(code)
     folder = cifar if file.stem == "cifar10_tpu" else tmp_path
+    shutil.rmtree(
+        folder / "runs", ignore_errors=True
+    )  # Another release's notebook would resume them.
     process = forks.context(pytestconfig.cache.mkdir("jax-forks")).Process(
         target=forks.run_script,
         args=(tmp_path / "notebook.py", folder, os.environ["JAX_COMPILATION_CACHE_DIR"]),
