@@ -141,7 +141,7 @@ def test_a_study_of_ones_own(run):
 @pytest.mark.guarantee
 def test_presets_come_along(run):
     code, out, err = run("-m", "experiments.presets")
-    assert code == 0 and out.split()[:2] == ["quick", "cifar10/ring16/0.1"], err
+    assert code == 0 and {"quick", "cifar10/ring16/0.1", "small/ccl"} <= set(out.split()), err
     assert "\ndpa2026/fmnist-ring16-0.1/qg-dsgdm " in out
 
 

@@ -5,6 +5,7 @@ These are of softmax regression with squashed logits, 3 tanh(W x + b): not a qua
 of which an ascent has one norm.
 """
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -243,10 +244,12 @@ def _train(
     height, width, channels = example.shape[1:]
     _, statistics = models.init(module, jax.random.key(0), (height, width, channels))
     model, params, model_state = ccl_jax.from_linen(module, {"params": start, **statistics})
-    init, step = ccl_jax.make_train_step(
-        model, graph, algorithm, learning_rate=lambda t: rates[t], **settings
-    )
-    state, step = jax.jit(init)(params, example, model_state), jax.jit(step)
+    # A replay must use the recorded settings, so advice on better ones would be of no use.
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
+        init, step = ccl_jax.make_train_step(
+            model, graph, algorithm, learning_rate=lambda t: rates[t], **settings
+        )
+        state, step = jax.jit(init)(params, example, model_state), jax.jit(step)
     for batch in batches:
         state, metrics = step(state, batch)
         yield state, metrics
