@@ -55,7 +55,8 @@ assert all(found[0].probability >= mistake.probability for mistake in found) and
         """
 MODEL, AGENTS, ALPHA, BATCH_SIZE, LR, EPOCHS = "lenet5", 4, 10.0, 10, 0.01, 1
 METHODS = {"ccl": METHODS["ccl"]}
-SMALL_TASK = dict(model="lenet5", image_size=None, agents=4, alpha=10.0, train_samples=200, epochs=2)
+SMALL_TASK = dict(model="lenet5", norm="evonorm", image_size=None)
+SMALL_TASK |= dict(agents=4, alpha=10.0, train_samples=200, epochs=2)
 """,
         """
 assert dict(plan.mesh.shape) == {"agents": 4, "batch": 1} and schedule.rows_moved == 2
