@@ -62,9 +62,12 @@ def no_data_of_this_machine():
 
 @pytest.fixture(scope="module", autouse=True)
 def forget():
-    """Programs of a module are of no use to the next one, and fill the memory."""
+    """Frees a module's compiled functions, and undoes the `compile_cache` setting of its last run."""
+    from ccl_jax.devices import environment
+
     yield
     jax.clear_caches()
+    environment.keep_programs(None)
 
 
 @pytest.fixture

@@ -49,12 +49,11 @@ def test_none_keeps_and_reads_nothing_whatever_jax_has_been_told(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_after_none_programs_are_kept_again(tmp_path):
-    before = jax.config.jax_enable_compilation_cache
+def test_after_none_programs_are_kept_again():
     environment.keep_programs("none")
     assert not jax.config.jax_enable_compilation_cache
     environment.keep_programs(None)
-    assert jax.config.jax_enable_compilation_cache == before
+    assert jax.config.jax_enable_compilation_cache
 
 
 @pytest.fixture
