@@ -24,6 +24,7 @@ class Stream(enum.IntEnum):
     EXCHANGES = 8
     NOISE = 9
     DROPOUT = 10
+    CENTRE = 11
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

@@ -4,7 +4,9 @@ from collections.abc import Collection
 
 from absl import flags
 
+from ccl_jax.settings import listed
 from ccl_jax.sites import _site_runs
+from ccl_jax.training import schedules
 from experiments import cli
 
 # The help of the settings that `_site_runs` chooses.
@@ -16,11 +18,17 @@ _HELP = {
     "image_size": "image side in pixels; default: 112 for the default backbone, the checkpoint's size "
     "for other backbones, 32 for training from scratch",
     "lr": "peak learning rate; default: chosen for --model and --train",
-    "weight_decay": "weight decay; default: 0.1 for a linear classifier, otherwise the method's own",
+    "weight_decay": "weight decay; default: 0.1 for a linear classifier, 0.01 with --dp_centring, "
+    "otherwise the method's own",
+    "schedule": f"learning-rate schedule: {listed(schedules.SCHEDULES)}; default: step, or late-decay "
+    "with --dp_centring",
+    "dp_centring": "fraction of the privacy budget to spend on the mean of the features, which is then "
+    "subtracted before gradients are clipped; default: 0.1 for a linear classifier on the default "
+    "backbone, if the other settings permit it, otherwise 0",
     "epochs": "number of epochs; default: enough for 400 steps, and at least 10; for a private linear "
     "classifier, 50 to 400 steps, depending on the budget and the number of images",
     "dp_clip": "largest l2 norm of the gradient of one image; default: 10 for a linear classifier, "
-    "otherwise 1",
+    "5 with --dp_centring, otherwise 1",
     "dp_sample_rate": "probability that an image is in a batch, in (0, 1]; default: 1 (full batches) "
     "for a linear classifier without --batch_size, otherwise --batch_size / the largest site's images",
 }

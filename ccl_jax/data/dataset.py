@@ -56,6 +56,8 @@ class Dataset:
       round_crop_down: Whether the offset of the centre crop was rounded down when the files were read.
       measured_constants: Whether `mean` and `std` were measured on the training images. Private runs
         replace such constants by fixed ones.
+      drawn_test: Whether the test images were held out from arrays that had no test split.
+      test_users: `[m]`, the users of such test images; None if unknown.
 
     Raises:
       ValueError: If the shapes, types or labels are inconsistent.
@@ -86,6 +88,8 @@ class Dataset:
     test_origins: Origins | None = None
     round_crop_down: bool = False
     measured_constants: bool = False
+    drawn_test: bool = False
+    test_users: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         train, test = self.train_images, self.test_images
@@ -131,14 +135,16 @@ class Dataset:
         if test is not None:
             kept |= {"test_images": images[test], "test_labels": labels[test]}
             kept["test_origins"] = origins and origins.select(test)
+            kept |= {"drawn_test": False, "test_users": None}
         return dataclasses.replace(self, **kept)
 
     def select_test(self, test: np.ndarray) -> Self:
         """Keeps the test images at some positions."""
         images, labels = self.test_images[test], self.test_labels[test]
         origins = self.test_origins and self.test_origins.select(test)
+        users = None if self.test_users is None else self.test_users[test]
         return dataclasses.replace(
-            self, test_images=images, test_labels=labels, test_origins=origins
+            self, test_images=images, test_labels=labels, test_origins=origins, test_users=users
         )
 
     def with_labels(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:

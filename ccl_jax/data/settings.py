@@ -134,3 +134,8 @@ class DataSettings:
         "column of a label file that names the site of each image, or none; default: a column such as "
         "site or hospital",
     )
+    class_names: str | None = setting(
+        None,
+        "comma-separated list of all classes, including any without images; a site then does not reveal "
+        "which classes it has; default: the classes that occur in the data",
+    )

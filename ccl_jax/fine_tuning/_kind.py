@@ -5,9 +5,10 @@ from typing import Any
 
 from ccl_jax.data.augment import Augmentation
 from ccl_jax.data.feeds import Feed
-from ccl_jax.fine_tuning import _pinning, backbones
+from ccl_jax.fine_tuning import _centre, _pinning, backbones
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.models.finetuning import Model
+from ccl_jax.privacy._centring import CENTRE
 from ccl_jax.runs import _model_kinds
 from ccl_jax.runs._model_kinds import ModelKind, Seen
 from ccl_jax.runs.config import Config
@@ -61,7 +62,12 @@ class FineTuning(ModelKind):
     def initial_params(self, config: Config, seen: Seen, data: Data) -> PyTree | None:
         return backbones.start(config, seen, data)
 
+    def initial_kept(self, config: Config, seen: Seen, data: Data) -> dict[str, PyTree]:
+        return {CENTRE: _centre.compute(config, seen, data)} if config.dp_centring else {}
+
     def start_bytes(self, config: Config, seen: Seen, data: Data) -> int:
+        if config.dp_centring:
+            return _centre.message_bytes(config, seen)
         return backbones.start_bytes(config, seen.model, data)
 
     def augmentation(self, seen: Seen, of_images: Augmentation) -> Augmentation:

@@ -37,6 +37,8 @@ class Mechanism:
         come from a seed, which makes a simulation reproducible but not private.
       group_size: The largest number of a group's examples that one step uses. Of a larger group, each
         step uses a random subset. None protects single examples.
+      centring_steps: The budget of this many further steps is spent before the first step. The trainer
+        uses it for the mean of the features (`dp_centring`). It requires full batches.
 
     Raises:
       ValueError: If a value is out of range.
@@ -57,6 +59,7 @@ class Mechanism:
     delta: float = 1e-5
     secret: bool = True
     group_size: int | None = None
+    centring_steps: int = 0
 
     def __post_init__(self) -> None:
         ranges.check_range("noise_multiplier", self.noise_multiplier, ranges.NOT_NEGATIVE)
@@ -69,6 +72,9 @@ class Mechanism:
                 continue
             if not isinstance(value, numbers.Integral) or value < 1:
                 raise ValueError(f"{name} is {value!r}; it must be a whole number, at least 1")
+        ranges.check_range("centring_steps", self.centring_steps, ranges.at_least(0))
+        if self.centring_steps and self.sampling_rate < 1:
+            raise ValueError("centring_steps requires full batches. Pass sampling_rate=1.")
 
     @property
     def expected_batch_size(self) -> float:
@@ -97,8 +103,8 @@ class Mechanism:
 
     def epsilon(self, steps: int | None = None) -> float:
         """Returns the epsilon that is spent after a number of steps, by default after all."""
-        steps = self.steps if steps is None else steps
-        return _accounting.epsilon(self.noise_multiplier, self._sampling, int(steps), self.delta)
+        spent = int(self.steps if steps is None else steps) + self.centring_steps
+        return _accounting.epsilon(self.noise_multiplier, self._sampling, spent, self.delta)
 
     def summary(self) -> dict[str, Any]:
         """Returns the guarantee and its parameters as plain values."""
@@ -117,6 +123,8 @@ class Mechanism:
         batches = (
             "full batches" if self.sampling_rate == 1 else f"sampling rate {self.sampling_rate:.3g}"
         )
+        if self.centring_steps:
+            batches += ", centred features"
         unit = "training image" if self.group_size is None else "patient"
         guarantee = (
             f"epsilon {epsilon:g} and delta {self.delta:g} for each {unit} ({self.steps:,} steps, "

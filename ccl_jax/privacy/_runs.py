@@ -1,11 +1,13 @@
 """The mechanism of a run of the trainer."""
 
+import dataclasses
+import math
 from typing import Protocol, Self, TypeVar
 
 import numpy as np
 
 from ccl_jax.privacy._mechanism import Mechanism, calibrate, epoch_length
-from ccl_jax.privacy._settings import PATIENT, RunSettings
+from ccl_jax.privacy._settings import PATIENT, RunSettings, check_centring
 
 
 class _PreparedRun(Protocol):
@@ -22,6 +24,7 @@ def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mec
     """
     if config.dp_epsilon is None:
         return None
+    check_centring(config)
     size, rate = int(units.max()), _sampling_rate(config, units)
     if round(rate * size, 6) < 1:
         raise ValueError(
@@ -34,9 +37,10 @@ def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mec
             f"The run would have {steps:,} steps, but the limit is {2**31 - 1:,}. Lower --epochs or "
             "raise --dp_sample_rate."
         )
-    return calibrate(
+    centring_steps = math.ceil(steps * config.dp_centring / (1 - config.dp_centring))
+    mechanism = calibrate(
         config.dp_epsilon,
-        steps=steps,
+        steps=steps + centring_steps,
         dataset_size=size,
         sampling_rate=rate,
         clip=config.dp_clip,
@@ -44,6 +48,7 @@ def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mec
         secret=secret or config.dp_secret,
         group_size=config.dp_group_size if config.dp_unit == PATIENT else None,
     )
+    return dataclasses.replace(mechanism, steps=steps, centring_steps=centring_steps)
 
 
 def steps_per_epoch(config: RunSettings, units: np.ndarray) -> int:

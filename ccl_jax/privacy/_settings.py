@@ -6,6 +6,8 @@ from typing import Protocol
 
 from ccl_jax import losses, ranges
 from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.data.augment import FLIP_TURN
+from ccl_jax.models.finetuning import HEAD
 from ccl_jax.settings import in_group
 
 setting = in_group("Differential privacy")
@@ -62,6 +64,17 @@ class PrivacySettings:
         "draw batches and noise from the operating system instead of the seed, so that the guarantee "
         "holds for the models of a run on one machine; real sites always do",
     )
+    dp_centring: float = setting(
+        0.0,
+        "fraction of the privacy budget to spend on the mean of the features, which is then subtracted "
+        "before gradients are clipped; requires --train=head and --dp_sample_rate=1",
+        ranges.Range("0 to 0.5", lambda x: 0 <= x <= 0.5),
+    )
+    dp_share_scores: bool = setting(
+        False,
+        "at real sites, send the exact test scores to the other sites, although the guarantee does not "
+        "cover them",
+    )
 
 
 # The decorator makes the members read-only, like those of a `Config`.
@@ -76,6 +89,12 @@ class RunSettings(Protocol):
     dp_unit: str
     dp_group_size: int
     dp_secret: bool
+    dp_centring: float
+    algorithm: str
+    train: str
+    augment: str
+    compression: str
+    lambda_m: float
     batch_size: int
     epochs: int
     lambda_d: float
@@ -126,6 +145,33 @@ def check_settings(config: RunSettings) -> None:
             "--batch_devices cannot be used with --dp_epsilon, because each agent clips its whole "
             "batch on one device. Remove --batch_devices."
         )
+
+
+def check_centring(config: RunSettings) -> None:
+    """Raises ValueError if a run cannot centre its features.
+
+    This is not part of `check_settings`, because the commands for sites choose their defaults later.
+    """
+    if config.dp_centring and (requirement := unmet_centring_requirement(config)):
+        raise ValueError(
+            f"--dp_centring requires {requirement}. Change that setting, or pass --dp_centring=0."
+        )
+
+
+def unmet_centring_requirement(config: RunSettings) -> str | None:
+    """Returns a setting that private centring needs and a run lacks, or None."""
+    requirements = {
+        "--train=head": config.train == HEAD,
+        "full batches (--dp_sample_rate=1)": config.dp_sample_rate == 1,
+        f"--augment=none or {FLIP_TURN}": config.augment in ("none", FLIP_TURN),
+        # The centred gradient is mapped to the stored parameters, which only a linear update preserves.
+        "a variant of dsgd or qg-dsgdm as --algorithm": config.algorithm.startswith(
+            ("dsgd", "qg-dsgdm")
+        ),
+        "messages without --compression": config.compression == "none",
+        "training without feature losses": not (config.lambda_m or config.feature_losses()),
+    }
+    return next((text for text, is_met in requirements.items() if not is_met), None)
 
 
 def check_objective(loss_names: Iterable[str], sam_rho: float, measure: bool) -> None:

@@ -89,6 +89,7 @@ def as_dataset(data: Any) -> Dataset | StreamedDataset:
         scale=1.0,
         class_names=class_names,
         notes=() if has_test else (no_test_images_note("data"),),
+        drawn_test=not has_test,
     )
 
 

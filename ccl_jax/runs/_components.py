@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from ccl_jax import algorithms, models, privacy, training
+from ccl_jax import algorithms, models, privacy, training, trees
 from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Step
@@ -37,7 +37,7 @@ ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
 def first_state(run: Run) -> training.TrainState:
     """The state of a run before its first step."""
     model, dataset = run.seen
-    return training.step.init_state(
+    state = training.step.init_state(
         model,
         run.algorithm,
         run.network,
@@ -47,6 +47,8 @@ def first_state(run: Run) -> training.TrainState:
         params=run.kind.initial_params(run.config, run.seen, run.data),
         gossip_batch_stats=run.config.gossip_batch_stats,
     )
+    kept = run.kind.initial_kept(run.config, run.seen, run.data)
+    return state._replace(kept=state.kept | trees.stack(kept, run.config.agents))
 
 
 def count_parameters(state: training.TrainState) -> int:

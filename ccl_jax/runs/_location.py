@@ -4,7 +4,7 @@
 each keep their own data, provide a subclass as `Data.sites`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -38,6 +38,13 @@ class DataLocation:
     ) -> tuple[np.ndarray, np.ndarray]:
         """Returns the `ridge` classifier of all agents, given the samples in this process in order."""
         return ridge.fit(features, labels, num_classes)
+
+    def add_private_sums(self, by_agent: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
+        """Sums noisy arrays over all agents, given those of the agents in this process."""
+        return [
+            np.sum(parts, axis=0, dtype=parts[0].dtype)
+            for parts in zip(*by_agent.values(), strict=True)
+        ]
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan

@@ -97,8 +97,12 @@ class ModelKind:
         """Returns one agent's initial parameters, or None to draw them from the seed."""
         return None
 
+    def initial_kept(self, config: Config, seen: Seen, data: Data) -> dict[str, PyTree]:
+        """Returns further entries of `TrainState.kept`, for one agent."""
+        return {}
+
     def start_bytes(self, config: Config, seen: Seen, data: Data) -> int:
-        """Returns the bytes that each agent sends to compute `initial_params`."""
+        """Returns the bytes that each agent sends to compute `initial_params` and `initial_kept`."""
         return 0
 
     def augmentation(self, seen: Seen, of_images: Augmentation) -> Augmentation:

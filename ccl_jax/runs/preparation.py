@@ -22,6 +22,7 @@ from ccl_jax.names import look_up_own
 from ccl_jax.network import Network
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.privacy import Mechanism
+from ccl_jax.privacy._settings import check_centring
 from ccl_jax.runs import _arrays, _objects, _unsaved, formats, provenance, run_data, trackers
 from ccl_jax.runs._model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs._objects import Objects
@@ -485,6 +486,7 @@ def check_settings(config: Config) -> None:
     Objects().check_complete(config)
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
     run_data.check_data_settings(config)
+    check_centring(config)
     directory = RunDirectory(config.workdir or "")
     kind = kind_of(config.model)
     if config.resume and kind.is_compared_by_content(config, directory):

@@ -8,7 +8,16 @@ from typing import Any
 import numpy as np
 
 from ccl_jax import randomness
-from ccl_jax.data import datasets, feature_shift, feeds, heterogeneity, images, partition
+from ccl_jax.data import (
+    _declared_classes,
+    _private_split,
+    datasets,
+    feature_shift,
+    feeds,
+    heterogeneity,
+    images,
+    partition,
+)
 from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
 from ccl_jax.data.sets import _annotations, _legacy_columns, reading
@@ -108,8 +117,13 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     sets: list[Any] = [first, *(_read(config, source, side) for source in sources[1:])]
     if config.renumber_labels:
         sets = [renumber(each) for each in sets]
+    sets = [
+        with_test_images(config, _declared_classes.apply(each, config.class_names)) for each in sets
+    ]
     notes = [note for pair in zip(names, sets, strict=True) for note in _notes(*pair)]
-    dataset, domains, held = _share_out(config, [_cut(config, each) for each in sets], format)
+    sets = [_cut(config, each) for each in sets]
+    notes += [note for each in sets for note in each.notes if note not in notes]
+    dataset, domains, held = _share_out(config, sets, format)
     batch_size, more = choose_batch_size(config.batch_size, held)
     notes += more
     clean = dataset.train_labels
@@ -169,12 +183,38 @@ def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDatas
     return dataclasses.replace(dataset, mean=mean, std=std, measured_constants=False)
 
 
+def with_test_images(config: Config, dataset: Any) -> Any:
+    """In a private run, holds out each image independently of the others, if any are held out."""
+    if has_private_test_images(config) and isinstance(dataset, Dataset):
+        return _private_split.redraw_test_images(dataset)
+    return dataset
+
+
+def with_validation(config: Config, dataset: Any) -> Any:
+    """Replaces the test images by some training images, if the settings ask for validation."""
+    if not config.validation:
+        return dataset
+    if has_private_test_images(config) and isinstance(dataset, Dataset):
+        return _private_split.hold_out_validation(dataset, config.validation, config.seed)
+    return hold_out(dataset, config.validation, config.seed)
+
+
+def has_private_test_images(config: Config) -> bool:
+    """Whether a run draws its test images independently, and by default keeps their scores to itself.
+
+    A private run that an earlier release began keeps its split and still shares its scores.
+    """
+    if config.dp_epsilon is None:
+        return False
+    stored = _first_stored_settings(config)
+    return not stored or formats.of(stored) >= _FORMAT_WITH_PATIENTS
+
+
 def _cut(config: Config, dataset: Any) -> AnyDataset:
     """What a run takes of a set: some of its images, and perhaps validation images for a test set."""
     if config.train_samples is not None:
         dataset = take(dataset, config.train_samples, config.seed)
-    if config.validation > 0:
-        dataset = hold_out(dataset, config.validation, config.seed)
+    dataset = with_validation(config, dataset)
     if config.test_samples is not None:
         dataset = take_test(dataset, config.test_samples)
     return dataset
@@ -219,6 +259,8 @@ def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...]
     shifts = tuple(feature_shift.parse(text) for text in config.feature_shift)
     check_distinct("feature_shift", [f"{shift.kind}:{shift.strength:g}" for shift in shifts])
     look_up("partition", config.partition, dict.fromkeys(partition.NAMES))
+    if config.class_names is not None:
+        _declared_classes.parse(config.class_names)
     for text in config.domain:
         look_up("dataset", text.partition(":")[0], datasets.REGISTRY)
     return shifts, heterogeneity.noise_rates(config.label_noise, config.agents).tolist()
@@ -335,8 +377,13 @@ def layout(config: Config) -> Layout:
 
 
 def _stored_settings(config: Config) -> dict[str, Any]:
+    """Like `_first_stored_settings`, but {} unless the run reads a user's own files."""
+    return _first_stored_settings(config) if config.dataset in OWN or config.domain else {}
+
+
+def _first_stored_settings(config: Config) -> dict[str, Any]:
     """The settings of the run in `config.workdir`, or of the first run below it; {} without any."""
-    if config.workdir is None or not (config.dataset in OWN or config.domain):
+    if config.workdir is None:
         return {}
     workdir = RunDirectory(config.workdir)
     for place in ("", *workdir.below()):

@@ -72,6 +72,8 @@ class Sites(DataLocation):
       patients: `[sites]` numbers of patients in the training images. None unless they are protected.
       exchange: Moves messages between the sites while they train. Without it, sums and means are over
         the sites in this process.
+      keeps_scores: Whether a real site keeps its test scores to itself.
+      repeats_start: Whether an earlier process of a real site may have sent its private sums already.
     """
 
     all: tuple[Site, ...]
@@ -79,6 +81,8 @@ class Sites(DataLocation):
     class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
     exchange: Exchange | None = dataclasses.field(default=None, compare=False)
     patients: np.ndarray | None = dataclasses.field(default=None, compare=False)
+    keeps_scores: bool = False
+    repeats_start: bool = False
 
     shares_models: ClassVar[bool] = False
 
@@ -118,6 +122,19 @@ class Sites(DataLocation):
             return exchange.total("initial classifier", by_site)[0]
 
         return ridge.fit_shards(shards, num_classes, total)
+
+    def add_private_sums(self, by_agent: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
+        """A site that repeats the start adds zeros, because new noise would spend its budget twice."""
+        add = super().add_private_sums
+        if self.exchange is None:
+            return add(by_agent)
+        by_site = {}
+        for site in self.here:
+            own = add(
+                {agent: by_agent[agent] for agent in by_agent if self.of_agents[agent] == site}
+            )
+            by_site[site] = [np.zeros_like(x) for x in own] if self.repeats_start else own
+        return self.exchange.total("feature mean", by_site)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
@@ -328,6 +345,7 @@ def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
         num_classes=len(names),
         class_names=names,
         users=None,
+        test_users=None,
         train_origins=_join_origins([each.train_origins for each in own]),
         test_origins=_join_origins([each.test_origins for each in own]),
     )
@@ -354,6 +372,11 @@ def epochs_between_evaluations(data: run_data.Data) -> int:
     return evaluation.interval(3 * steps * data.batch_size, most)
 
 
+def keeps_scores(config: Config) -> bool:
+    """Whether real sites with these settings keep their test scores to themselves."""
+    return run_data.has_private_test_images(config) and not config.dp_share_scores
+
+
 def exchanged(run: Run) -> str:
     """What sites send each other, in one line, once the step of a run is compiled."""
     return _describe_exchange(run.config, run.network, run.start_bytes)
@@ -364,14 +387,23 @@ def _describe_exchange(config: Config, network: Network, start_bytes: int) -> st
     text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.class_weights == BALANCED:
         text += " All sites receive the number of images per class, for the class weights."
-    if start_bytes:
+    if config.dp_centring:
+        text += " To centre the features, the sites add up noisy sums of them."
+    elif start_bytes:
         text += (
             " To initialize the classifier, the sites add up their feature sums and image counts per "
             "class, and the covariance matrices of their features."
         )
-    text += " At the end, all sites receive the test results and the mean of all models."
-    if config.dp_epsilon is not None:
-        text += " The privacy guarantee does not cover the test images and their results."
+    if keeps_scores(config):
+        text += (
+            " At the end, all sites receive the mean of all models. Test scores stay at each site."
+        )
+    else:
+        text += " At the end, all sites receive the test results and the mean of all models."
+        if config.dp_epsilon is not None:
+            text += " The privacy guarantee does not cover the test images and their results."
+    if config.dp_epsilon is not None and config.class_names is None:
+        text += " All sites learn which classes each site has, unless you declare --class_names."
     return text
 
 
@@ -380,21 +412,27 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
 
     def percentages(ending: str, consensus: str) -> list[str]:
         names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
-        # Earlier releases have no balanced accuracy, and an absent site has no result.
-        return [f"{100 * summary[name]:.2f}%" if name in summary else "" for name in names]
+        # Earlier releases have no balanced accuracy, and an absent or private site has no result.
+        return [
+            "" if summary.get(name) is None else f"{100 * summary[name]:.2f}%" for name in names
+        ]
 
     rows = [
         (site.name, f"{site.tests:,}", *percentages(f"site_{k}", f"consensus_accuracy_site_{k}"))
         for k, site in enumerate(sites.all)
     ]
-    rows += [("mean", "", *percentages("mean", "consensus_accuracy"))]
+    if not sites.keeps_scores:
+        rows += [("mean", "", *percentages("mean", "consensus_accuracy"))]
     header = (
         "accuracy on the site's own test images",
         "images",
         "own model",
         "own model, balanced",
     )
-    return text_table((*header, "consensus model"), rows)
+    table = text_table((*header, "consensus model"), rows)
+    if sites.keeps_scores:
+        table += "\nTest scores stay at each site, unless all sites pass --dp_share_scores."
+    return table
 
 
 def classes(sites: Sites) -> str:

@@ -44,6 +44,7 @@ class Notes:
       report: The entries of summary.json on absent sites, once the run has ended.
       run_id: The identifier of the run; None in checkpoints of format 2.
       result_from: The neighbour from which the site has fetched the result, if it missed the end.
+      keeps_scores: Whether the site keeps its test scores to itself.
     """
 
     absences: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -52,6 +53,7 @@ class Notes:
     report: dict[str, Any] = dataclasses.field(default_factory=dict)
     run_id: str | None = None
     result_from: str | None = None
+    keeps_scores: bool = False
 
 
 class LinkState(NamedTuple):

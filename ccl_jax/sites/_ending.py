@@ -52,8 +52,9 @@ def read_result(saved: SiteCheckpoints, step: int) -> Result | None:
         return None
     # The other metrics, such as the training loss, never leave a site.
     row = plain(saved.progress(step).rows[-1])
-    metrics = {name: x for name, x in row.items() if name.startswith(("local_", "consensus_"))}
-    return Result(model, saved.read_notes(step).report, metrics)
+    notes = saved.read_notes(step)
+    shared = ("consensus_distance",) if notes.keeps_scores else ("local_", "consensus_")
+    return Result(model, notes.report, {name: row[name] for name in row if name.startswith(shared)})
 
 
 def fetch_result(neighbors: Neighbors, neighbor: int, like: Sequence[np.ndarray]) -> Result:

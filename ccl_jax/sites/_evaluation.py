@@ -68,10 +68,10 @@ class Evaluator:
             }
             for site in models
         }
-        results = self._exchange.all_gather("test results", plain_by_site(own), _is_valid_result)
+        results, distances = self._gather(plain_by_site(own))
         local = evaluate_scores({site: result["own"] for site, result in results.items()})
         consensus = np.array([result["consensus"][0] for result in results.values()], float)
-        distances = np.array([result["distance"] for result in results.values()], float)
+        agents = sum(self._sites.all[site].agents for site in distances)
         registered = consensus[:, _REGISTERED].mean(axis=0).tolist()
         names = [f"consensus_{name}" for name in metrics.REGISTRY]
         names += [f"consensus_accuracy_site_{site}" for site in results]
@@ -81,9 +81,29 @@ class Evaluator:
             local.local_loss,
             float(consensus[:, _ACCURACY].mean()),
             float(consensus[:, _LOSS].mean()),
-            float(np.sqrt(distances.sum() / len(local.local_accuracy))),
-            metrics=local.metrics | dict(zip(names, values, strict=True)),
+            float(np.sqrt(sum(distances.values()) / agents)),
+            metrics=self.withheld_scores() | local.metrics | dict(zip(names, values, strict=True)),
         )
+
+    def withheld_scores(self) -> dict[str, Any]:
+        """Returns None for each metric of the sites that keep their scores to themselves."""
+        sites = self._sites
+        others = [site for site in range(len(sites.all)) if site not in sites.here]
+        kinds = ("local", "local_balanced", "consensus") if sites.keeps_scores else ()
+        return {f"{kind}_accuracy_site_{site}": None for kind in kinds for site in others}
+
+    def _gather(self, own: dict[int, Any]) -> tuple[dict[int, Any], dict[int, float]]:
+        """Returns the results that this process may know, and all sites' squared distances."""
+        if self._sites.keeps_scores:
+            # A distance depends only on the models, which the guarantee covers.
+            sent = {site: {"distance": result["distance"]} for site, result in own.items()}
+            received = self._exchange.all_gather("distance to consensus", sent, _is_valid_distance)
+            results = own
+        else:
+            results = received = self._exchange.all_gather("test results", own, _is_valid_result)
+        return results, {
+            site: np.array(x["distance"], float).item() for site, x in received.items()
+        }
 
     def own_scores(self, params: PyTree, model_state: PyTree) -> dict[int, Scores]:
         """Evaluates the own models of the sites in this process, without sending anything."""
@@ -154,6 +174,14 @@ def _is_valid_result(value: Any) -> bool:
         and value.keys() == {"own", "consensus", "distance"}
         and is_valid_scores(value["own"])
         and is_valid_scores(value["consensus"])
+        and _is_valid_distance({"distance": value["distance"]})
+    )
+
+
+def _is_valid_distance(value: Any) -> bool:
+    return (
+        isinstance(value, dict)
+        and value.keys() == {"distance"}
         and _is_table(value["distance"], columns=1)
         and len(value["distance"]) == 1
     )

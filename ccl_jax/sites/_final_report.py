@@ -22,6 +22,7 @@ def exchange(
     progress: Progress,
     scores: Mapping[str, Scores],
     consensus: PyTree,
+    keeps_scores: bool = False,
 ) -> tuple[dict[str, Any], tuple[Row, ...]]:
     """Returns the entries of summary.json on absent sites, and the metrics with all sites' accuracies.
 
@@ -31,11 +32,13 @@ def exchange(
       progress: The progress after the last step.
       scores: The scores of this site's models, by the step as a string.
       consensus: The consensus model that this site has computed.
+      keeps_scores: Whether the sites keep their scores to themselves.
     """
     (site,) = neighbors.here
     digest = provenance.digest(*jax.tree.leaves(consensus))
     own = {"absences": dataclasses.asdict(neighbors.record), "scores": scores, "consensus": digest}
-    reports = neighbors.all_gather("final report", {site: own}, is_valid)
+    sent = own | {"scores": {}} if keeps_scores else own
+    reports = neighbors.all_gather("final report", {site: sent}, is_valid) | {site: own}
     records = {other: _absences.Record(**report["absences"]) for other, report in reports.items()}
     records[site] = neighbors.record  # Includes failures during this exchange.
     differing = [other for other, report in reports.items() if report["consensus"] != digest]

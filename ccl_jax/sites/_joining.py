@@ -85,6 +85,7 @@ class LocalSite:
             names = [f"site {number} ({name})" for number, name in enumerate(names)]
         facts = [entry["facts"] for entry in entries]
         known = sites.from_facts(config, names, facts, here=[connection.site])
+        known = dataclasses.replace(known, keeps_scores=sites.keeps_scores(config))
         plan = sites.make_plan(known)
         run = _site_runs.build_for(config, [self._dataset], known, self._choose_epochs, plan)
         if config.resume and not (self.record and self.record.data_digest):
@@ -196,6 +197,7 @@ def _wait_for_start(local: LocalSite, node: Node, neighbors: Neighbors, log: Sit
     if local.own.entry in roster.agreed:
         log.note(f"All sites are ready. The run {roster.run_id} begins.")
     else:
+        site.has_rejoined = True
         log.note(
             f"Joining the run {roster.run_id}, which the other sites have already begun. To start a "
             "new run instead, stop all sites and pass a new --workdir at every site."

@@ -14,12 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms, privacy, training
+from ccl_jax import algorithms, privacy, training, trees
 from ccl_jax.algorithms import capabilities
 from ccl_jax.devices import hosts
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import Faults, Network
-from ccl_jax.runs import console
+from ccl_jax.privacy._centring import CENTRE
+from ccl_jax.runs import console, trainer
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.sites import _absences, _ending, _evaluation, _final_report
@@ -66,10 +67,12 @@ class RealSite(Training):
     Attributes:
       shared: Values that must be equal at all sites, besides those that the handshake compares.
       run_id: The identifier of the run, which must be set before it is trained.
+      has_rejoined: Whether the site joins a run that began with an earlier process of this site.
     """
 
     saved: SiteCheckpoints
     run_id: str | None
+    has_rejoined = False
 
     def __init__(self, run: Run, neighbors: Neighbors, log: SiteLog) -> None:
         super().__init__(run, neighbors)
@@ -93,6 +96,8 @@ class RealSite(Training):
         with jax.enable_x64(False), precision(config):
             model = run.seen.model
             state = self._new_state(model.start if isinstance(model, FineTuned) else None)
+            if config.dp_centring:
+                state = self._own_part(trainer.first_state(run))
             with (
                 console.waiting("compiling the training step")
                 if is_shown
@@ -115,6 +120,8 @@ class RealSite(Training):
 
     def start(self, state: TrainState) -> TrainState:
         self._neighbors.begin_step(START)
+        repeats_start = self.run.config.resume or self.has_rejoined
+        self.sites = dataclasses.replace(self.sites, repeats_start=repeats_start)
         together = super().start(state)
         return state if together is state else self._own_part(together)
 
@@ -176,6 +183,7 @@ class RealSite(Training):
             absences=dataclasses.asdict(self._neighbors.record),
             traffic=self._measured_bytes(),
             run_id=self.run_id,
+            keeps_scores=self.sites.keeps_scores,
         )
         logs = {
             neighbor: link.logged()
@@ -277,8 +285,10 @@ class RealSite(Training):
         """Continues at a neighbour's step with its model, and a new state of the algorithm."""
         leaves, structure = self._first_model(state)
         step, leaves = self._neighbors.skip_ahead(behind.neighbor, leaves)
-        params, model_state = jax.tree.unflatten(structure, leaves)
-        return self._continue_at(step, params, model_state, state, progress)
+        params, model_state, centre = jax.tree.unflatten(structure, leaves)
+        state, progress = self._continue_at(step, params, model_state, state, progress)
+        centres = trees.stack(centre, len(self.sites.agents_here))
+        return state._replace(kept=state.kept | centres), progress
 
     def _adopt_result(
         self, neighbor: int, state: TrainState, progress: Progress
@@ -297,6 +307,10 @@ class RealSite(Training):
         measured = _evaluation.evaluate_scores(scores).summary()
         own = {name: x for name, x in measured.items() if name.endswith(f"_site_{self._site}")}
         own[f"consensus_accuracy_site_{self._site}"] = own[f"local_accuracy_site_{self._site}"]
+        if self.sites.keeps_scores:
+            own |= measured | self.evaluator.withheld_scores()
+            own["consensus_accuracy"] = measured["local_accuracy_mean"]
+            own["consensus_loss"] = measured["local_loss_mean"]
         # The site has not trained in the last epoch, so the row has no training metrics.
         untrained = Totals().means()
         row = {name: x for name, x in progress.row().items() if name not in untrained}
@@ -328,7 +342,9 @@ class RealSite(Training):
         stacked = jax.tree.map(
             lambda x, like: np.broadcast_to(x, like.shape), model_state, state.model_state
         )
-        state = self._new_state(params)._replace(step=jnp.int32(step), model_state=stacked)
+        new = self._new_state(params)
+        kept = new.kept | _centre_of(state)
+        state = new._replace(step=jnp.int32(step), model_state=stacked, kept=kept)
         epochs, position = divmod(step, self.feed.steps)
         progress = progress._replace(
             step=step, epoch=epochs + 1, position=position, totals=Totals()
@@ -340,7 +356,12 @@ class RealSite(Training):
         """Learns who was absent, and adds the other sites' accuracies to the rows of metrics."""
         names = [site.name for site in self.sites.all]
         self._notes.report, rows = _final_report.exchange(
-            self._neighbors, names, progress, self._notes.scores, self.evaluator.consensus
+            self._neighbors,
+            names,
+            progress,
+            self._notes.scores,
+            self.evaluator.consensus,
+            self.sites.keeps_scores,
         )
         self._notes.result_from = None
         return self._with_rows(progress, rows)
@@ -356,8 +377,8 @@ class RealSite(Training):
         return self._first_model(self._latest[0])[0]
 
     def _first_model(self, state: TrainState) -> tuple[list[np.ndarray], Any]:
-        """The leaves and structure of the first agent's parameters and statistics."""
-        leaves, structure = jax.tree.flatten(self.models_of(state))
+        """The leaves and structure of the first agent's parameters, statistics and feature centre."""
+        leaves, structure = jax.tree.flatten((*self.models_of(state), _centre_of(state)))
         return [np.asarray(x)[0] for x in leaves], structure
 
     def _own_part(self, state: TrainState) -> TrainState:
@@ -377,6 +398,11 @@ class RealSite(Training):
                 "received": before.get("received", 0) + link.bytes_received,
             }
         return measured
+
+
+def _centre_of(state: TrainState) -> dict[str, Any]:
+    """The entry of `state.kept` with the centre of the features; {} without private centring."""
+    return {name: value for name, value in state.kept.items() if name == CENTRE}
 
 
 class _AnnouncingCheckpoints(SiteCheckpoints):

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data import datasets
-from ccl_jax.data.dataset import Dataset, hold_out
+from ccl_jax.data import _declared_classes, datasets
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.sets import _sites, photographs
 from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
@@ -94,8 +94,8 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
 
 
 def _for_training(config: Config, dataset: Dataset) -> Dataset:
-    if config.validation:
-        dataset = hold_out(dataset, config.validation, config.seed)
+    dataset = _declared_classes.apply(dataset, config.class_names)
+    dataset = run_data.with_validation(config, run_data.with_test_images(config, dataset))
     if config.dataset not in OWN:
         return dataset
     # All sites normalise with ImageNet's constants. A site's own mean would reveal something about its

@@ -4,6 +4,7 @@
 on the same split.
 """
 
+import functools
 import json
 import math
 from collections.abc import Collection, Sequence
@@ -15,6 +16,7 @@ from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
+from ccl_jax.privacy._settings import unmet_centring_requirement
 from ccl_jax.runs import own_images, preparation, run_data
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -49,6 +51,14 @@ _LINEAR_WEIGHT_DECAY = 0.1
 _PRIVATE_CLIP = 10.0
 _PRIVATE_STEPS_PER_SIGNAL = 0.45
 _FEWEST_PRIVATE_STEPS = 50
+# With the default backbone, these replace the other defaults if the features can be centred.
+_CENTRED = {
+    "dp_centring": 0.1,
+    "dp_clip": 5.0,
+    "lr": 4e-3,
+    "weight_decay": 0.01,
+    "schedule": "late-decay",
+}
 
 # The settings that are chosen unless they are given. A resumed run keeps its own.
 _CHOSEN = (
@@ -56,6 +66,7 @@ _CHOSEN = (
     "train",
     "image_size",
     "lr",
+    "schedule",
     "weight_decay",
     "epochs",
     "batch_size",
@@ -76,9 +87,7 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
         free = [name for name in _CHOSEN if name not in given]
         return preparation.as_begun(config, directory, free)
 
-    def choose(config: Config, **settings: Any) -> Config:
-        return config.replace(**{name: settings[name] for name in settings if name not in given})
-
+    choose = functools.partial(_choose, given)
     if "model" not in given and _suits_backbone(config, given):
         config = config.replace(model=BACKBONE)
     if not pretrained.source_of(config.model):
@@ -87,14 +96,40 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
         config = choose(config, image_size=_IMAGE_SIZE)
     if not _has_feature_loss(config):
         config = choose(config, train=finetuning.HEAD)
-    config = choose(config, lr=finetuning.learning_rate(config.train))
-    if config.train == finetuning.HEAD and _has_weight_decay(config):
-        config = choose(config, weight_decay=_LINEAR_WEIGHT_DECAY)
+    config = _with_plain_optimizer(config, given)
     if _is_private_linear(config):
         config = choose(config, dp_clip=_PRIVATE_CLIP)
         if "batch_size" not in given:
             config = choose(config, dp_sample_rate=1.0)
+        if _centres_by_default(config, given):
+            config = choose(config, **_CENTRED)
     return config
+
+
+def without_privacy(config: Config, given: Collection[str]) -> Config:
+    """Returns the settings that `with_defaults` would have chosen without the privacy flags."""
+    plain = config.replace(**vars(privacy.PrivacySettings()))
+    if not config.dp_centring:
+        return plain
+    return _with_plain_optimizer(_choose(given, plain, schedule=DEFAULTS.schedule), given)
+
+
+def _choose(given: Collection[str], config: Config, **settings: Any) -> Config:
+    return config.replace(**{name: settings[name] for name in settings if name not in given})
+
+
+def _with_plain_optimizer(config: Config, given: Collection[str]) -> Config:
+    """Chooses the learning rate and weight decay of a pretrained model without privacy."""
+    config = _choose(given, config, lr=finetuning.learning_rate(config.train))
+    if config.train == finetuning.HEAD and _has_weight_decay(config):
+        config = _choose(given, config, weight_decay=_LINEAR_WEIGHT_DECAY)
+    return config
+
+
+def _centres_by_default(config: Config, given: Collection[str]) -> bool:
+    if "dp_centring" in given:
+        return config.dp_centring > 0
+    return _is_default_backbone(config.model) and unmet_centring_requirement(config) is None
 
 
 def _is_default_backbone(model: str) -> bool:

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from ccl_jax import losses
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.losses import Batch, needs
-from ccl_jax.privacy import PrivateBatch, _clipping, _settings
+from ccl_jax.privacy import PrivateBatch, _centring, _clipping, _settings
 from ccl_jax.training import _custom_loss
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.gradient import Seen, make_loss_fn
@@ -84,7 +84,7 @@ def make_gradient_fn(model: FunctionalModel, objective: Objective) -> Callable[.
             _custom_loss.mean_over_examples(metrics, batch.mask),
         )
 
-    return gradient_fn
+    return _centring.with_centring(gradient_fn)
 
 
 def _as_batch(example: PyTree) -> PyTree:

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from ccl_jax import trees
 from ccl_jax.losses import Batch, collect, needs
 from ccl_jax.network import Message, Round
+from ccl_jax.privacy._centring import CENTRE
 from ccl_jax.training import _custom_loss
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
@@ -129,8 +130,8 @@ def exchange_for_losses(
       per_sample: As for `needs.collect`.
 
     Returns:
-      By need, what was received (`needs.collect`), and the losses' own `memory` if any; and the models
-      among what is kept, of this exchange.
+      By need, what was received (`needs.collect`), with the losses' own `memory` and the centre of
+      private features if any; and the models among what is kept, of this exchange.
     """
     now = {"previous_features": known.own(sent), "mixed_features": (mixed, known.own_stats)}
     own = {need: now[need] for need in needs.own_models(objective.needs)}
@@ -154,6 +155,5 @@ def exchange_for_losses(
             own,
             per_sample=per_sample,
         )
-    if "memory" in kept:
-        received["memory"] = kept["memory"]
+    received |= {name: kept[name] for name in ("memory", CENTRE) if name in kept}
     return received, models

@@ -27,10 +27,20 @@ def constant(lr: float, steps: int) -> optax.Schedule:
     return optax.constant_schedule(lr)
 
 
+def late_decay(lr: float, steps: int) -> optax.Schedule:
+    """Constant for the first half of the run, then linear decay to 0.
+
+    With SGD, this weights the gradients as averaging the second half of the iterates would.
+    """
+    half = steps // 2
+    return optax.linear_schedule(lr, 0.0, max(1, steps - half), transition_begin=half)
+
+
 SCHEDULES: dict[str, Callable[[float, int], optax.Schedule]] = {
     "step": step_decay,
     "cosine": cosine,
     "constant": constant,
+    "late-decay": late_decay,
 }
 
 

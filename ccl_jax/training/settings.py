@@ -85,7 +85,8 @@ class TrainingSettings:
     lr: float = of_training(0.1, "learning rate; with a schedule, its peak", ranges.POSITIVE)
     schedule: str = of_training(
         "step",
-        f"learning-rate schedule: {listed(schedules.SCHEDULES)}; step divides by 10 at 50% and 75%",
+        f"learning-rate schedule: {listed(schedules.SCHEDULES)}; step divides by 10 at 50% and 75%, "
+        "late-decay falls linearly to 0 in the second half",
     )
     warmup_epochs: int = of_training(
         0, "linear warm-up of the learning rate, in epochs", ranges.at_least(0)

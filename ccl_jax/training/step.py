@@ -44,7 +44,7 @@ class TrainState(NamedTuple):
         numerators; `algorithm.models(state.params, state.algorithm)` returns the models.
       model_state: Other model variables, such as batch statistics, with leaves `[agents, ...]`.
       algorithm: The state of the algorithm, such as its momentum.
-      kept: The state of the feature losses.
+      kept: The state of the feature losses, or the centre of the features in a private run.
       memory: The state of the network: references for compression, and the current faults.
       key: The random key of the run, from which the keys of each step are derived.
 

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms, privacy, sites
+from ccl_jax import algorithms, sites
 from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
@@ -112,7 +112,9 @@ class SubsetTrainer:
         fitted_start = (
             isinstance(run.model, finetuning.FineTuned) and config.train != finetuning.HEAD
         )
-        state = trainer.first_state(run) if fitted_start else program.first_state
+        state = (
+            trainer.first_state(run) if fitted_start or config.dp_centring else program.first_state
+        )
         feed = trainer.make_feed(run)
         items = (item for epoch in range(1, config.epochs + 1) for item in feed.epoch(epoch))
         for item, lr in zip(items, _learning_rates(run), strict=True):
@@ -146,7 +148,7 @@ class SubsetTrainer:
     ) -> tuple[Config, run_data.Data]:
         config = self._run.config.replace(agents=len(shards), seed=seed)
         if plain:
-            config = config.replace(**vars(privacy.PrivacySettings()))
+            config = _site_runs.without_privacy(config, self._given)
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [

@@ -55,7 +55,7 @@ SETTINGS = (
     *("algorithm", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
     *("lambda_m", "lambda_d", "distance", "feature_loss", "lambda_warmup_epochs"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
-    *vars(privacy.PrivacySettings()),
+    *(name for name in vars(privacy.PrivacySettings()) if name != "dp_share_scores"),
     *("lr", "schedule", "warmup_epochs", "batch_size", "epochs", "seed", "seeds"),
     *("workdir", "resume", "compile_cache", "progress", "quiet", "figures"),
 )

@@ -16,7 +16,7 @@ from sklearn import metrics
 from ccl_jax.data.partition import Partition
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
-from ccl_jax.runs import _progress
+from ccl_jax.runs import _progress, run_data
 from ccl_jax.runs.loading import load_run
 from ccl_jax.sites import _site_images, _site_runs
 from ccl_jax.training import ridge
@@ -347,17 +347,34 @@ def test_private_defaults():
 
     # One Gaussian mechanism with epsilon 3 has a noise multiplier of 1.391.
     steps = round(0.45 * 200 * np.sqrt(9) / 1.391)
-    assert chosen([200] + [50] * 8, dp_epsilon=3) == (10, 1, steps)
+    assert chosen([200] + [50] * 8, dp_epsilon=3) == (5, 1, steps)
     assert chosen([200] + [50] * 8, dp_epsilon=3, batch_size=20) == (10, None, -(-steps // 10))
     assert chosen([20, 20], dp_epsilon=3, dp_clip=2) == (2, 1, 50)
-    assert chosen([9000, 20], dp_epsilon=3) == (10, 1, 400)
+    assert chosen([9000, 20], dp_epsilon=3, algorithm="adam") == (10, 1, 400)
     assert chosen([200, 20], dp_epsilon=3, model="resnet8") == (1, None, 40)
 
 
+@pytest.mark.parametrize("given", [{}, {"lr": 0.5, "schedule": "cosine"}, {"algorithm": "dpa"}])
+def test_the_models_without_privacy_have_their_own_defaults(given):
+    plain = _site_runs.DEFAULTS.replace(**given)
+    private = _site_runs.with_defaults(plain.replace(dp_epsilon=3), {*given, "dp_epsilon"})
+    assert private.dp_centring == (0 if "algorithm" in given else 0.1)
+    assert _site_runs.without_privacy(private, given) == _site_runs.with_defaults(plain, given)
+
+
+@pytest.fixture
+def usual_folds(monkeypatch):
+    """Gives a private report the folds of the plain one, so that their numbers can be compared."""
+    monkeypatch.setattr(run_data, "has_private_test_images", lambda config: False)
+
+
 @pytest.mark.slow
-def test_a_private_report_compares_with_the_plain_report(root, printed, tmp_path, capsys):
+@pytest.mark.usefixtures("usual_folds")
+@pytest.mark.parametrize("centring", [[], ["--dp_centring=0.1", "--schedule=step"]])
+def test_a_private_report_compares_with_the_plain_report(centring, root, printed, tmp_path, capsys):
     pytest.importorskip("dp_accounting")
-    assert report(root, root / "data", tmp_path / "private", "--dp_epsilon=0.05", "--draws=1") == 0
+    flags = ["--dp_epsilon=0.05", "--draws=1", *centring]
+    assert report(root, root / "data", tmp_path / "private", *flags) == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "epsilon 0.05 and delta 1e-05" in output and "is not private" in output
     plain, private = (
@@ -411,7 +428,7 @@ def test_private_fine_tuning_without_sites_has_no_ridge_start(root, tmp_path, ca
 
 
 @pytest.mark.slow
-def test_the_privacy_study_agrees_with_the_report(root, printed):
+def test_the_privacy_study_agrees_with_the_report(root, printed, usual_folds):
     pytest.importorskip("dp_accounting")
     settings = {"data_dir": str(root / "data"), "model": f"hub:{root / 'network'}"}
     settings |= {"lr": 0.05, "epochs": 60, "weight_decay": 0.001, "compile_cache": "none"}
@@ -419,7 +436,7 @@ def test_the_privacy_study_agrees_with_the_report(root, printed):
     expected = read_csv(root / "report/sites.csv")[-1]
     for row, name in zip(rows, ("alone", "together"), strict=False):
         columns = (f"own_images_{name}", f"other_sites_images_{name}")
-        assert [float(x) for x in row[-2:]] == pytest.approx(
+        assert [float(x) for x in row[-3:-1]] == pytest.approx(
             [float(expected[k]) for k in columns], abs=0.06
         )
     assert [row[2] for row in rows[2:]] == ["8", "3", "1"]

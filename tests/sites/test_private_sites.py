@@ -7,14 +7,45 @@ import pytest
 
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites import _ending
+from ccl_jax.sites._checkpoints import SiteCheckpoints
+from ccl_jax.sites._neighbors import Neighbors
 from ccl_jax.sites._step import SiteStep
-from tests.support import real_sites
+from experiments import compare, predict
+from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON
 from tests.support.real_sites import flags_of
 
 pytest.importorskip("dp_accounting")
 
 PRIVATE = (*COMMON, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
+
+
+def restart_after_a_crash(monkeypatch, loses_directory):
+    run = real_sites.site._run
+
+    def run_and_restart(given, connecting, simulate):
+        try:
+            run(dict(given), dict(connecting), simulate)
+        except RuntimeError:
+            if loses_directory:
+                shutil.rmtree(given["workdir"])
+            run(given, connecting, simulate)
+
+    monkeypatch.setattr(real_sites.site, "_run", run_and_restart)
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The site, name and content of every message."""
+    messages, send = [], Neighbors.send
+
+    def record(self, name, outgoing):
+        messages.extend((edge[0], name, value) for edge, (_, value) in outgoing.items())
+        return send(self, name, outgoing)
+
+    monkeypatch.setattr(Neighbors, "send", record)
+    return messages
 
 
 @pytest.mark.guarantee
@@ -43,19 +74,64 @@ def test_no_step_reads_the_images_twice(loses_directory, digits, tmp_path, monke
                 raise RuntimeError("crash")
         return result
 
-    run = real_sites.site._run
-
-    def run_and_restart(given, connecting, simulate):
-        try:
-            run(dict(given), dict(connecting), simulate)
-        except RuntimeError:
-            if loses_directory:
-                shutil.rmtree(given["workdir"])
-            run(given, connecting, simulate)
-
     monkeypatch.setattr(SiteStep, "__call__", crash_after_step_five)
-    monkeypatch.setattr(real_sites.site, "_run", run_and_restart)
+    restart_after_a_crash(monkeypatch, loses_directory)
     real_sites.write_site_file(tmp_path, "ab")
     real_sites.run_in_threads([[*PRIVATE, *flags_of(name, data, tmp_path)] for name in "ab"])
     assert len(set(steps_with_data)) == len(steps_with_data) >= 9
     assert steps_with_data[-1] == 11
+
+
+@pytest.mark.parametrize("shares", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, sent):
+    data, flags = (
+        digits("ab"),
+        [*PRIVATE, "--epochs=3", "--eval_every=1", f"--dp_share_scores={shares}"],
+    )
+    real_sites.write_site_file(tmp_path, "ab")
+    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
+    a, b = (RunDirectory(tmp_path / name).summary() for name in "ab")
+    assert a.keys() == b.keys() and a["consensus_distance"] == b["consensus_distance"] > 0
+    for kind in ("local", "local_balanced", "consensus"):
+        own = a[f"{kind}_accuracy_site_0"]
+        assert own is not None and b[f"{kind}_accuracy_site_0"] == (own if shares else None)
+
+    reports = [value for site, name, value in sent if (site, name) == (0, "final report")]
+    assert reports and ("[[" in str(reports)) == shares  # A table of scores.
+    assert ("test results" in {name for _, name, _ in sent}) == shares
+    result = _ending.read_result(SiteCheckpoints(tmp_path / "a/checkpoints"), 3)
+    assert (result.metrics.keys() == {"consensus_distance"}) != shares
+    assert compare.main(["compare", str(tmp_path / "a"), f"--output={tmp_path / 'a.csv'}"]) == 0
+    assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
+def test_the_feature_mean_is_released_once(
+    crash_step, loses_directory, digits, tmp_path, monkeypatch
+):
+    take_step, total, crashed, released = SiteStep.__call__, Neighbors.total, [], []
+
+    def crash_once(self, state, item):
+        if self._exchange.here == (1,) and int(state.step) == crash_step and not crashed:
+            crashed.append(True)
+            raise RuntimeError("crash")
+        return take_step(self, state, item)
+
+    def record(self, name, values, **options):
+        if name == "feature mean" and 1 in values and values[1][0].any():
+            released.append(values[1][1].tolist())
+        return total(self, name, values, **options)
+
+    monkeypatch.setattr(SiteStep, "__call__", crash_once)
+    monkeypatch.setattr(Neighbors, "total", record)
+    restart_after_a_crash(monkeypatch, loses_directory)
+    data, model = digits("ab"), digits_of_sites.save_network(tmp_path / "network", seed=1)
+    flags = [*PRIVATE, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20"]
+    real_sites.write_site_file(tmp_path, "ab")
+    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
+    assert crashed and released == [[100, 1]]
+    a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12)[".kept['centre']"] for x in "ab")
+    assert a.any()
+    np.testing.assert_array_equal(a, b)
+    assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0

@@ -101,6 +101,8 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "CREDIT",
         "result model",
         "result report",
+        "feature mean",
+        "distance to consensus",
     }
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]

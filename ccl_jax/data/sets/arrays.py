@@ -31,6 +31,7 @@ class Arrays(NamedTuple):
     divided: bool = True
     source: str = ""
     mixed_scales: str = ""
+    test_users: np.ndarray | None = None
 
 
 class Shown(NamedTuple):
@@ -74,10 +75,13 @@ def assemble(
             f"{next(iter(images))} has {len(whole)} images, but there are {len(test)} labels. "
             "Provide one label per image."
         )
+    test_users = None
     if users is not None and users.shape == test.shape:  # Others are for the `Dataset` to refuse.
-        users = users[~test]
+        users, test_users = users[~test], users[test]
     split = (whole[~test], shown[~test], whole[test], shown[test])
-    return Arrays(*split, class_names, users, unused, divided=False, mixed_scales=mixed)
+    return Arrays(
+        *split, class_names, users, unused, divided=False, mixed_scales=mixed, test_users=test_users
+    )
 
 
 def to_shown(

@@ -1,5 +1,7 @@
 """A user's own arrays and tables as datasets; their own folders of images are in `photographs`."""
 
+import dataclasses
+
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
 from ccl_jax.data.sets import npz, tables
@@ -59,6 +61,9 @@ def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) ->
     try:
         dataset = Dataset(
             name, *found[:4], len(names), half, half, 255.0, names, tuple(notes), found.users
+        )
+        dataset = dataclasses.replace(
+            dataset, drawn_test=not found.divided, test_users=found.test_users
         )
         return with_own_constants(dataset, place)
     except ValueError as error:

@@ -1,0 +1,95 @@
+"""In a private run, neither the split nor the list of classes depends on a single image."""
+
+import json
+
+import numpy as np
+import pytest
+
+from ccl_jax import sites
+from ccl_jax.runs import formats, run_data
+from ccl_jax.sites import _site_images, _site_runs
+from tests.support import site_photos
+
+PRIVATE = _site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
+
+
+def held_out(config):
+    return {image.tobytes() for image in run_data.load(config).dataset.test_images}
+
+
+def save_arrays(file, chosen=slice(None)):
+    rng = np.random.default_rng(0)
+    images = rng.integers(0, 256, (500, 4, 4, 3), np.uint8)
+    users = np.arange(500)
+    images[:, 0, 0, 0] = users % 256
+    np.savez(file, images=images[chosen], labels=users[chosen] % 2, users=users[chosen])
+    return PRIVATE.replace(dataset="npz", data_dir=str(file), image_size=None)
+
+
+@pytest.mark.parametrize("validation", [0.0, 0.2])
+def test_removing_an_image_moves_no_other_image(validation, tmp_path):
+    every = save_arrays(tmp_path / "every.npz").replace(validation=validation)
+    fewer = save_arrays(tmp_path / "fewer.npz", slice(1, None)).replace(validation=validation)
+    assert held_out(fewer) <= held_out(every) and len(held_out(every) - held_out(fewer)) <= 1
+    assert 60 < len(held_out(every)) < 130
+    plain = [held_out(config.replace(dp_epsilon=None)) for config in (every, fewer)]
+    assert len(plain[0] ^ plain[1]) > 10
+
+
+def test_users_stay_with_their_images(tmp_path):
+    data = run_data.load(save_arrays(tmp_path / "every.npz"))
+    np.testing.assert_array_equal(data.dataset.train_images[:, 0, 0, 0], data.groups % 256)
+    assert f"{len(data.groups)} training" in " ".join(data.notes)
+
+
+def test_patients_stay_together_and_a_site_splits_as_its_simulation_does(tmp_path):
+    colours = ("red", "green")
+    counts = {f"{site}/{colours[k % 2]}/patient_{k}": 2 for site in "ab" for k in range(25)}
+    root = site_photos.folders(tmp_path, counts)
+    simulated = _site_images.read_folder(PRIVATE.replace(data_dir=str(root)))["a"]
+    real = _site_images.read_site(PRIVATE, root / "a")
+    np.testing.assert_array_equal(real.train_images, simulated.train_images)
+    assert not set(real.train_origins.groups) & set(real.test_origins.groups)
+    assert real.test_origins.drawn and "each group is held out" in real.notes[-1]
+
+
+def test_a_given_test_split_is_kept(tmp_path):
+    counts = {f"{part}/{colour}": 9 for part in ("train", "test") for colour in ("red", "green")}
+    dataset = _site_images.read_site(PRIVATE, site_photos.folders(tmp_path, counts))
+    assert all("/test/" in file for file in dataset.test_origins.files)
+    assert len(dataset.test_labels) == 18
+
+
+def test_too_few_images_keep_the_usual_split_with_a_note(tmp_path):
+    configs = [save_arrays(tmp_path / f"{k}.npz", slice(k, k + 4)) for k in range(0, 40, 4)]
+    notes = [" ".join(run_data.load(config).notes) for config in configs]
+    assert any("does not cover the split" in note for note in notes)
+    assert all(0 < len(held_out(config)) < 4 for config in configs)
+
+
+def test_a_private_run_of_an_earlier_release_keeps_its_split_and_shares_its_scores(tmp_path):
+    config = save_arrays(tmp_path / "every.npz").replace(workdir=str(tmp_path), resume=True)
+    for version, is_old in ((2, True), (formats.FORMAT, False)):
+        stored = {"dp_epsilon": 3, "group_column": None, "made_with": {"format": version}}
+        (tmp_path / "config.json").write_text(json.dumps(stored))
+        assert (held_out(config) == held_out(config.replace(dp_epsilon=None))) == is_old
+        assert sites.keeps_scores(config) != is_old
+
+
+def test_declared_classes_are_all_that_a_site_tells(tmp_path):
+    root = site_photos.folders(tmp_path, {"red": 20, "green": 5})
+    config = PRIVATE.replace(class_names="red, blue,green")
+    dataset = _site_images.read_site(config, root)
+    assert sites.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
+    names = [dataset.class_names[label] for label in dataset.train_labels]
+    assert names == [file.split("/")[-2] for file in dataset.train_origins.files]
+    assert run_data.load(config.replace(data_dir=str(root))).dataset.num_classes == 3
+
+
+@pytest.mark.parametrize(
+    "names, message", [("red,blue", "class 'green'"), ("red", "two"), ("red,red", "different")]
+)
+def test_invalid_class_names_are_refused(names, message, tmp_path):
+    root = site_photos.folders(tmp_path, {"red": 5, "green": 5})
+    with pytest.raises(ValueError, match=message):
+        run_data.load(PRIVATE.replace(data_dir=str(root), class_names=names))
