@@ -2,7 +2,7 @@
 """Sets up this checkout and runs it: needs Python, and nothing that is installed.
 
     python3 run.py                       trains three methods on handwritten digits
-    python3 run.py test                  runs the tests
+    python3 run.py test                  runs the quick tests; further arguments go to pytest
     python3 run.py solar                 trains a detector at eleven sites with photographs of their own
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others
 
@@ -108,6 +108,7 @@ def main() -> None:
     install(python, {"test": "[test]", "solar": "[elpv]"}.get(name, ""))
     if testing:
         os.chdir(HERE)
+        flags = flags or ["-m", "not slow and not integration"]
     what = "pytest" if testing else f"experiments.{name}"
     os.execv(str(python), [str(python), "-m", what, *flags])
 

@@ -111,6 +111,14 @@ def eps(request):
         yield float(jax.numpy.finfo(request.param).eps)
 
 
+# These tests take three fifths of the time, because each compiles and trains whole runs.
+INTEGRATION = (
+    *("tests/devices/", "tests/experiments/", "tests/fine_tuning/", "tests/released/"),
+    *("tests/runs/", "tests/sites/", "tests/test_examples.py"),
+)
+QUICK_END_TO_END = ("tests/experiments/parity/", "tests/experiments/test_mains.py")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
@@ -136,11 +144,13 @@ def keep_share(config: pytest.Config, items: list[pytest.Item], option: str) -> 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Orders the tests, marks guarantees and later cases of sweeps as slow, and applies --share."""
+    """Orders the tests, adds the markers that follow from paths and other markers, and applies --share."""
     # The folder with the longest files comes first. Otherwise one worker would finish it alone.
     items.sort(key=lambda item: item.path.parent.name != "training")
     seen = set()
     for item in items:
+        if item.nodeid.startswith(INTEGRATION) and not item.nodeid.startswith(QUICK_END_TO_END):
+            item.add_marker(pytest.mark.integration)
         if item.get_closest_marker("sweep"):
             name = item.nodeid.partition("[")[0]
             if name in seen:

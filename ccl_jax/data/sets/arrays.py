@@ -19,6 +19,7 @@ class Arrays(NamedTuple):
 
     Unless it is `divided`, a part was taken for testing. `source` is the column of a table with the
     labels. `mixed_scales` describes images on a larger pixel scale than most others, if there are any.
+    `files` has the first table of each split.
     """
 
     train_images: np.ndarray
@@ -32,6 +33,7 @@ class Arrays(NamedTuple):
     source: str = ""
     mixed_scales: str = ""
     test_users: np.ndarray | None = None
+    files: tuple[pathlib.Path, ...] = ()
 
 
 class Shown(NamedTuple):

@@ -1,10 +1,12 @@
 """A user's own arrays and tables as datasets; their own folders of images are in `photographs`."""
 
 import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
 
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
-from ccl_jax.data.sets import npz, tables
+from ccl_jax.data.sets import _cells, npz, tables
 from ccl_jax.data.sets.arrays import Arrays
 
 
@@ -13,13 +15,14 @@ def load_npz(request: Request) -> Dataset:
     """A user's own arrays: `request.data_dir` is an .npz file, or a folder with a single one."""
     place = request.data_dir
     files = [] if place is None else [place] if place.is_file() else sorted(place.glob("*.npz"))
-    if len(files) != 1:
+    if place is None or len(files) != 1:
         problem = "--data_dir is not set" if place is None else f"{place} contains {len(files)}"
         raise ValueError(
             f"--dataset=npz requires exactly one .npz file, but {problem}. Pass the path of the "
             "file as --data_dir."
         )
-    return to_dataset("npz", files[0], npz.read(files[0]), request.legacy)
+    dataset = to_dataset("npz", files[0], npz.read(files[0]), request.legacy)
+    return _with_account(dataset, place, files, labels="the array of labels")
 
 
 @register("table", sized=True)
@@ -35,7 +38,24 @@ def load_table(request: Request) -> Dataset:
             "--dataset=table requires a .csv or .parquet file with images and labels, but "
             f"{problem}. Pass the path of the file as --data_dir."
         )
-    return to_dataset("table", place, found, request.legacy)
+    parts = tables.find(place)
+    # A test table without labels, as in a Kaggle competition, is not used.
+    used = [file for files in parts.values() if files[0] in found.files for file in files]
+    dataset = to_dataset("table", place, found, request.legacy)
+    return _with_account(dataset, place, used, labels=f"the column {found.source}")
+
+
+def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: str) -> Dataset:
+    """Adds a note on the files that were used and skipped, like that of a folder of images."""
+    others = [file for file in place.rglob("[!.]*") if file.is_file() and file not in used]
+    skipped = f"skipped {len(others):,}"
+    if others:
+        skipped += f" ({_cells.examples(str(file.relative_to(place)) for file in sorted(others))})"
+    note = (
+        f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "
+        f"{labels}. Patients: not read from arrays and tables, so the split does not keep them together."
+    )
+    return dataclasses.replace(dataset, notes=(note, *dataset.notes))
 
 
 def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) -> Dataset:

@@ -41,7 +41,7 @@ def read(
     labels = {f"{file}: labels": columns.labels for file, columns in found.items()}
     first = next(iter(found.values()))
     whole = arrays.assemble(images, labels, names or first.classes, first.users)
-    return whole._replace(source=first.source)
+    return whole._replace(source=first.source, files=tuple(found))
 
 
 def read_images(path: pathlib.Path, side: int, column: str | None = None) -> arrays.Shown:

@@ -1,5 +1,6 @@
 """Arrays of a user's own in an .npz: layouts and labels, and what is read, noted and refused."""
 
+import dataclasses
 import unicodedata
 
 import numpy as np
@@ -25,7 +26,10 @@ def both(**changes):
 
 def load(tmp_path, **content):
     np.savez(tmp_path / "own.npz", **content)
-    return datasets.load("npz", tmp_path)
+    dataset = datasets.load("npz", tmp_path)
+    account, *notes = dataset.notes
+    assert "used 1 of" in account
+    return dataclasses.replace(dataset, notes=tuple(notes))
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ def test_a_table_without_test_images(tmp_path):
     (tmp_path / "own.csv").write_text(
         "\n".join(["class", *rows]).replace("class", "class" + ",p" * 16)
     )
+    (tmp_path / "readme.txt").write_text("")
     dataset = datasets.load("table", tmp_path)
     assert dataset.class_names == ("ant", "bee") and dataset.image_shape == (4, 4, 1)
     # A fifth of each class is for testing.
@@ -31,10 +32,9 @@ def test_a_table_without_test_images(tmp_path):
     assert all(
         (shade >= 5) == label for shade, label in zip(shades[:8], dataset.train_labels, strict=True)
     )
-    assert dataset.notes[0] == (
-        f"{tmp_path} has no test images, so 20% of each class is held out for testing (with seed "
-        "0, the same in every run)."
-    )
+    account, split = dataset.notes[:2]
+    assert "used 1 of 2 files" in account and "readme.txt" in account and "column class" in account
+    assert "no test images" in split and "20%" in split
 
 
 def test_encoded_images_of_several_sizes(tmp_path):
