@@ -144,7 +144,7 @@ def keep_share(config: pytest.Config, items: list[pytest.Item], option: str) -> 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Orders the tests, adds the markers that follow from paths and other markers, and applies --share."""
+    """Orders the tests, adds the markers that follow from paths and markers, and applies --share."""
     # The folder with the longest files comes first. Otherwise one worker would finish it alone.
     items.sort(key=lambda item: item.path.parent.name != "training")
     seen = set()

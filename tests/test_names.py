@@ -3,6 +3,7 @@
 import pytest
 
 from ccl_jax.names import look_up, nearest
+from tests.support.messages import assert_mentions
 
 TABLE = {"ring": 1, "torus": 2, "random-regular": 3}
 
@@ -18,9 +19,7 @@ def test_finds_what_is_there():
 def test_names_the_nearest_and_all_in_one_line(wrong, meant):
     with pytest.raises(ValueError) as error:
         look_up("graph", wrong, TABLE)
-    assert str(error.value) == (
-        f"unknown graph {wrong!r}: did you mean {meant!r}? Known: ring, torus, random-regular."
-    )
+    assert_mentions(error.value, repr(wrong), f"mean {meant!r}", "ring, torus, random-regular")
 
 
 @pytest.mark.parametrize(

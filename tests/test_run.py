@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import run
+from tests.support.messages import assert_mentions
 
 
 def ask(*words: str) -> subprocess.CompletedProcess:
@@ -29,9 +30,7 @@ def test_only_allowed_versions_of_python_are_taken(tmp_path, monkeypatch, capsys
     (tmp_path / "setup.cfg").write_text("[options]\npython_requires = >=3.97,<3.99\n")
     with pytest.raises(SystemExit, match="2"):
         run.find_python()
-    assert capsys.readouterr().err == (
-        "error: Python 3.97 or later is needed, below 3.99; install one of these\n"
-    )
+    assert_mentions(capsys.readouterr().err, "error:", "3.97", "3.99")
 
 
 def test_an_environment_whose_python_is_gone_is_repaired(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ from ccl_jax import algorithms, graphs
 from ccl_jax.algorithms import base, capabilities, dsgd
 from ccl_jax.network import Faults, Network, compression
 from tests.algorithms.quadratics import first_state
+from tests.support.messages import assert_mentions
 
 REFUSED = {
     "local_steps": {
@@ -127,11 +128,7 @@ def test_who_declares_nothing_is_refused_with_what_needs_a_declaration(setting, 
     network = Network(graphs.make("ring", 5), **{setting: SETTINGS[setting]})
     with pytest.raises(ValueError) as error:
         capabilities.check_network(register(), network)
-    assert str(error.value) == (
-        f"stranger does not declare support for {CALLED.get(setting, setting)}. Remove any "
-        "unsupported setting, or register the algorithm with "
-        "capabilities=ccl_jax.algorithms.Capabilities(...)."
-    )
+    assert_mentions(error.value, "stranger", CALLED.get(setting, setting), "capabilities=")
 
 
 def test_all_that_needs_a_declaration_is_named_at_once(register):

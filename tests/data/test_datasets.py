@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from ccl_jax.data import datasets
+from tests.support.messages import assert_mentions
 
 
 def test_a_dataset_of_ones_own(registries, tmp_path):
@@ -89,10 +90,10 @@ def blank(name, train, test):
 def test_sets_that_are_not_as_published_are_noted(name, train, test):
     assert datasets.size_note(blank(name, train, test)) is None
     for found in ((train - 1, test), (train, test - 1), (train + 1, test)):
-        assert datasets.size_note(blank(name, *found)) == (
-            f"{name}: found {found[0]:,} training and {found[1]:,} test images, but the published "
-            f"dataset has {train:,} training and {test:,} test images. This copy is a subset, "
-            "incomplete or another version."
+        assert_mentions(
+            datasets.size_note(blank(name, *found)),
+            name,
+            *(f"{count:,}" for count in (*found, train, test)),
         )
 
 

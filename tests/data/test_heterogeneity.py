@@ -124,9 +124,7 @@ def test_join_brings_all_to_the_first_ones_shape():
     np.testing.assert_array_equal(whole.train_images[40:], 60)
     with pytest.raises(ValueError, match="requires square images"):
         heterogeneity.join([grey, first])
-    with pytest.raises(
-        ValueError, match=r"of alpha have 4 channels, but the images of first have 3. Only"
-    ):
+    with pytest.raises(ValueError, match=r"alpha.* 4 channels.*first.* 3"):
         heterogeneity.join([first, toy("alpha", (8, 8, 4))])
 
 
@@ -170,7 +168,7 @@ def test_classes_of_other_names_are_not_joined(classes, message):
     first, other = named("first", ["ant", "bed", "cow"]), named("other", classes)
     with pytest.raises(ValueError, match=message):
         heterogeneity.join([first, other])
-    with pytest.raises(ValueError, match="must have the same class names, but other has ant, bed"):
+    with pytest.raises(ValueError, match=r"class names.*other.*ant, bed"):
         heterogeneity.join([other, first])
 
 

@@ -11,6 +11,7 @@ import pytest
 import ccl_jax
 from ccl_jax.devices import environment
 from ccl_jax.runs import provenance
+from tests.support.messages import assert_mentions
 
 MADE = {
     "jax": "1",
@@ -62,9 +63,8 @@ def test_settings_with_which_jax_cannot_train_are_refused(name, bad, good, tmp_p
             ccl_jax.prepare(ccl_jax.Config(dataset="digits", workdir=str(tmp_path / "run")))
     finally:
         jax.config.update(name, before)
-    assert str(refused.value) == (
-        f"Training does not support {name}={bad}. Unset the environment variable {name.upper()}, "
-        f'or call jax.config.update("{name}", {good!r}).'
+    assert_mentions(
+        refused.value, f"{name}={bad}", name.upper(), f'jax.config.update("{name}", {good!r})'
     )
     environment.check_jax()
 

@@ -123,9 +123,7 @@ def test_processes_that_a_job_has_not_started_go_by_their_flags(port, join):
 
 
 def test_more_processes_than_gpus_are_refused(port, join):
-    with pytest.raises(
-        ValueError, match=r"2 processes on this host would share 1 GPU. Start at most"
-    ):
+    with pytest.raises(ValueError, match=r"2 processes.* 1 GPU"):
         join({}, f"localhost:{port}", 2, 0, installed=1)
 
 

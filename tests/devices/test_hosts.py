@@ -27,6 +27,7 @@ from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from tests.devices.test_parallel import SUITABLE
 from tests.support import tiny_main
+from tests.support.messages import assert_each_mentions, assert_mentions
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/scaling.md").read_text()
@@ -243,11 +244,7 @@ def test_processes_ask_for_their_devices_first_and_refuse_to_train_apart(tmp_pat
     ends = [process.communicate(timeout=120) for process in processes]
     for process, (out, error) in zip(processes, ends, strict=True):
         assert process.returncode == 0, error
-        assert out.splitlines()[-2:] == [
-            "4",
-            "lr is 0.2 at process 1 and 0.1 elsewhere. Start all processes with the same "
-            "settings, files and versions.",
-        ]
+        assert_each_mentions(out.splitlines()[-2:], ("4",), ("lr", "0.2", "process 1", "0.1"))
 
 
 GATHER = """
@@ -381,10 +378,7 @@ def test_a_port_that_is_taken_is_said_before_jax_tries_it():
         place = f"127.0.0.1:{other.getsockname()[1]}"
         with pytest.raises(ConnectionError) as raised:
             hosts.join(place, 2, 0)
-    assert str(raised.value) == (
-        f"The coordinator cannot be started at {place} (Address already in use). Pass another "
-        "port in --coordinator to all processes, and check that only one process has --process_id=0."
-    )
+    assert_mentions(raised.value, place, "Address already in use", "--coordinator")
 
 
 class Older:

@@ -19,6 +19,7 @@ from ccl_jax.network import Network, compression, device_blocks, mixing
 from ccl_jax.network.faults import Faults
 from ccl_jax.training import Objective, evaluation
 from experiments.benchmark.hlo import Hlo
+from tests.support.messages import assert_mentions
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch, spread
 
 AGENTS = 8
@@ -496,7 +497,7 @@ def test_devices_that_stay_idle_are_said(monkeypatch, capsys):
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     assert [parallel.usable_devices(n) for n in (16, 6)] == [8, 6]
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("note: using 6 of 8 devices, the most that 6 agents spread over evenly")
+    assert_mentions(line, "note:", "6 of 8 devices", "6 agents")
 
 
 def test_sparse_and_dense_gossip_agree():

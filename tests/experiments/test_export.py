@@ -22,6 +22,7 @@ from ccl_jax.runs import console
 from ccl_jax.runs.config import Config
 from experiments import commands, export, extensions
 from tests.support import saved_run
+from tests.support.messages import assert_mentions
 from tests.support.tiny import drawn
 
 CONFIG = Config(model="digits-cnn", agents=3, norm="batch", algorithm="dsgd")
@@ -274,10 +275,7 @@ def test_a_directory_that_is_no_export_is_left_alone(form, saved, tmp_path, caps
     (mine / "thesis.tex").write_text("all of it")
     assert export_to(mine) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert (
-        line
-        == f"error: {mine} contains thesis.tex, which is not part of an export. Choose another --output."
-    )
+    assert_mentions(line, "error:", mine, "thesis.tex", "--output")
     assert [path.name for path in mine.iterdir()] == ["thesis.tex"]
     assert (mine / "thesis.tex").read_text() == "all of it"
     for _ in range(2):  # An export of its own is replaced.

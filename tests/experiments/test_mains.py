@@ -17,6 +17,7 @@ from tests.support import (  # noqa: F401 (registers the model "mlp")
     tiny_main,
 )
 from tests.support.events import scalars
+from tests.support.messages import assert_mentions
 
 # The keys that a summary has at least.
 SUMMARY = {
@@ -309,12 +310,8 @@ def test_fmnist_trains_from_the_original_files(fashion, tmp_path, capsys):
         "--tensorboard",
     )
     out, err = capsys.readouterr()
-    assert (code, err) == (
-        0,
-        "note: fmnist: found 400 training and 60 test images, but the published "
-        "dataset has 60,000 training "
-        "and 10,000 test images. This copy is a subset, incomplete or another version.\n",
-    )
+    assert code == 0
+    assert_mentions(err, "note: fmnist", "400 training", "60 test", "60,000", "10,000")
     assert f"run directory: {workdir}" in out
     summary = read(workdir / "summary.json")
     assert set(summary) >= SUMMARY

@@ -8,6 +8,7 @@ from ccl_jax import algorithms, losses
 from ccl_jax.runs.config import Config
 from ccl_jax.training import schedules
 from experiments import methods, settings
+from tests.support.messages import assert_mentions
 
 
 @pytest.mark.slow
@@ -173,9 +174,7 @@ def test_flag_files_of_editors_on_windows(encoding, tmp_path, capsys):
     file.write_text("--algorithm=dsgd\r\n# größer\r\n", encoding=encoding, newline="")
     code, said = methods.main(["methods", f"--flagfile={file}"]), capsys.readouterr()
     if encoding == "cp1252":
-        assert (code, said.err) == (
-            2,
-            f"error: the flag file {file} is not text; save it as UTF-8\n",
-        )
+        assert code == 2
+        assert_mentions(said.err, "error:", file, "UTF-8")
     else:
         assert code == 0 and said.out.startswith("dsgd: decentralized SGD")

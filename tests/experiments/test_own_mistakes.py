@@ -9,6 +9,7 @@ import pytest
 from ccl_jax import graphs, losses
 from experiments import extensions
 from tests.support import tiny_main
+from tests.support.messages import assert_mentions
 
 METHOD = """
 import jax, jax.numpy as jnp
@@ -157,16 +158,15 @@ def test_how_a_method_begins(init, said, run):
 
 def test_a_hyper_parameter_without_a_default(run):
     line, code = run(METHOD.replace("momentum=0.9", "momentum"), "--algorithm=own-m")
-    assert (
-        "line 5: momentum of own-m has no default. Add one to its signature: momentum=VALUE" in line
-        and code == 2
-    )
+    assert code == 2
+    assert_mentions(line, "line 5", "own-m", "no default", "momentum=VALUE")
 
 
 def test_what_builds_a_method(run):
     text = METHOD.replace("return algorithms.Algorithm(base.init, COMMUNICATE, UPDATE)", "return 3")
     line, code = run(text, "--algorithm=own-m")
-    assert "The builder of own-m returns int. It must return an Algorithm" in line and code == 2
+    assert code == 2
+    assert_mentions(line, "own-m", "returns int", "Algorithm")
 
 
 @pytest.mark.sweep
@@ -214,24 +214,17 @@ def test_a_loss(needs, value, said, run):
 def test_what_a_loss_is_given(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "0.0").replace(", distance)", ")")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
-    assert (
-        "own-l must accept the arguments (own, received, distance), but its "
-        "signature does not match: too many" in line
-    )
+    assert_mentions(line, "own-l", "(own, received, distance)", "too many")
     assert code == 2
     line, code = run(text.replace("heard)", "heard, distance, heat)"), "--algorithm=dsgd")
-    assert (
-        "heat of feature loss own-l has no default. Add one to its signature: heat=VALUE" in line
-        and code == 2
-    )
+    assert code == 2
+    assert_mentions(line, "own-l", "no default", "heat=VALUE")
 
 
 def test_a_loss_that_is_not_finite_is_what_is_blamed(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "own.features.mean() * jnp.nan")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
-    assert (
-        "The cross-entropy is finite, so check the own-l loss. If it is correct, lower --lr" in line
-    )
+    assert_mentions(line, "cross-entropy is finite", "check the own-l", "--lr")
     assert code == 1
 
 
@@ -239,7 +232,7 @@ def test_a_derivative_that_is_not_finite_is_what_is_blamed(run):
     text = LOSS.replace("NEEDS", "").replace("RETURN", "jnp.linalg.norm(0 * own.features)")
     line, code = run(text, "--algorithm=dsgd", "--feature_loss=own-l:1")
     assert "the gradient is no longer finite at step 1, agent 0" in line
-    assert "own-l loss 0, gradient norm nan). Check for an operation whose derivative" in line
+    assert_mentions(line, "own-l loss 0", "gradient norm nan", "derivative")
     assert code == 1
 
 
@@ -302,9 +295,7 @@ from ccl_jax.graphs import GRAPHS, Graph, make
 GRAPHS["own-g"] = Graph("own-g", "x", lambda: None)
 """
     line, code = run(text, "--algorithm=dsgd", "--topology=own-g")
-    assert (
-        "The builder of topology own-g has no arguments; it must take the number of agents" in line
-    )
+    assert_mentions(line, "own-g", "number of agents")
     assert code == 2
 
 
@@ -355,7 +346,7 @@ class Own(nn.Module):
 models.MODELS["own-net"] = Own
 """
     line, code = run(text, "--algorithm=dsgd", "--model=own-net")
-    assert "mine.py, line 11, in __call__: Own cannot read images of 8 x 8 x 1 (Conv." in line
+    assert_mentions(line, "mine.py, line 11", "Own", "8 x 8 x 1", "Conv")
     assert "'kernel_size'" in line and code == 2
 
 

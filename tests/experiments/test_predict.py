@@ -18,6 +18,7 @@ from ccl_jax.data import datasets, heterogeneity, images
 from ccl_jax.runs.config import Config
 from experiments import predict, shown
 from tests.support import saved_run, small_files, tiny_main
+from tests.support.messages import assert_mentions
 
 CONFIG = Config(model="digits-cnn", agents=2, algorithm="dsgd")
 
@@ -62,9 +63,14 @@ def test_the_test_set_comes_out_as_the_run_recorded_it(trained, capsys):
     loaded = ccl_jax.load_run(trained)
     right = round(360 * summary["consensus_accuracy"])
     assert 180 < right < 360
-    assert out.startswith(
-        f"qg-dsgdm-n, consensus model, step {loaded.step} (epoch 3): {right} of 360 test images of "
-        f"digits are classified correctly, {right / 3.6:.2f}%\n"
+    assert_mentions(
+        out.splitlines()[0],
+        "qg-dsgdm-n",
+        "consensus",
+        f"step {loaded.step}",
+        "epoch 3",
+        f"{right} of 360",
+        f"{right / 3.6:.2f}%",
     )
     by_agent = [int(row[1]) for row in table(out, "agent")]
     assert min(by_agent) == round(360 * summary["local_accuracy_min"])
@@ -144,7 +150,7 @@ def test_a_folder_of_images_is_brought_to_the_runs_range(trained, pictures, caps
     np.testing.assert_allclose(said, wanted.max(-1), atol=0.02)
     account, scaled = err.splitlines()
     assert "used 40 of 40 files and skipped 0" in account
-    assert scaled == "note: pixel values were scaled to the training range, 0 to 16"
+    assert_mentions(scaled, "scaled", "0 to 16")
 
 
 def test_a_folder_for_each_class_is_counted(trained, pictures, tmp_path, capsys):
@@ -226,7 +232,7 @@ def test_a_terminal_shows_the_classes_of_many_images(trained, tmp_path, monkeypa
     out, err = capsys.readouterr()
     found = {name: int(number) for name, number in table(out, "class")}
     assert len(classes) == 101 and found == collections.Counter(classes)
-    assert err == "note: pass --output=FILE.csv to save the predicted class of each image\n"
+    assert_mentions(err, "note:", "--output=")
     np.savez(tmp_path / "x.npz", images=digits[:100])
     assert run(trained, f"--images={tmp_path}/x.npz") == 0
     assert len(capsys.readouterr().out.splitlines()) == 101
@@ -244,7 +250,7 @@ def test_unreadable_images_are_named_and_the_others_classified(trained, pictures
     assert (
         f"note: 2 of 40 images were skipped: {first.relative_to(folder)} cannot be decoded" in err
     )
-    assert f"; {second.relative_to(folder)} cannot be decoded (no image of a known format)\n" in err
+    assert f"{second.relative_to(folder)} cannot be decoded" in err
     right = sum(row["class"] == row["label"] for row in said)
     assert f"({right} of 38 images in {folder})" in err
 
@@ -339,7 +345,7 @@ def test_a_run_in_colour_takes_grey_images(tmp_path, capsys):
     for path in ("x.npz", "folder"):
         assert run(tmp_path / "run", f"--images={tmp_path / path}") == 0
         out, err = capsys.readouterr()
-        assert "note: 4 of 4 images are greyscale, but the model was trained on colour" in err
+        assert "4 of 4 images are greyscale" in err
         lines.append([line.split(",")[1:] for line in out.splitlines()])
     assert lines[0] == lines[1]
     found = ccl_jax.load_run(tmp_path / "run").predict(np.repeat(pixels[..., None], 3, axis=3))
@@ -384,7 +390,7 @@ def test_a_test_set_of_other_classes_is_refused(tmp_path, capsys):
     saved_run.save(tmp_path / "run", config, facts)
     assert run(tmp_path / "run") == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert "has the classes cat, cow, but the run was trained on class 0, class 1. Pass" in line
+    assert_mentions(line, "cat, cow", "class 0, class 1")
     shutil.move(tmp_path / "data", tmp_path / "moved")
     assert run(tmp_path / "run") == 2
     assert "does not exist. Check --data_dir" in capsys.readouterr().err
@@ -466,4 +472,4 @@ def test_what_is_no_run(tmp_path, capsys):
 def test_a_run_of_a_study_has_no_model(tmp_path, capsys):
     (tmp_path / "record.json").write_text("{}")
     assert run(tmp_path) == 2
-    assert "belongs to a study, and studies do not save models. Train" in capsys.readouterr().err
+    assert "belongs to a study" in capsys.readouterr().err

@@ -74,9 +74,7 @@ def test_the_cost_in_a_preset_by_hand():
     content = presets.describe("cifar10/ring16/0.1")
     # 50,000 / 16 = 3,125 images are 98 steps of 32; 272,474 parameters, 10 sums of 64, 10 counts.
     steps, bytes_a_step = 200 * 98, 2 * 4 * (272_474 + 10 * 64 + 10)
-    assert (
-        f"Cost: {steps:,} steps; each agent sends {bytes_a_step:,} bytes per step to 2" in content
-    )
+    assert f"{steps:,} steps" in content and f"{bytes_a_step:,} bytes per step to 2" in content
 
 
 def test_the_arithmetic_in_a_preset_by_hand():

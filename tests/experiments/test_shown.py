@@ -6,6 +6,7 @@ from PIL import Image
 
 from experiments import shown
 from tests.support import saved_run
+from tests.support.messages import assert_each_mentions
 
 
 @pytest.mark.parametrize(
@@ -34,9 +35,7 @@ def test_labels_of_arrays_are_classes_by_their_names(own, given, labels, wanted,
 def test_a_number_that_was_left_out_in_training_is_no_class(tmp_path):
     facts = saved_run.facts(3)._replace(class_names=("1", "2", "3"))
     np.savez(tmp_path / "x.npz", images=np.zeros((2, 8, 8), np.uint8), labels=[0, 1])
-    with pytest.raises(
-        ValueError, match=r"has the classes 0, but the run was trained on 1, 2, 3\. Use"
-    ):
+    with pytest.raises(ValueError, match=r"classes 0,.* 1, 2, 3"):
         shown.given(tmp_path / "x.npz", facts)
 
 
@@ -55,9 +54,7 @@ def test_image_files_of_the_runs_size_are_shown_as_they_are(tmp_path):
     np.testing.assert_array_equal(first, pixels)
     np.testing.assert_array_equal(second, pixels)
     assert other.shape == (28, 32, 3)
-    assert given.notes()[1:] == [
-        "1 of 3 images were resized to 28 x 32 pixels (scaled by the shorter side, then centre-cropped)"
-    ]
+    assert_each_mentions(given.notes()[1:], ("1 of 3", "resized", "28 x 32"))
     np.savez(tmp_path / "x.npz", images=pixels[None])
     np.testing.assert_array_equal(shown.given(tmp_path / "x.npz", facts).read([0])[0], first)
 

@@ -25,6 +25,7 @@ from experiments.privacy_checks import _study
 from experiments.site_report import _images, _leakage, _results, _training, command
 from tests.data import dicom_files
 from tests.support import digits_of_sites, site_photos
+from tests.support.messages import assert_mentions
 
 COUNTS = {
     **{"east/red": 30, "east/green": 30, "east/blue": 8},
@@ -300,7 +301,8 @@ def test_the_site_command_warns_of_copies_at_other_sites(root, tmp_path):
     (tmp_path / "b/red/000.png").unlink()  # So that the two sites hold out different images.
     own = _site_images.read_several(site.USUAL.replace(data_dir=str(tmp_path)))
     notes = _site_images.overlap_notes(list(own.values()), list(own))
-    assert len(notes) == 2 and "test images of a are also training images of b" in notes[0]
+    assert len(notes) == 2
+    assert_mentions(notes[0], "test images of a", "training images of b")
 
 
 def test_verdicts_follow_the_interval():

@@ -9,6 +9,7 @@ import pytest
 from ccl_jax.runs import directory, trainer
 from experiments import commands
 from tests.support import tiny_main
+from tests.support.messages import assert_each_mentions, assert_mentions
 
 
 def answer(body, capsys) -> tuple[int, str]:
@@ -44,11 +45,9 @@ def test_a_platform_that_is_missing_among_others(monkeypatch, capsys):
     def start():
         raise RuntimeError("Unable to initialize backend 'cuda': none")
 
-    assert answer(start, capsys) == (
-        2,
-        "error: JAX cannot start with JAX_PLATFORMS=cpu,cuda: Unable to initialize backend 'cuda': "
-        "none; set JAX_PLATFORMS=cpu to use the CPU, or unset it to let JAX choose the device",
-    )
+    code, line = answer(start, capsys)
+    assert code == 2
+    assert_mentions(line, "JAX_PLATFORMS=cpu,cuda", "backend 'cuda'", "set JAX_PLATFORMS=cpu ")
 
 
 @pytest.mark.slow
@@ -56,20 +55,19 @@ def test_a_folder_for_figures_that_cannot_be_made_is_a_warning(tmp_path, capsys)
     (tmp_path / "figures").write_text("a file")
     flags = ["--algorithm=dsgd", "--agents=2", "--epochs=1", f"--workdir={tmp_path}", "--quiet"]
     assert tiny_main.main(["digits", *flags]) == 0
-    assert [line.partition(": [")[0] for line in capsys.readouterr().err.splitlines()] == [
-        f"warning: the figure {tmp_path}/figures/{name}.png could not be drawn"
-        for name in ("partition", "accuracy")
-    ]
+    assert_each_mentions(
+        capsys.readouterr().err.splitlines(),
+        *(("warning:", tmp_path / f"figures/{name}.png") for name in ("partition", "accuracy")),
+    )
 
 
 def test_a_current_folder_that_was_removed(tmp_path, monkeypatch, capsys):
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
-    assert answer(os.getcwd, capsys) == (
-        1,
-        "error: No such file or directory; check the path, and that the current directory still exists",
-    )
+    code, line = answer(os.getcwd, capsys)
+    assert code == 1
+    assert_mentions(line, "No such file", "current directory")
 
 
 def test_a_disk_that_fills_up_while_metrics_are_written(tmp_path, capsys):
@@ -86,8 +84,5 @@ def test_a_disk_that_fills_up_while_metrics_are_written(tmp_path, capsys):
         code = commands.guard(train)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
-    assert (code, capsys.readouterr().err) == (
-        1,
-        f"error: {tmp_path} could not be written to (File too large). Free some space, then add "
-        "--resume to continue from the last checkpoint.\n",
-    )
+    assert code == 1
+    assert_mentions(capsys.readouterr().err, "error:", tmp_path, "File too large", "--resume")

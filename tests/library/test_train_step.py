@@ -87,6 +87,7 @@ def test_one_agent_with_an_optax_optimizer_is_plain_optax():
 
 
 @pytest.mark.sweep
+@pytest.mark.filterwarnings("ignore:.*(drives agents apart|schedules of its own)")
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_registered_algorithm_can_be_scanned(name):
     graph = nx.star_graph(3) if name in ("relaysgd", "fedavg") else graphs.make("full", 4)

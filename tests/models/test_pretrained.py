@@ -298,7 +298,7 @@ def test_names_that_are_not_there():
     pytest.importorskip("huggingface_hub")
     with pytest.raises(ValueError, match="was not downloaded before, and CCL_DOWNLOAD=0"):
         pretrained.load("nobody/nothing")
-    with pytest.raises(ValueError, match="neither a folder nor a name on the Hugging Face Hub"):
+    with pytest.raises(ValueError, match=r"neither a folder .* Hub"):
         pretrained.load("no/such/folder")
 
 

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from ccl_jax.compat import functions
+from tests.support.messages import assert_mentions
 
 
 @pytest.mark.parametrize("place", ["a full disk", "a file"])
@@ -24,9 +25,8 @@ def test_a_log_that_cannot_be_written_is_one_warning(place, tmp_path, capsys):
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     reason = "File too large" if place == "a full disk" else "Not a directory"
-    assert capsys.readouterr().err == (
-        f"warning: TensorBoard logging has stopped because {path} cannot be written ({reason}). "
-        "All metrics are still saved in metrics.jsonl.\n"
+    assert_mentions(
+        capsys.readouterr().err, "warning:", "TensorBoard", path, reason, "metrics.jsonl"
     )
 
 

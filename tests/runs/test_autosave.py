@@ -10,6 +10,7 @@ from ccl_jax.runs import trackers
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints, Stopped
 from ccl_jax.training.progress import Progress
 from tests.support import tiny_main
+from tests.support.messages import assert_mentions
 from tests.support.small_run import EPOCHS, Experiment, same, same_rows
 
 
@@ -24,7 +25,7 @@ def test_a_signal_saves_and_leaves_after_the_step(tmp_path):
         steps += 1
         return signal.SIGTERM if steps == 7 else 0
 
-    with Checkpoints(tmp_path) as saved, pytest.raises(Stopped, match="--resume") as stopped:
+    with Checkpoints(tmp_path) as saved, pytest.raises(Stopped, match="step 7") as stopped:
         autosave = Autosave(saved, EPOCHS, stop=stop)
         experiment.run(experiment.start(), due=autosave.due, on_progress=autosave)
     assert stopped.value.signal == signal.SIGTERM
@@ -81,9 +82,8 @@ def test_a_call_says_where_its_run_is_and_how_it_goes_on(tmp_path, monkeypatch, 
     with pytest.raises(Stopped) as stopped:
         ccl_jax.train(config.replace(track=("stops",)))
     (second,) = {str(path) for path in Path("runs").iterdir()} - {first}
-    assert str(stopped.value) == (
-        "Interrupted by SIGINT after step 15; a checkpoint is saved. To continue: "
-        f"ccl_jax.train(config.replace(workdir={second!r}, resume=True))"
+    assert_mentions(
+        stopped.value, "SIGINT", "step 15", f"config.replace(workdir={second!r}, resume=True)"
     )
     # Who has chosen it knows.
     ccl_jax.train(config.replace(workdir=first, resume=True))

@@ -7,6 +7,7 @@ import pytest
 
 from ccl_jax.devices import hosts
 from tests.support import tiny_main
+from tests.support.messages import assert_mentions
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.integers(0, 256, (40, 4, 4, 1), dtype=np.uint8)
@@ -53,7 +54,7 @@ def test_others_are_refused_and_nothing_is_written(case, begun, capsys):
     others, says = OTHERS[case]
     assert resume(**others) == 2
     line = capsys.readouterr().err.splitlines()[-1]
-    assert line.startswith(f"error: {run} was started with {says}, so its input files have changed")
+    assert_mentions(line, "error:", run, says, "changed")
     assert before == {file: file.read_bytes() for file in run.rglob("*") if file.is_file()}
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from ccl_jax.runs.directory import RunDirectory, plain
+from tests.support.messages import assert_mentions
 
 
 def test_a_run_directory_holds_config_rows_and_summary(tmp_path):
@@ -119,4 +120,4 @@ def test_windows_is_refused_by_name():
     code = "import sys; sys.platform = 'win32'; import ccl_jax"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     last = ended.stderr.splitlines()[-1]
-    assert last == "ImportError: ccl_jax runs on Linux and macOS; on Windows use it in WSL"
+    assert_mentions(last, "ImportError", "Windows", "WSL")

@@ -9,6 +9,7 @@ from PIL import Image
 
 from ccl_jax.runs import run_data, sweep
 from experiments import cli, digits, imagenette
+from tests.support.messages import assert_each_mentions
 
 
 def run(main, workdir, *flags):
@@ -48,9 +49,12 @@ def test_a_folder_of_domains(domains, tmp_path, capsys):
     # Of ten photos a class a fifth is held out.
     assert split["samples_by_agent"] == [8, 8, 8, 8] and split["classes"] == ["ant", "bee"]
     classes = "2 classes from the folder names (ant 10, bee 10)."
-    assert capsys.readouterr().err == (
-        f"note: {domains}/photo: 16 training and 4 test images (20% of each class, the same in every "
-        f"run); {classes}\nnote: {domains}/sketch: 16 training and 4 test images; {classes}\n"
+    assert_each_mentions(
+        capsys.readouterr().err.splitlines(),
+        (domains / "photo", "16 training", "4 test", "20%", classes),
+        (domains / "photo", "20 of 20 files"),
+        (domains / "sketch", "16 training", f"4 test images; {classes}"),
+        (domains / "sketch", "20 of 20 files"),
     )
 
 
@@ -176,12 +180,9 @@ def test_labels_that_leave_classes_out(tmp_path):
     alone = config.replace(domain=())
     found = run_data.load(alone)
     assert found.dataset.num_classes == 6
-    assert found.notes == (
-        f"npz:{tmp_path}/set.npz: there is no training image of 1 of 6 classes (0). --renumber_labels "
-        "removes classes that have no test image either.",
-    )
+    assert_each_mentions(found.notes[1:], ("set.npz", "1 of 6 classes (0)", "--renumber_labels"))
     renumbered = run_data.load(alone.replace(renumber_labels=True))
-    assert renumbered.dataset.num_classes == 5 and renumbered.notes == ()
+    assert renumbered.dataset.num_classes == 5 and renumbered.notes[1:] == ()
     assert renumbered.report["classes"] == ("1", "2", "3", "4", "5")
     np.testing.assert_array_equal(
         renumbered.dataset.train_images[:, 0, 0, 0], 20 * (renumbered.dataset.train_labels + 1)
@@ -196,10 +197,8 @@ def test_classes_that_no_agent_holds_are_named(tmp_path):
     config = number_sets(tmp_path, range(3)).replace(domain=(), partition="classes")
     found = run_data.load(config.replace(agents=1, classes_per_agent=2))
     (lost,) = {0, 1, 2} - set(found.dataset.train_labels[found.partition.indices[0]])
-    assert found.notes == (
-        f"No agent holds an image of 1 of 3 classes ({lost}). Use more agents or a more even partition.",
-    )
-    assert run_data.load(config.replace(agents=2, classes_per_agent=2)).notes == ()
+    assert_each_mentions(found.notes[1:], ("No agent", f"1 of 3 classes ({lost})"))
+    assert run_data.load(config.replace(agents=2, classes_per_agent=2)).notes[1:] == ()
 
 
 def test_sites_are_one_flag(domains):

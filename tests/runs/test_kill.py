@@ -109,6 +109,7 @@ def test_a_kill_in_the_middle_of_a_checkpoint_and_of_a_line(runs, tmp_path):
     for _ in range(100_000):
         if partial.exists():
             os.kill(process.pid, signal.SIGSTOP)
+            time.sleep(0.1)  # A system call that is under way may still complete the checkpoint.
             if partial.exists() and Checkpoints(run.checkpoints).steps():
                 break
             os.kill(process.pid, signal.SIGCONT)

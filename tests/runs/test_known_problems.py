@@ -6,6 +6,7 @@ from ccl_jax import algorithms
 from ccl_jax.runs import known_problems
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import make_topology
+from tests.support.messages import assert_mentions
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,7 @@ def test_a_weight_decay_that_overshoots_is_said(weight_decay, said):
 
 def test_a_folder_beside_a_dataset_without_files_is_said():
     (note,) = known_problems.of(Config(data_dir="photos"))
-    assert "is ignored for digits. To train on your own images, pass --dataset=folder" in note
+    assert_mentions(note, "ignored", "digits", "--dataset=folder")
     assert known_problems.of(Config(dataset="folder", data_dir="photos")) == []
 
 

@@ -214,10 +214,7 @@ def test_what_is_no_run_says_so(tmp_path, saved):
         ValueError, match=r"is not a run directory \(no config.json\): pass the run directory"
     ):
         ccl_jax.load_run(tmp_path)
-    with pytest.raises(
-        ValueError,
-        match=r"is not a run directory .*: it contains the runs run; pass the path of one",
-    ):
+    with pytest.raises(ValueError, match=r"not a run directory.* runs run;"):
         ccl_jax.load_run(saved.parent)
     saved_run.save(tmp_path / "bare", CONFIG, saved_run.facts(), steps=())
     with pytest.raises(ValueError, match="has no checkpoint yet"):

@@ -111,12 +111,14 @@ def test_a_run_draws_its_own_features_of_neighbours_on_test_images(tmp_path, mon
     from ccl_jax.data import datasets
 
     seen = []
-    monkeypatch.setattr(plots, "features", lambda *arguments: seen.append(arguments))
+    monkeypatch.setattr(
+        plots, "features", lambda *arguments, path, title: seen.append((*arguments, path))
+    )
     for other in ("accuracy_curves", "class_bubbles"):
         monkeypatch.setattr(plots, other, lambda *_, **__: None)
     argv = ["x", "--algorithm=dsgd", "--epochs=1", f"--workdir={tmp_path}", "--lambda_m=0.1"]
     assert tiny_main.main([*argv, "--agents=5", "--topology=chain"]) == 0
-    ((of, values, labels, names, file, _),) = seen
+    ((of, values, labels, names, file),) = seen
     digits, run = datasets.load("digits"), ccl_jax.load_run(tmp_path)
     chosen = np.concatenate([np.flatnonzero(digits.test_labels == k)[:15] for k in range(8)])
     assert of == ("agent 0", "agent 1") and file == tmp_path / "figures" / "features.png"

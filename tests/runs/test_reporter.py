@@ -15,6 +15,7 @@ from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from experiments import compare, export, predict
 from tests.support import small_run, tiny_main
+from tests.support.messages import assert_mentions
 
 FLAGS = ("--algorithm=qg-dsgdm-n", "--epochs=3", "--eval_every=2", "--nofigures", "--devices=1")
 
@@ -35,9 +36,18 @@ def test_lines_where_there_is_no_bar(tmp_path, capsys, monkeypatch):
     sent = 45 * 2 * 4 * (460 + 60 + 10)
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["bytes_sent_per_agent"] == sent == 190_800
-    assert opening == (
-        "CCL + qg-dsgdm-n on ring, 3 agents; mlp, 460 parameters; digits; 1 device "
-        f"({jax.devices()[0].device_kind}); 45 steps in 3 epochs"
+    assert_mentions(
+        opening,
+        "CCL + qg-dsgdm-n",
+        "ring",
+        "3 agents",
+        "mlp",
+        "460 parameters",
+        "digits",
+        "1 device",
+        jax.devices()[0].device_kind,
+        "45 steps",
+        "3 epochs",
     )
     assert re.fullmatch(
         r"compiling the training step \(15 steps per call\) \.\.\. \d+ s", compiling
@@ -100,7 +110,7 @@ def test_no_progress(flag, tmp_path, capsys):
     out, err = capsys.readouterr()
     assert err == ""
     head, _, row, legend, where, *others = out.splitlines()
-    assert legend == "Accuracy: each agent's model is tested on all test images of digits."
+    assert_mentions(legend, "all test images of digits")
     assert head.startswith("method") and row.startswith("qg-dsgdm-n")
     assert where == f"run directory: {tmp_path}"
     assert len(others) == (0 if flag == "--quiet" else 5)

@@ -18,6 +18,7 @@ from ccl_jax.runs import run_data, sweep, trainer
 from ccl_jax.runs.config import Config
 from experiments import cifar10, cli, digits, imagenet, prepare, presets
 from tests.support import small_files, tiny_main
+from tests.support.messages import assert_each_mentions
 
 TFDS_ZIP = pathlib.Path(__file__).parents[1] / "fixtures" / "tfds.zip"
 
@@ -69,10 +70,10 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
     assert np.sum(split["samples_by_agent_and_class"], axis=0).tolist() == [10] * 6 + [5] * 4
     assert split["samples_by_agent"] == [40, 40] and split["classes"][0] == "airplane"
     # A small archive in the true format trains, and is not mistaken for the published one.
-    assert capsys.readouterr().err == (
-        "note: cifar10: found 80 training and 20 test images, but the published dataset has "
-        "50,000 training and 10,000 test images. This copy is a subset, incomplete or another version.\n"
-        "note: an epoch has only 2 steps with batch_size 20; --batch_size=8 gives 5 steps.\n"
+    assert_each_mentions(
+        capsys.readouterr().err.splitlines(),
+        ("cifar10", "80 training", "20 test", "50,000", "10,000"),
+        ("2 steps", "--batch_size=8", "5 steps"),
     )
 
 

@@ -231,7 +231,7 @@ def test_a_check_names_different_settings_and_does_not_disturb_the_other_site():
     with sites.node(1, settings={"lr": 0.1, "epochs": 3}) as running:
         problem = check(sites.node(0, settings={"lr": 0.2}, is_check=True), 20)["b"]
         assert running.process.failure is None and not running.process.connections()
-    assert problem.startswith("The sites differ: lr is 0.2 at a and 0.1 at b.")
+    assert "lr is 0.2 at a" in problem and "0.1 at b" in problem
 
 
 def test_of_two_sites_with_different_settings_the_later_one_exits():

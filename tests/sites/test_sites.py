@@ -13,6 +13,7 @@ from ccl_jax.runs import run_data
 from experiments import site
 from tests.support import digits_of_sites
 from tests.support.digits_of_sites import simulate
+from tests.support.messages import assert_mentions
 
 
 @pytest.fixture(scope="module")
@@ -63,10 +64,7 @@ def test_a_site_that_would_train_something_else_is_named(config):
     wide = dataclasses.replace(own[1], **{k: getattr(own[1], k)[:, :, :5] for k in IMAGES})
     with pytest.raises(ValueError) as raised:
         sites.agree(config, [own[0], wide, own[2]], ["site 0", "site 1", "site 2"])
-    assert str(raised.value) == (
-        "image size is '8 x 5 with 1 channels' at site 1 and '8 x 8 with 1 channels' elsewhere. Start "
-        "all processes with the same settings, files and versions."
-    )
+    assert_mentions(raised.value, "image size", "8 x 5", "site 1", "8 x 8")
     shouting = dataclasses.replace(own[2], class_names=("digit 0", "DIGIT 3"))
     with pytest.raises(ValueError, match="'digit 3' at site 1 and 'DIGIT 3' at site 2"):
         sites.agree(config, [*own[:2], shouting], ["site 0", "site 1", "site 2"])

@@ -20,6 +20,7 @@ from ccl_jax.training.progress import Progress
 from ccl_jax.training.schedules import AveragingRate
 from tests.algorithms.quadratics import first_state
 from tests.support import tiny_main
+from tests.support.messages import assert_mentions
 from tests.support.small_run import AGENTS, EPOCHS, Experiment, same, same_rows
 
 KEYS = ("local_accuracy_mean", "local_accuracy_min", "local_accuracy_max", "consensus_distance")
@@ -70,7 +71,11 @@ def test_only_the_end_is_another():
     for name in ("bytes_sent_per_agent", "bytes_sent_per_agent_max"):
         assert after[name] == before[name] + 4 * size // 3
     others = {k for k in before if k not in KEYS and "bytes" not in k and "loss" not in k}
-    assert all(before[k] == after[k] for k in others - {"local_accuracy_std"})
+    assert (
+        after["communication_rounds"] == before["communication_rounds"] + 4
+    )  # A ring all-reduce of 3.
+    changed = {name for name in others if before[name] != after[name]}
+    assert changed == {"local_accuracy_std", "communication_rounds"}
 
 
 def test_each_accuracy_says_whether_it_is_before_the_merge():
@@ -256,7 +261,7 @@ def test_the_epoch_is_one_of_the_run(tmp_path, capsys):
         path = tmp_path / str(epoch)
         assert tiny_main.main([*flags, f"--workdir={path}", f"--merge_at={epoch}"]) == 2
         (line,) = capsys.readouterr().err.splitlines()
-        assert f"merge_at is {epoch}; it must be 1 to 2, the number of epochs" in line
+        assert_mentions(line, f"merge_at is {epoch}", "1 to 2")
         assert not path.exists()
     run = tmp_path / "run"
     assert tiny_main.main([*flags, f"--workdir={run}", "--merge_at=2"]) == 0

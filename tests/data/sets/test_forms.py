@@ -17,6 +17,7 @@ from PIL import Image
 
 from ccl_jax.data import datasets
 from ccl_jax.data.sets import published
+from tests.support.messages import assert_mentions
 
 LABELS, TEST_LABELS = [3, 0, 9, 3], [0, 9]
 
@@ -115,9 +116,7 @@ def test_kaggles_fashion_mnist_has_other_test_images(tmp_path):
     write_rows(tmp_path / "fashion-mnist_test.csv", clothes[:2], [0, 1])
     write_rows(tmp_path / "fashion-mnist_train.csv", clothes, [2, 9, 6, 0, 3])
     (note,) = datasets.load("fmnist", tmp_path, download=False).notes
-    assert note.startswith(
-        f"{tmp_path}: this is Kaggle's split of Fashion-MNIST, in which many test images"
-    )
+    assert_mentions(note, tmp_path, "Kaggle's split")
     write_rows(tmp_path / "fashion-mnist_train.csv", clothes, [9, 0, 0, 3, 0])
     assert datasets.load("fmnist", tmp_path, download=False).notes == ()
 

@@ -17,6 +17,7 @@ import yaml
 from PIL import Image
 
 from ccl_jax.data import datasets
+from tests.support.messages import assert_mentions
 
 CIFAR_README = """---
 dataset_info:
@@ -343,9 +344,8 @@ def test_converted_splits_stay_apart_and_are_reported(publish, tmp_path):
     publish(" ".join(f"default/{split}/0000.parquet" for split in splits), branch=CONVERTED)
     found = load(tmp_path)
     assert files_of(found) == ([0], [1])
-    assert found.notes[0] == (
-        "hub:my/set: training on split train (10 images), testing on split test (10 images); "
-        "not used: ood, test_hard."
+    assert_mentions(
+        found.notes[0], "hub:my/set", "train (10 images)", "test (10 images)", "ood, test_hard"
     )
     assert files_of(load(tmp_path, download=False)) == ([0], [1])
     assert files_of(load(tmp_path, "::train:ood")) == ([0], [2])

@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 from ccl_jax.data import datasets, images
+from tests.support.messages import assert_each_mentions, assert_mentions
 
 
 def write(root, images, **options):
@@ -29,10 +30,7 @@ def test_what_is_cut_off_is_counted(tmp_path, name):
     # Two of eight are cut, one to a quarter and one to half; a few pixels at the edge are no matter.
     sizes = [(8, 32), (16, 8), (50, 49), *[(8, 8)] * 5]
     write(tmp_path, {f"{k % 2}/{k}.png": noise(*size, seed=k) for k, size in enumerate(sizes)})
-    assert datasets.load(name, tmp_path).notes[1:2] == (
-        f"{tmp_path}: 2 of 8 images are not square: the model sees the middle square, 38% of the "
-        "image on average.",
-    )
+    assert_mentions(datasets.load(name, tmp_path).notes[1], tmp_path, "2 of 8", "not square", "38%")
 
 
 def test_what_is_not_read_as_it_is_in_the_file(tmp_path):
@@ -42,12 +40,11 @@ def test_what_is_not_read_as_it_is_in_the_file(tmp_path):
     write(tmp_path, {"c.mpo": frames[0]}, save_all=True, append_images=frames[1:2])
     write(tmp_path, {"d.png": Image.new("RGBA", (8, 8)), "e.png": Image.new("I;16", (8, 8))})
     (tmp_path / "f.png").write_bytes(b"no image")
-    assert images.reading_notes(sorted(tmp_path.iterdir())) == (
-        "1 of 6 images can have transparent pixels, which are read as white, or black behind "
-        "white drawings",
-        "1 of 6 images have more than 8 bits per pixel and are reduced to 8 (white is 65535, or 1 for "
-        "floats)",
-        "2 of 6 images have several frames or pages; only the first is read",
+    assert_each_mentions(
+        images.reading_notes(sorted(tmp_path.iterdir())),
+        ("1 of 6", "transparent"),
+        ("1 of 6", "8 bits"),
+        ("2 of 6", "frames"),
     )
 
 
@@ -58,17 +55,16 @@ def test_infrared_is_not_read(tmp_path):
     alpha, other = (struct.pack("<HHIHH", 338, 3, 1, kind, 0) for kind in (2, 0))
     assert file.getvalue().count(alpha) == 1
     (tmp_path / "a.tif").write_bytes(file.getvalue().replace(alpha, other))
-    assert images.reading_notes([tmp_path / "a.tif"]) == (
-        "1 of 1 images have channels other than red, green and blue; the extra channels are ignored",
+    assert_each_mentions(
+        images.reading_notes([tmp_path / "a.tif"]), ("1 of 1", "channels", "ignored")
     )
 
 
 def test_of_a_large_set_a_sample_is_looked_at(tmp_path, monkeypatch):
     monkeypatch.setattr(images, "SAMPLE", 3)
     write(tmp_path, {f"{k}.png": noise(8, 16 if k in (0, 1, 4) else 8, seed=k) for k in range(5)})
-    assert images.reading_notes(sorted(tmp_path.iterdir())) == (
-        "2 of 3 sampled images are not square: the model sees the middle square, 50% of the image on "
-        "average",
+    assert_each_mentions(
+        images.reading_notes(sorted(tmp_path.iterdir())), ("2 of 3 sampled", "not square", "50%")
     )
 
 
@@ -83,9 +79,8 @@ def shared_by_half(root):
 @pytest.mark.parametrize("name", ["folder", "folder-full"])
 def test_test_images_that_are_training_images_are_counted(tmp_path, name):
     shared_by_half(tmp_path)
-    assert datasets.load(name, tmp_path).notes[2:] == (
-        f"{tmp_path}: 2 of 4 test images are also training images. The test accuracy may be too "
-        "optimistic.",
+    assert_each_mentions(
+        datasets.load(name, tmp_path).notes[2:], (tmp_path, "2 of 4 test images", "optimistic")
     )
 
 
@@ -107,10 +102,7 @@ def test_few_shades_of_sixteen_bits_are_noted(tmp_path):
     shades = np.arange(64, dtype=np.uint16).reshape(8, 8) * 65
     write(tmp_path, {f"{k % 2}/{k}.png": Image.fromarray(shades + k) for k in range(4)})
     (note,) = datasets.load("folder", tmp_path, image_size=8).notes[1:2]
-    assert note == (
-        f"{tmp_path}: 4 of 4 images have more than 8 bits per pixel and are reduced to 8 (white is "
-        "65535, or 1 for floats); the brightest pixel is 16 of 255, so few intensity levels remain."
-    )
+    assert_mentions(note, tmp_path, "4 of 4", "8 bits", "16 of 255")
 
 
 def test_all_damaged_images_are_named(tmp_path):

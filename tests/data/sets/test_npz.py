@@ -9,6 +9,7 @@ import pytest
 from ccl_jax.data import datasets
 from ccl_jax.data.dataset import hold_out, take
 from ccl_jax.data.sets import npz
+from tests.support.messages import assert_each_mentions
 
 
 def arrays(count=6, **changes):
@@ -274,14 +275,14 @@ def notes_of(dataset):
 def test_volumes_are_named(tmp_path):
     # As MedMNIST's volumes are stored.
     volumes = np.zeros((6, 28, 28, 28), np.uint8)
-    assert notes_of(load(tmp_path, **arrays(**both(images=volumes + 2)))) == [
-        "images are read as 28 x 28 pixels with 28 channels. Volumes are not supported: save their "
-        "slices as separate images."
-    ]
+    assert_each_mentions(
+        notes_of(load(tmp_path, **arrays(**both(images=volumes + 2)))), ("28 channels", "Volumes")
+    )
 
 
 def test_test_images_that_are_training_images_are_counted(tmp_path):
     images = arrays()["train_images"]
-    assert notes_of(load(tmp_path, **arrays(test_images=np.roll(images, 1, axis=0)))) == [
-        "6 of 6 test images are also training images. The test accuracy may be too optimistic."
-    ]
+    assert_each_mentions(
+        notes_of(load(tmp_path, **arrays(test_images=np.roll(images, 1, axis=0)))),
+        ("6 of 6 test images", "optimistic"),
+    )

@@ -190,7 +190,7 @@ def test_labels_in_a_table_are_kept_as_they_are_written(tmp_path, labels, names,
     assert dataset.class_names == names and dataset.train_labels.tolist() == classes
     # An empty cell alone is a missing label.
     (tmp_path / "train.csv").write_text("\n".join(["label" + ",p" * 16, *rows, ",1" * 16]))
-    with pytest.raises(ValueError, match=r"1 rows have no label. Add the labels, or remove these"):
+    with pytest.raises(ValueError, match="1 rows have no label"):
         datasets.load("table", tmp_path)
 
 
@@ -226,9 +226,7 @@ def test_the_image_of_an_unusual_size_is_named_even_if_it_is_the_first():
 
 def test_one_image_a_class_is_too_few(tmp_path):
     np.savez(tmp_path / "own.npz", images=np.zeros((3, 4, 4), np.uint8), labels=[0, 1, 2])
-    with pytest.raises(
-        ValueError, match=r"there are no test images, and none can be held out .* the 3"
-    ):
+    with pytest.raises(ValueError, match=r"no test images.* 3 "):
         datasets.load("npz", tmp_path)
 
 

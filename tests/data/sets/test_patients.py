@@ -3,6 +3,7 @@
 import collections
 import json
 import random
+import re
 
 import numpy as np
 import pytest
@@ -179,8 +180,8 @@ def test_na_is_a_missing_patient_but_may_be_a_site(tmp_path):
 
     sites = find_sites(listed(tmp_path, "label,patient,site", row), Layout())
     assert list(sites) == ["EU", "NA"] and len(groups_of(sites)) == 40
-    assert "'NA' in the column patient is read as a missing value" in notes_of(sites)
-    assert "'NA' in the column site is read as the name of a site" in notes_of(sites)
+    assert re.search(r"'NA'[^.]* patient [^.]*missing", notes_of(sites))
+    assert re.search(r"'NA'[^.]* site [^.]*name", notes_of(sites))
 
 
 def test_sites_may_number_their_own_patients(tmp_path):

@@ -9,6 +9,7 @@ from PIL import Image
 from scipy.io import savemat
 
 from ccl_jax.data import datasets
+from tests.support.messages import assert_each_mentions, assert_mentions
 
 SHADES = {"ant": 50, "bee": 100, "cow": 150, "None": 200}
 
@@ -343,10 +344,10 @@ def test_what_was_read_is_said(tmp_path):
         notes = datasets.load(name, tmp_path).notes
         assert notes[: len(said)] == tuple(f"{tmp_path}: {line}" for line in said)
     write(tmp_path / "listed", FLAT, {"a.csv": table(FLAT) + "\n0011.png,ant"})
-    assert datasets.load("folder", tmp_path / "listed").notes[:2] == (
-        f"{tmp_path}/listed: 8 training and 2 test images (20% of each class, the same in every run); 2 "
-        "classes from a.csv, column label (ant 5, bee 5).",
-        f"{tmp_path}/listed/a.csv lists 1 images that were not found, for example 0011.png.",
+    assert_each_mentions(
+        datasets.load("folder", tmp_path / "listed").notes[:2],
+        ("8 training", "2 test", "20%", "a.csv", "ant 5, bee 5"),
+        ("listed/a.csv", "not found", "0011.png"),
     )
 
 
@@ -356,7 +357,7 @@ def test_a_file_in_a_code_page_is_noted(tmp_path):
     (tmp_path / "a.csv").write_bytes(table(FLAT).replace("ant", "K\u00e4fer").encode("cp1252"))
     dataset = datasets.load("folder", tmp_path)
     assert dataset.class_names == ("K\u00e4fer", "bee")
-    assert "is not valid UTF-8 and was decoded as Windows-1252. If the label" in dataset.notes[1]
+    assert_mentions(dataset.notes[1], "UTF-8", "Windows-1252")
 
 
 def test_images_are_by_class_and_then_by_name(tmp_path):

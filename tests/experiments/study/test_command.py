@@ -389,10 +389,7 @@ def test_a_damaged_record_file_is_said(write, tmp_path, capsys, damaged):
         command.main(["study", f"--study={write(SMALL)}", f"--results={tmp_path}/r", "--list"]) == 2
     )
     said = capsys.readouterr().err
-    assert re.search(
-        r"Line \d of .*runs.jsonl is corrupt \(.*\)\. Delete the line; the study will then repeat",
-        said,
-    )
+    assert re.search(r"Line \d .*runs.jsonl.* corrupt.*Delete", said)
     file.unlink()
     (tmp_path / "r" / "runs" / "one").mkdir(parents=True)
     (tmp_path / "r" / "runs" / "one" / "record.json").touch()

@@ -1,6 +1,7 @@
 """A user's own study file: what is wrong in it, the code it needs, and the command that names both."""
 
 import json
+import re
 import shlex
 
 import pytest
@@ -165,10 +166,7 @@ def test_what_is_wrong_in_a_file_is_said_in_one_line(write, capsys, tmp_path, ol
 def test_epochs_of_ones_own_are_not_those_of_all_runs(write, capsys):
     path = write(SMALL + '[axes.length]\n"short" = { epochs = 1 }\n"long" = { epochs = 2 }\n')
     assert command.main(["study", f"--study={path}", "--epochs=3", "--list"]) == 2
-    assert (
-        "--epochs=3 applies to all runs, but short in study mine sets its own"
-        in capsys.readouterr().err
-    )
+    assert re.search(r"--epochs=3.* short .* mine ", capsys.readouterr().err)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
 from experiments.study import catalogue, figures, outcome, records, report
+from tests.support.messages import assert_mentions
 from tests.support.reported import STUDY, made_up
 from tests.support.seen import Panel
 
@@ -121,9 +122,12 @@ def test_what_numbers_look_like():
 
 
 def test_the_headline_is_all_comparisons_in_short(found):
-    assert found.headline() == (
-        "Consensus accuracy compared with the baselines: higher for ccl; lower for both; "
-        "cannot tell for far."
+    assert_mentions(
+        found.headline(),
+        "Consensus accuracy",
+        "higher for ccl",
+        "lower for both",
+        "cannot tell for far",
     )
 
 

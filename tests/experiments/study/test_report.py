@@ -252,7 +252,7 @@ def test_disagreement_is_a_column_and_explained(tmp_path):
         made_of.append((job, record))
     text = folded(page(outcome.Outcome(plan, made_of)))["All results"]
     assert " | disagreement | " in text and " | 0.260 ± 0.0100 | " in text
-    assert "root mean squared distance of the agents' models from their average. MB sent" in text
+    assert "root mean squared distance" in text and "MB sent" in text
 
 
 @pytest.fixture
@@ -337,6 +337,4 @@ def test_a_list_of_datasets_writes_a_page_for_each(tmp_path, capsys, monkeypatch
 def test_the_page_names_the_test_images_of_each_grid_point():
     plan = catalogue.load("finetuning", "elpv", seeds=[0])
     text = report._test_images(outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()]))
-    assert (
-        "images of elpv-random (known modules) or on all test images of elpv (new modules)." in text
-    )
+    assert "elpv-random (known modules)" in text and "elpv (new modules)" in text

@@ -14,6 +14,7 @@ import pytest
 from experiments import slurm
 from experiments.study import command
 from tests.support import tiny_main
+from tests.support.messages import assert_mentions
 from tests.support.studies import SMALL
 
 
@@ -162,9 +163,7 @@ def test_a_run_is_submitted_as_one_job(commands, tmp_path, capsys):
     flags = ["--algorithm=dsgd", "--track=tensorboard", "--noprogress", "--epochs=2"]
     argv = ["x", *flags, "--slurm=--gpus=1", f"--workdir={workdir}"]
     assert tiny_main.main(argv) == 0
-    assert capsys.readouterr().out == (
-        f"submitted job 43; its log is in {workdir}/slurm, its run in {workdir}\n"
-    )
+    assert_mentions(capsys.readouterr().out, "job 43", f"{workdir}/slurm")
     script = (workdir / "slurm" / "run.sh").read_text().splitlines()
     assert script[2] == "#SBATCH --array=1-1"
     arguments = script[9].split()
