@@ -2,9 +2,7 @@
 
 import contextlib
 import dataclasses
-import datetime
 import functools
-from collections.abc import Sequence
 from pathlib import Path
 
 import jax
@@ -26,16 +24,18 @@ from ccl_jax.privacy._settings import check_centring
 from ccl_jax.runs import _arrays, _objects, _unsaved, formats, provenance, run_data, trackers
 from ccl_jax.runs._model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs._objects import Objects
-from ccl_jax.runs.checkpoints import check_utf8
-from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
+from ccl_jax.runs._workdir import (  # noqa: F401 (public names of this module)
+    as_begun,
+    check_directory,
+    more_epochs,
+    new_workdir,
+)
+from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.training import _private, schedules
 from ccl_jax.training._assembly import assemble
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.objective import LossSettings
-
-# Settings that are chosen where a run begins, and what asks for it.
-_CHOSEN = {"eval_every": settings.AUTO, "batch_size": 0}
 
 # A graph of more takes long to build: a mixing matrix of 100,000 agents has 80 GB.
 _MANY_AGENTS = 1000
@@ -297,79 +297,6 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
         class_counts=data.report["samples_by_agent_and_class"],
         shared_seen=None,
     )
-
-
-def new_workdir(config: Config) -> str:
-    """A directory name that no run has yet: runs/<dataset>-<date>-<time>."""
-    stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
-    name = Path("runs") / f"{Path(config.dataset).name}-{stamp}"  # Those of the Hub have a "/".
-    others = (Path(f"{name}-{k}") for k in range(2, 1000))
-    return str(name if not name.exists() else next(p for p in others if not p.exists()))
-
-
-def check_directory(config: Config, directory: RunDirectory) -> Config:
-    """Makes sure that a run can start here, or go on; then with what was chosen when it began.
-
-    In the result, a checkpoint of the source `hub` is pinned to a commit or an absolute folder.
-    """
-    check_utf8(directory.path)
-    kind = kind_of(config.model)
-    if not config.resume:
-        directory.check_free()
-        return kind.pin(config)
-    chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
-    config = as_begun(config, directory, chosen)
-    more = more_epochs(directory, config)
-    if more and config.final_merge:
-        raise ValueError(
-            f"{directory.path} merges its models after {more} epochs (--final_merge), so it cannot "
-            f"be extended to {config.epochs}. Remove --epochs, or start a new run."
-        )
-    if more and (budget := directory.settings().get("dp_epsilon")):
-        raise ValueError(
-            f"{directory.path} spends its privacy budget (epsilon {budget:g}) in {more} epochs, so it "
-            f"cannot be extended to {config.epochs}. Remove --epochs, or start a new run; the budgets "
-            "of runs on the same images add up."
-        )
-    may_differ = MAY_DIFFER | ({"epochs"} if more else set())
-    if _is_on_arrays(config, directory):
-        may_differ |= {"dataset"}
-    defaults = {field.name: field.default for field in dataclasses.fields(config)}
-    if kind.is_compared_by_content(config, directory):
-        directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
-        return kind.pin_for_resume(config, directory)
-    directory.check_same(dataclasses.asdict(config), may_differ, defaults)
-    return config
-
-
-def _is_on_arrays(config: Config, directory: RunDirectory) -> bool:
-    """Whether a resumed run is compared with the stored one by the checksums of its data, not by name.
-
-    Earlier releases stored the name of a built-in dataset for a run on arrays, and a list of runs is
-    checked before it is known that its data are arrays.
-    """
-    if not (directory.path / "config.json").exists():
-        return False
-    return IN_MEMORY in (config.dataset, directory.settings().get("dataset"))
-
-
-def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> Config:
-    """Settings with some as the run that goes on has them.
-
-    For those that were not given: their defaults may have been others in the release that began it.
-    """
-    if not names or not (directory.path / "config.json").exists():
-        return config
-    there = directory.settings()
-    return config.replace(**{name: there[name] for name in names if name in there})
-
-
-def more_epochs(directory: RunDirectory, config: Config) -> int:
-    """How many epochs the run that is there has, if it is to have more; else 0."""
-    if not (directory.path / "config.json").exists():
-        return 0
-    epochs = directory.settings().get("epochs", config.epochs)
-    return epochs if config.epochs > epochs else 0
 
 
 def make_model(config: Config, num_classes: int) -> finetuning.Model:

@@ -34,7 +34,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import text_table
-from ccl_jax.sites import _site_classes, _site_images
+from ccl_jax.sites import _disclosure, _site_classes, _site_images
 from ccl_jax.sites._evaluation import Evaluator
 from ccl_jax.sites._exchange import Exchange
 from ccl_jax.sites._transport.frames import has_fields, printable
@@ -149,7 +149,7 @@ class Sites(DataLocation):
 
     def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str:
         """Lists everything that a site sends."""
-        return _describe_exchange(config, network, start_bytes)
+        return _disclosure.describe_exchange(config, network, start_bytes)
 
 
 def read(config: Config, found_at: Sequence[Path]) -> list[Dataset]:
@@ -372,39 +372,9 @@ def epochs_between_evaluations(data: run_data.Data) -> int:
     return evaluation.interval(3 * steps * data.batch_size, most)
 
 
-def keeps_scores(config: Config) -> bool:
-    """Whether real sites with these settings keep their test scores to themselves."""
-    return run_data.has_private_test_images(config) and not config.dp_share_scores
-
-
 def exchanged(run: Run) -> str:
     """What sites send each other, in one line, once the step of a run is compiled."""
-    return _describe_exchange(run.config, run.network, run.start_bytes)
-
-
-def _describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
-    sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
-    text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
-    if config.class_weights == BALANCED:
-        text += " All sites receive the number of images per class, for the class weights."
-    if config.dp_centring:
-        text += " To centre the features, the sites add up noisy sums of them."
-    elif start_bytes:
-        text += (
-            " To initialize the classifier, the sites add up their feature sums and image counts per "
-            "class, and the covariance matrices of their features."
-        )
-    if keeps_scores(config):
-        text += (
-            " At the end, all sites receive the mean of all models. Test scores stay at each site."
-        )
-    else:
-        text += " At the end, all sites receive the test results and the mean of all models."
-        if config.dp_epsilon is not None:
-            text += " The privacy guarantee does not cover the test images and their results."
-    if config.dp_epsilon is not None and config.class_names is None:
-        text += " All sites learn which classes each site has, unless you declare --class_names."
-    return text
+    return _disclosure.describe_exchange(run.config, run.network, run.start_bytes)
 
 
 def results(summary: Mapping[str, Any], sites: Sites) -> str:

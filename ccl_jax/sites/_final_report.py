@@ -36,7 +36,11 @@ def exchange(
     """
     (site,) = neighbors.here
     digest = provenance.digest(*jax.tree.leaves(consensus))
-    own = {"absences": dataclasses.asdict(neighbors.record), "scores": scores, "consensus": digest}
+    own: dict[str, Any] = {
+        "absences": dataclasses.asdict(neighbors.record),
+        "scores": scores,
+        "consensus": digest,
+    }
     sent = own | {"scores": {}} if keeps_scores else own
     reports = neighbors.all_gather("final report", {site: sent}, is_valid) | {site: own}
     records = {other: _absences.Record(**report["absences"]) for other, report in reports.items()}

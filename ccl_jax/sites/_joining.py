@@ -13,7 +13,15 @@ from ccl_jax.runs import preparation, signals, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
-from ccl_jax.sites import _absences, _ending, _preflight, _real_site, _run_identity, _site_runs
+from ccl_jax.sites import (
+    _absences,
+    _disclosure,
+    _ending,
+    _preflight,
+    _real_site,
+    _run_identity,
+    _site_runs,
+)
 from ccl_jax.sites._checkpoints import SiteCheckpoints
 from ccl_jax.sites._connection import Connection, make_node
 from ccl_jax.sites._neighbors import Neighbors
@@ -85,7 +93,7 @@ class LocalSite:
             names = [f"site {number} ({name})" for number, name in enumerate(names)]
         facts = [entry["facts"] for entry in entries]
         known = sites.from_facts(config, names, facts, here=[connection.site])
-        known = dataclasses.replace(known, keeps_scores=sites.keeps_scores(config))
+        known = dataclasses.replace(known, keeps_scores=_disclosure.keeps_scores(config))
         plan = sites.make_plan(known)
         run = _site_runs.build_for(config, [self._dataset], known, self._choose_epochs, plan)
         if config.resume and not (self.record and self.record.data_digest):

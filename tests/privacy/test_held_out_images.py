@@ -7,7 +7,7 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.runs import formats, run_data
-from ccl_jax.sites import _site_images, _site_runs
+from ccl_jax.sites import _disclosure, _site_images, _site_runs
 from tests.support import site_photos
 
 PRIVATE = _site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
@@ -73,7 +73,7 @@ def test_a_private_run_of_an_earlier_release_keeps_its_split_and_shares_its_scor
         stored = {"dp_epsilon": 3, "group_column": None, "made_with": {"format": version}}
         (tmp_path / "config.json").write_text(json.dumps(stored))
         assert (held_out(config) == held_out(config.replace(dp_epsilon=None))) == is_old
-        assert sites.keeps_scores(config) != is_old
+        assert _disclosure.keeps_scores(config) != is_old
 
 
 def test_declared_classes_are_all_that_a_site_tells(tmp_path):

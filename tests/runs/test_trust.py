@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from ccl_jax.runs import directory, preparation, provenance, trainer
+from ccl_jax.runs import _workdir, directory, preparation, provenance, trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.training import loop
 from experiments import cli, digits
@@ -210,7 +210,7 @@ def at_noon(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     noon = datetime.datetime(2030, 1, 1, 12)
     clock = types.SimpleNamespace(datetime=types.SimpleNamespace(now=lambda: noon))
-    monkeypatch.setattr(preparation, "datetime", clock)
+    monkeypatch.setattr(_workdir, "datetime", clock)
 
 
 @pytest.mark.slow

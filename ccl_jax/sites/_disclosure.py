@@ -1,0 +1,37 @@
+"""The information that a site discloses to the other sites, given the settings of a run."""
+
+from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.network import Network
+from ccl_jax.runs import run_data
+from ccl_jax.runs.config import Config
+
+
+def keeps_scores(config: Config) -> bool:
+    """Whether real sites with these settings keep their test scores to themselves."""
+    return run_data.has_private_test_images(config) and not config.dp_share_scores
+
+
+def describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
+    """Lists everything that a site sends; the step must have been traced."""
+    sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
+    text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
+    if config.class_weights == BALANCED:
+        text += " All sites receive the number of images per class, for the class weights."
+    if config.dp_centring:
+        text += " To centre the features, the sites add up noisy sums of them."
+    elif start_bytes:
+        text += (
+            " To initialize the classifier, the sites add up their feature sums and image counts per "
+            "class, and the covariance matrices of their features."
+        )
+    if keeps_scores(config):
+        text += (
+            " At the end, all sites receive the mean of all models. Test scores stay at each site."
+        )
+    else:
+        text += " At the end, all sites receive the test results and the mean of all models."
+        if config.dp_epsilon is not None:
+            text += " The privacy guarantee does not cover the test images and their results."
+    if config.dp_epsilon is not None and config.class_names is None:
+        text += " All sites learn which classes each site has, unless you declare --class_names."
+    return text
