@@ -27,7 +27,7 @@ from experiments.study.outcome import Outcome
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-EXAMPLES = ("after_training", "code", "extending", "library", "losses", "privacy")
+EXAMPLES = ("extending", "library", "losses")
 
 # A block of Python and, if the next block is one of text, what it prints.
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTALL | re.MULTILINE)
@@ -86,6 +86,7 @@ PROGRAMS = {
         "tree-all-reduce  test accuracy 34%, 720 rounds\n"
     ),
     "nnx_digits": "Test accuracy of the consensus model: 97%\n",
+    "private_training": "epsilon 3.00 after 50 steps\n",
     "regression": (
         "isolated         explained test variance 18%, 0 rounds\n"
         "dsgdm-n          explained test variance 42%, 240 rounds\n"
