@@ -24,7 +24,7 @@ def redraw_test_images(dataset: Dataset) -> Dataset:
         return _with_note(dataset, _too_few(dataset))
     if split.test_origins is not None:
         split = dataclasses.replace(split, test_origins=split.test_origins._replace(drawn=True))
-    unit = "image" if split.train_groups is None else "group"
+    unit = "image" if split.train_groups is None else "patient"
     return _with_note(
         split,
         f"Because the run is private, each {unit} is held out with probability {TEST_PART:.0%}, "
@@ -87,10 +87,10 @@ def _pool(dataset: Dataset) -> Dataset:
 
 
 def _too_few(dataset: Dataset) -> str:
-    units = "images" if dataset.train_groups is None else "groups"
+    units = "images" if dataset.train_groups is None else "patients"
     return (
         f"There are too few {units} to hold each one out independently of the others, so the privacy "
-        "guarantee does not cover the split. To avoid this, provide your own test images."
+        "guarantee does not cover the split. To avoid this, provide a test split, such as a folder test/."
     )
 
 

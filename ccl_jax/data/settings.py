@@ -134,6 +134,7 @@ class DataSettings:
         "column of a label file that names the site of each image, or none; default: a column such as "
         "site or hospital",
     )
+    _: dataclasses.KW_ONLY
     class_names: str | None = setting(
         None,
         "comma-separated list of all classes, including any without images; a site then does not reveal "

@@ -43,13 +43,16 @@ def _features(seen: Seen) -> np.ndarray:
     """Returns `[n, views, F]`, the inputs of the classifier for the training images."""
     model, dataset = seen
     if hosts.count() > 1:
-        raise ValueError("--dp_centring is not supported with several JAX processes. Remove it.")
+        raise ValueError(
+            "--dp_centring is not supported with several JAX processes. Pass --dp_centring=0."
+        )
     head = model.start[HEAD]
     is_linear = head.keys() == {"kernel", "bias"} and isinstance(dataset, Activations)
     if not is_linear or np.prod(dataset.image_shape) != len(head["kernel"]):
         raise ValueError(
-            "--dp_centring requires a linear classifier on cached features, which this model, "
-            "augmentation or dataset does not provide. Pass --dp_centring=0."
+            "--dp_centring requires the backbone's features in memory. They are not available for a "
+            "streamed or very large dataset, a feature shift, or a model without `layers`. Pass "
+            "--dp_centring=0."
         )
     assert isinstance(dataset, Activations)
     return dataset.train_images.reshape(len(dataset.train_labels), -1, len(head["kernel"]))

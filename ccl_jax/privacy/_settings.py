@@ -67,7 +67,7 @@ class PrivacySettings:
     dp_centring: float = setting(
         0.0,
         "fraction of the privacy budget to spend on the mean of the features, which is then subtracted "
-        "before gradients are clipped; requires --train=head and --dp_sample_rate=1",
+        "before gradients are clipped; only for a linear classifier with full batches (docs/privacy.md)",
         ranges.Range("0 to 0.5", lambda x: 0 <= x <= 0.5),
     )
     dp_share_scores: bool = setting(
@@ -154,7 +154,7 @@ def check_centring(config: RunSettings) -> None:
     """
     if config.dp_centring and (requirement := unmet_centring_requirement(config)):
         raise ValueError(
-            f"--dp_centring requires {requirement}. Change that setting, or pass --dp_centring=0."
+            f"--dp_centring requires {requirement}. To train without centring, pass --dp_centring=0."
         )
 
 
@@ -165,10 +165,10 @@ def unmet_centring_requirement(config: RunSettings) -> str | None:
         "full batches (--dp_sample_rate=1)": config.dp_sample_rate == 1,
         f"--augment=none or {FLIP_TURN}": config.augment in ("none", FLIP_TURN),
         # The centred gradient is mapped to the stored parameters, which only a linear update preserves.
-        "a variant of dsgd or qg-dsgdm as --algorithm": config.algorithm.startswith(
+        "an algorithm of the dsgd or qg-dsgdm family": config.algorithm.startswith(
             ("dsgd", "qg-dsgdm")
         ),
-        "messages without --compression": config.compression == "none",
+        "--compression=none": config.compression == "none",
         "training without feature losses": not (config.lambda_m or config.feature_losses()),
     }
     return next((text for text, is_met in requirements.items() if not is_met), None)

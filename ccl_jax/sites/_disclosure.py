@@ -18,7 +18,7 @@ def describe_exchange(config: Config, network: Network, start_bytes: int) -> str
     if config.class_weights == BALANCED:
         text += " All sites receive the number of images per class, for the class weights."
     if config.dp_centring:
-        text += " To centre the features, the sites add up noisy sums of them."
+        text += " To centre the features, each site shares a noisy sum of its features."
     elif start_bytes:
         text += (
             " To initialize the classifier, the sites add up their feature sums and image counts per "
@@ -29,9 +29,9 @@ def describe_exchange(config: Config, network: Network, start_bytes: int) -> str
             " At the end, all sites receive the mean of all models. Test scores stay at each site."
         )
     else:
-        text += " At the end, all sites receive the test results and the mean of all models."
+        text += " At the end, all sites receive the test scores and the mean of all models."
         if config.dp_epsilon is not None:
-            text += " The privacy guarantee does not cover the test images and their results."
+            text += " The privacy guarantee does not cover the test images and their scores."
     if config.dp_epsilon is not None and config.class_names is None:
-        text += " All sites learn which classes each site has, unless you declare --class_names."
+        text += " All sites learn which classes each site has, unless all pass --class_names."
     return text
