@@ -90,7 +90,7 @@ def _too_few(dataset: Dataset) -> str:
     units = "images" if dataset.train_groups is None else "patients"
     return (
         f"There are too few {units} to hold each one out independently of the others, so the privacy "
-        "guarantee does not cover the split. To avoid this, provide a test split, such as a folder test/."
+        "guarantee does not cover the split. To avoid this, provide a test/ folder."
     )
 
 
