@@ -29,7 +29,7 @@ def read_site(config: Config, place: Path) -> Dataset:
             f"--dataset={config.dataset} streams its images, but the images of a site must fit in "
             "memory. Use --dataset=folder, with a smaller --image_size if necessary."
         )
-    return _for_training(config, dataset)
+    return _for_training(config, place, dataset)
 
 
 def read_folder(config: Config) -> dict[str, Dataset]:
@@ -90,12 +90,14 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
     request = datasets.Request("folder", place, size, round_crop_down=rounds_crop_down(config))
     dataset = photographs.decode_folder(request, found)
     assert isinstance(dataset, Dataset)
-    return _for_training(config, dataset)
+    return _for_training(config, place, dataset)
 
 
-def _for_training(config: Config, dataset: Dataset) -> Dataset:
+def _for_training(config: Config, place: Path, dataset: Dataset) -> Dataset:
     dataset = _declared_classes.apply(dataset, config.class_names)
-    dataset = run_data.with_validation(config, run_data.with_test_images(config, dataset))
+    split = run_data.with_validation(config, run_data.with_test_images(config, dataset))
+    on_split = [f"{place}: {note}" for note in split.notes[len(dataset.notes) :]]
+    dataset = dataclasses.replace(split, notes=(*dataset.notes, *on_split))
     if config.dataset not in OWN:
         return dataset
     # All sites normalise with ImageNet's constants. A site's own mean would reveal something about its
