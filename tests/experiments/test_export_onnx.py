@@ -80,10 +80,14 @@ def loaded(folder, name, norm=None, dtype=jnp.float32):
     return ccl_jax.LoadedRun(folder, config, info, 1, None, model, {}, variables)
 
 
+# Other test files register models when they are imported.
+BUILT_IN_MODELS = [name for name in models.MODELS if models.is_built_in(models.make(name, 3))]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "norm"),
-    [(name, None) for name in models.MODELS] + [("resnet8", norm) for norm in models.NORMS[1:]],
+    [(name, None) for name in BUILT_IN_MODELS] + [("resnet8", norm) for norm in models.NORMS[1:]],
 )
 def test_built_in_models(name, norm, tmp_path):
     run = loaded(tmp_path, name, norm)

@@ -193,10 +193,15 @@ def test_one_method_alone_prints_its_table_and_learns(tmp_path, capsys):
     out, err = capsys.readouterr()
     assert (code, err) == (0, "")
     head, rule, row, legend, where, *others = out.splitlines()
-    assert " ".join(head.split()) == "method local mean min max consensus disagreement MB sent"
+    assert (
+        " ".join(head.split()) == "method local mean min max consensus disagreement MB sent rounds"
+    )
     assert set(rule) == {"-", " "}
     summary = read(workdir / "summary.json")
-    mean, low, high, consensus, disagreement, sent = row.removeprefix("CCL + qg-dsgdm-n").split()
+    mean, low, high, consensus, disagreement, sent, rounds = row.removeprefix(
+        "CCL + qg-dsgdm-n"
+    ).split()
+    assert int(rounds) == 2 * summary["steps"]
     for text, key in (
         (mean, "local_accuracy_mean"),
         (low, "local_accuracy_min"),

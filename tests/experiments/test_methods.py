@@ -28,7 +28,7 @@ def test_the_table_lists_every_method(capsys):
         ("dsgdm-n", "1", "1 P d", "1"),
         ("dsgt", "1", "2 P d", "1"),
         ("momentum-tracking", "1", "2 P d", "1"),
-        ("beer", "2", "2 P d", "1"),
+        ("beer", "1", "2 P d", "1"),  # The tracker can travel with the next parameters.
         ("choco-sgd", "1", "1 P d", "1"),
         ("muon", "1", "1 P d", "1"),
         ("demuon", "2", "2 P d", "1"),
@@ -38,8 +38,8 @@ def test_the_table_lists_every_method(capsys):
         ("led", "1", "1 P d", "1"),
         ("k-gt", "1", "2 P d", "1"),
         ("aug-dgm", "2", "2 P d", "1"),
-        ("fedavg", "1", "1 P d", "1"),
-        ("all-reduce", "1", "2 P (N-1)/N", "1"),
+        ("fedavg", "2", "1 P d", "1"),
+        ("all-reduce", "2 (N-1)", "2 P (N-1)/N", "1"),
         ("isolated", "0", "nothing", "1"),
     ]:
         cells = [cell.strip() for cell in shown(name) if cell.strip()]

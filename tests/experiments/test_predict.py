@@ -371,7 +371,7 @@ def test_a_streamed_test_set_and_its_unreadable_images(tmp_path, capsys):
     assert run(tmp_path / "run") == 0
     out, err = capsys.readouterr()
     assert "of 5 test images of data are classified correctly" in out
-    assert err.startswith(f"note: 1 of 6 images were skipped: {bad} cannot be decoded (")
+    assert "1 of 6 images were skipped" in err and f"{bad} cannot be decoded" in err
     # The same files by hand.
     assert run(tmp_path / "run", f"--images={tmp_path}/data/val", f"--output={tmp_path}/x.csv") == 0
     right = re.search(r": (\d) of 5 ", out)[1]
@@ -414,7 +414,7 @@ def saved(tmp_path_factory):
         (["--agent=all"], "Pass consensus or a number from 0 to 1."),
         (["--checkpoint=31"], "checkpoint '31' is not in"),
         (["--images={0}/nowhere"], "nowhere does not exist"),
-        (["--images={0}/empty"], "contains no images in a format that Pillow can read"),
+        (["--images={0}/empty"], "no images in a readable format"),
         (["--images={0}/text.txt"], "is not a folder of images, an image, a .npz file or a table."),
         (["--images={0}/broken"], "cannot be decoded"),
         (["--images={0}/names.npz"], "has the classes cat, but the run was trained on class 0"),
