@@ -181,7 +181,7 @@ def of(*names):
         ("dsgd", {"lambda_m": 0.1, "measure": True}, 1, [MODEL]),
         ("dsgd", PROTOTYPE, 0, [MODEL, PROTOTYPES]),
         ("dsgd", {"lambda_m": 0.1, **PROTOTYPE}, 1, [MODEL, PROTOTYPES]),
-        ("dsgd", {"lambda_d": 0.1, **PROTOTYPE}, 1, [MODEL, SUMS, COUNTS, PROTOTYPES]),
+        ("dsgd", {"lambda_d": 0.1, **PROTOTYPE}, 1, [MODEL, PROTOTYPES, SUMS, COUNTS]),
         ("dsgd", {"measure": True, **PROTOTYPE}, 1, [MODEL, PROTOTYPES]),
         ("dsgd", of("decorrelation", "feature_norm"), 0, [MODEL]),
         # Features and logits are of one pass; the second is the own model before mixing.
