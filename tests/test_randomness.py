@@ -21,6 +21,7 @@ def test_the_numbers_of_the_purposes_stay():
         "EXCHANGES": 8,
         "NOISE": 9,
         "DROPOUT": 10,
+        "CENTRE": 11,
     }
 
 
