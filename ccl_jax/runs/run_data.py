@@ -207,7 +207,7 @@ def has_private_test_images(config: Config) -> bool:
     if config.dp_epsilon is None:
         return False
     stored = _first_stored_settings(config)
-    return not stored or formats.of(stored) >= _FORMAT_WITH_PATIENTS
+    return stored.get("dp_epsilon") is None or formats.of(stored) >= _FORMAT_WITH_PATIENTS
 
 
 def _cut(config: Config, dataset: Any) -> AnyDataset:

@@ -76,6 +76,11 @@ def test_a_private_run_of_an_earlier_release_keeps_its_split_and_shares_its_scor
         assert _disclosure.keeps_scores(config) != is_old
 
 
+def test_an_earlier_run_without_privacy_does_not_make_a_site_share_its_scores(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps({"made_with": {"format": 2}}))
+    assert _disclosure.keeps_scores(PRIVATE.replace(workdir=str(tmp_path)))
+
+
 def test_declared_classes_are_all_that_a_site_tells(tmp_path):
     root = site_photos.folders(tmp_path, {"red": 20, "green": 5})
     config = PRIVATE.replace(class_names="red, blue,green")
