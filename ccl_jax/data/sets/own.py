@@ -51,9 +51,12 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
     skipped = f"skipped {len(others):,}"
     if others:
         skipped += f" ({_cells.examples(str(file.relative_to(place)) for file in sorted(others))})"
+    patients = (
+        "not read from arrays and tables" if dataset.users is None else "the users in the file"
+    )
     note = (
         f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "
-        f"{labels}. Patients: not read from arrays and tables, so the split does not keep them together."
+        f"{labels}. Patients: {patients}. Images are held out individually, not by patient."
     )
     return dataclasses.replace(dataset, notes=(note, *dataset.notes))
 

@@ -37,6 +37,15 @@ def test_a_table_without_test_images(tmp_path):
     assert "no test images" in split and "20%" in split
 
 
+@pytest.mark.parametrize("column, said", [("user_id", "the users"), ("age", "not read")])
+def test_the_note_says_whether_a_table_has_patients(column, said, tmp_path):
+    table = {"image": [png(20 * k) for k in range(10)], "label": [0, 1] * 5, column: range(10)}
+    pa.parquet.write_table(pa.table(table), tmp_path / "own.parquet")
+    dataset = datasets.load("table", tmp_path)
+    assert f"Patients: {said}" in dataset.notes[0]
+    assert (dataset.users is not None) == (column == "user_id")
+
+
 def test_encoded_images_of_several_sizes(tmp_path):
     table = pa.table(
         {"image": [png(k * 20, 6 + k) for k in range(5)], "label": ["a", "a", "b", "b", "b"]}
