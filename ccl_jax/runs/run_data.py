@@ -29,10 +29,9 @@ from ccl_jax.names import check_distinct, look_up
 from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, _patients, _runs
 from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import formats
-from ccl_jax.runs._cropping import rounds_crop_down
 from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs.config import IN_MEMORY, OWN, Config
-from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs._stored_rules import has_private_test_images, layout, rounds_crop_down
+from ccl_jax.runs.config import IN_MEMORY, Config
 
 AnyDataset = Dataset | StreamedDataset
 _Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
@@ -41,8 +40,6 @@ _Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
 _FEW_STEPS = 3
 # Where no other batch size is asked for.
 _USUAL_BATCH = 32
-# The first run format that reads DICOM and HEIC files, patient folders and spellings.
-_FORMAT_WITH_PATIENTS = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -199,17 +196,6 @@ def with_validation(config: Config, dataset: Any) -> Any:
     return hold_out(dataset, config.validation, config.seed)
 
 
-def has_private_test_images(config: Config) -> bool:
-    """Whether a run draws its test images independently, and by default keeps their scores to itself.
-
-    A private run that an earlier release began keeps its split and still shares its scores.
-    """
-    if config.dp_epsilon is None:
-        return False
-    stored = _first_stored_settings(config)
-    return stored.get("dp_epsilon") is None or formats.of(stored) >= _FORMAT_WITH_PATIENTS
-
-
 def _cut(config: Config, dataset: Any) -> AnyDataset:
     """What a run takes of a set: some of its images, and perhaps validation images for a test set."""
     if config.train_samples is not None:
@@ -360,36 +346,6 @@ def _has_site_column(place: str | None, columns: Layout) -> bool:
     tables = list(columns.read_tables(take_stock(Path(place), columns.legacy)).values())
     find_sites = _legacy_columns.find_sites if columns.legacy else _annotations.find_sites
     return find_sites(tables, None, columns.label_column or "") is not None
-
-
-def layout(config: Config) -> Layout:
-    """Returns how a run reads a user's own images.
-
-    A stored run keeps the rules that it was started with, because otherwise it would be tested on
-    images that it was trained on. Before `group_column` was a setting, there were no groups.
-    """
-    group_column, site_column = config.group_column, config.site_column
-    stored = _stored_settings(config)
-    if stored and config.dataset.startswith("folder") and "group_column" not in stored:
-        group_column = site_column = _annotations.NONE
-    legacy = bool(stored) and formats.of(stored) < _FORMAT_WITH_PATIENTS
-    return Layout(config.labels, config.label_column, group_column, site_column, legacy)
-
-
-def _stored_settings(config: Config) -> dict[str, Any]:
-    """Like `_first_stored_settings`, but {} unless the run reads a user's own files."""
-    return _first_stored_settings(config) if config.dataset in OWN or config.domain else {}
-
-
-def _first_stored_settings(config: Config) -> dict[str, Any]:
-    """The settings of the run in `config.workdir`, or of the first run below it; {} without any."""
-    if config.workdir is None:
-        return {}
-    workdir = RunDirectory(config.workdir)
-    for place in ("", *workdir.below()):
-        if (workdir.path / place / "config.json").exists():
-            return RunDirectory(workdir.path / place).settings()
-    return {}
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

@@ -2,13 +2,13 @@
 
 from ccl_jax.data._class_weights import BALANCED
 from ccl_jax.network import Network
-from ccl_jax.runs import run_data
+from ccl_jax.runs._stored_rules import has_private_test_images
 from ccl_jax.runs.config import Config
 
 
 def keeps_scores(config: Config) -> bool:
     """Whether real sites with these settings keep their test scores to themselves."""
-    return run_data.has_private_test_images(config) and not config.dp_share_scores
+    return has_private_test_images(config) and not config.dp_share_scores
 
 
 def describe_exchange(config: Config, network: Network, start_bytes: int) -> str:

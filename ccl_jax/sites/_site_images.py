@@ -15,7 +15,7 @@ from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
 from ccl_jax.runs import run_data
-from ccl_jax.runs._cropping import rounds_crop_down
+from ccl_jax.runs._stored_rules import rounds_crop_down
 from ccl_jax.runs.config import OWN, Config
 
 
