@@ -5,6 +5,7 @@ import shutil
 import numpy as np
 import pytest
 
+from ccl_jax.privacy import _centring
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites import _ending
@@ -135,3 +136,47 @@ def test_the_feature_mean_is_released_once(
     assert a.any()
     np.testing.assert_array_equal(a, b)
     assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0
+
+
+def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path, monkeypatch):
+    centre, counted = _centring.centre, []
+
+    def record(mechanism, total, images, agents):
+        counted.append((images, agents))
+        return centre(mechanism, total, images, agents)
+
+    monkeypatch.setattr(_centring, "centre", record)
+    data, model = digits("ab"), digits_of_sites.save_network(tmp_path / "network", seed=1)
+    flags = [*PRIVATE, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20", "--agents=2"]
+    real_sites.write_site_file(tmp_path, "ab")
+    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
+    # Before it connects, each site rehearses with its own 40 or 100 images and sends nothing.
+    assert set(counted) == {(40, 2), (100, 2), (140, 4)} and counted[-1] == (140, 4)
+    a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12)[".kept['centre']"] for x in "ab")
+    assert a.any()
+    np.testing.assert_array_equal(a, b)
+
+
+def test_a_site_that_missed_the_end_sees_only_its_own_scores(digits, tmp_path, monkeypatch):
+    data, write_state = digits("ab"), SiteCheckpoints._write_state
+    flags = {name: [*PRIVATE, "--patience=60", *flags_of(name, data, tmp_path)] for name in "ab"}
+
+    def fail_at_b(self, place, arrays):
+        if self.path.parent.name == "b" and arrays[".step"] == 12:
+            raise OSError(28, "No space left on device")
+        write_state(self, place, arrays)
+
+    real_sites.write_site_file(tmp_path, "ab")
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="No space left"):
+        patch.setattr(SiteCheckpoints, "_write_state", fail_at_b)
+        patch.setattr("ccl_jax.sites._ending.Ending.stay.__defaults__", (True,))
+        patch.setattr("ccl_jax.sites._ending._FAREWELL_SECONDS", 0.2)
+        real_sites.run_in_threads(list(flags.values()))
+    real_sites.run_in_threads([[f"--workdir={tmp_path / 'a'}", "--resume", "--serve"], flags["b"]])
+
+    served, fetched = (RunDirectory(tmp_path / name).summary() for name in "ab")
+    assert fetched["result_from"] == "a" and fetched["privacy"] == served["privacy"]
+    assert fetched["consensus_accuracy"] == fetched["consensus_accuracy_site_1"] > 0
+    for kind in ("local", "consensus"):
+        assert fetched[f"{kind}_accuracy_site_0"] is None
+        assert served[f"{kind}_accuracy_site_1"] is None
