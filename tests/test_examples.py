@@ -240,6 +240,11 @@ def committed(folder: str) -> list[dict]:
     return sorted(runs, key=lambda run: (run["seed"], "lambda_m" in run["settings"]))
 
 
+def mean_and_std(runs: list[dict], metric: str) -> str:
+    percent = [100 * run["summary"][metric] for run in runs]
+    return f"{np.mean(percent):.2f} ± {np.std(percent, ddof=1):.2f}"
+
+
 def test_the_effect_of_ccl_on_cifar10_follows_from_the_records():
     """Uses SciPy's paired test instead of the statistics of the reports."""
     folder = "cifar10_small-cifar10"
@@ -275,19 +280,19 @@ def test_the_full_size_cifar10_table_follows_from_the_records():
 def test_the_best_cifar10_result_follows_from_the_records():
     page = (ROOT / "docs/results.md").read_text()
     table = rows(page.partition("## The best result on CIFAR-10\n")[2].partition("\n## ")[0])[2:]
-    runs = sorted(
-        committed("fast-cifar10-paper"), key=lambda r: -r["summary"]["consensus_accuracy"]
-    )
-    for row, run in zip(table, runs, strict=True):
-        summary = run["summary"]
+    gossip = committed("main_table-cifar10")
+    methods = [committed("fast-cifar10"), gossip[0::2], gossip[1::2]]
+    for row, runs in zip(table, methods, strict=True):
         assert row[1:-1] == (
-            f"{100 * summary['local_accuracy_mean']:.2f}",
-            f"{100 * summary['consensus_accuracy']:.2f}",
-            str(run["rows"]["epoch"][-1]),
-            f"{records.communication_rounds(run)[-1]:,}",
-            f"{summary['bytes_sent_per_agent'] / 1e9:.1f}",
+            str(len(runs)),
+            mean_and_std(runs, "local_accuracy_mean"),
+            mean_and_std(runs, "consensus_accuracy"),
+            str(runs[0]["rows"]["epoch"][-1]),
+            f"{records.communication_rounds(runs[0])[-1]:,}",
+            f"{runs[0]['summary']['bytes_sent_per_agent'] / 1e9:.1f}",
         )
-    assert f"{runs[0]['summary']['local_accuracy_mean']:.1%}" in README.read_text()
+    best = [run["summary"]["local_accuracy_mean"] for run in methods[0]]
+    assert min(best) >= 0.88 and f"{np.mean(best):.1%}" in README.read_text()
 
 
 def test_the_page_of_algorithms_lists_all_of_them():
