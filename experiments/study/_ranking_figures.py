@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 # The number of methods that the figure of costs names in its legend.
-_MOST_NAMED = 8
+_MOST_NAMED = 12
 
 
 def of_page(outcome: Outcome) -> list[Drawing]:
@@ -75,7 +75,9 @@ def _costs(outcome: Outcome) -> Drawing:
             is_named = rank < _MOST_NAMED
             color = plots.COLORS[rank % len(plots.COLORS)] if is_named else _BASELINE_COLOR
             label = plots.text(method) if is_named else None
-            axes.plot(cost, accuracy, "o", color=color, label=label, zorder=2 + is_named)
+            # Squares distinguish the named methods for which the colors repeat.
+            marker = "s" if is_named and rank >= len(plots.COLORS) else "o"
+            axes.plot(cost, accuracy, marker, color=color, label=label, zorder=2 + is_named)
         axes.set_xscale("log")
         # The default labels of a logarithmic axis overlap if it spans about one decade.
         low, high = axes.get_xlim()
@@ -95,5 +97,7 @@ def _costs(outcome: Outcome) -> Drawing:
         for cell, axis in itertools.product(cells, ("rounds", "megabytes"))
     ]
     title = f"{_title(outcome.metric)} against communication rounds and traffic"
-    caption = f"Each dot is the mean of a method's runs. The best {_MOST_NAMED} methods are named."
+    caption = "Each point is the mean of a method's runs."
+    if len(outcome.study.methods) > _MOST_NAMED:
+        caption += f" The best {_MOST_NAMED} methods are named."
     return Drawing("costs", title, caption, panels, 3.0, shared="y")
