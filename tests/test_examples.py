@@ -245,9 +245,11 @@ def mean_and_std(runs: list[dict], metric: str) -> str:
     return f"{np.mean(percent):.2f} ± {np.std(percent, ddof=1):.2f}"
 
 
-def test_the_effect_of_ccl_on_cifar10_follows_from_the_records():
+@pytest.mark.parametrize(
+    "folder", ["cifar10_small-cifar10", "ccl_verdict-cifar10", "ccl_verdict-cifar10-cosine"]
+)
+def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     """Uses SciPy's paired test instead of the statistics of the reports."""
-    folder = "cifar10_small-cifar10"
     plain, ccl = (
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]
@@ -261,6 +263,30 @@ def test_the_effect_of_ccl_on_cifar10_follows_from_the_records():
     expected = f"{np.mean(after - before):+.2f} [{low:+.2f}, {high:+.2f}]".replace("-", "−")
     (row,) = [row for row in rows((ROOT / "docs/results.md").read_text()) if folder + "/" in row[0]]
     assert row[-1] == expected
+
+
+def test_the_table_of_situations_follows_from_the_records():
+    study = catalogue.load("which_method", "cifar10-situations")
+    runs = {run["id"]: run for run in committed("which_method-cifar10-situations")}
+    tuning.extend_grids(study, runs)
+    accuracy = {
+        (job.cell, job.method): f"{100 * runs[job.identity]['summary']['local_accuracy_mean']:.2f}"
+        for job in study.jobs(tuning.choices(study, runs))
+        if job.identity in runs
+    }
+    columns = ("tree-all-reduce (Muon)", "cga", "qg-dsgdm-n", "relaysgd")
+    expected = [
+        tuple(
+            accuracy.get(
+                (cell, method), "not run" if study.applies(method, cell) else "not supported"
+            )
+            for method in columns
+        )
+        for cell in study.cells
+    ]
+    page = (ROOT / "docs/results.md").read_text()
+    section = page.partition("### Other data, graphs and links\n")[2].partition("\n## ")[0]
+    assert [row[1:] for row in rows(section)[2:]] == expected
 
 
 def test_the_full_size_cifar10_table_follows_from_the_records():

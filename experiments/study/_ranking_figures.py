@@ -48,8 +48,9 @@ def _ranked(outcome: Outcome) -> Drawing:
                 _, mean, std = ranking.score(outcome, cell, method)
                 axes.barh(row, 100 * mean, xerr=np.nan_to_num(100 * std), color=color, height=0.7)
                 axes.text(1, row, f"{100 * mean:.1f}", va="center", color="white", fontsize=8)
-            elif not outcome.study.applies(method, cell):
-                axes.text(1, row, "not supported", va="center", fontsize=8)
+            else:
+                reason = "not run" if outcome.study.applies(method, cell) else "not supported"
+                axes.text(1, row, reason, va="center", fontsize=8)
         _name_rows(axes, methods)
         axes.tick_params(labelleft=cells.index(cell) % columns == 0)
         axes.grid(False, axis="y")
