@@ -50,6 +50,7 @@ from ccl_jax._library.functions import (
     gossip,
     replicate,
 )
+from ccl_jax._library.matrices import matrix_axes
 from ccl_jax._library.sharding import shard_step
 from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
@@ -99,6 +100,7 @@ __all__ = [
     "load_run",
     "losses",
     "make_train_step",
+    "matrix_axes",
     "models",
     "network",
     "prepare",

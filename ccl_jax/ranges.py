@@ -55,6 +55,7 @@ OPTIONS = {
     "correction_rate": POSITIVE,
     "server_step_size": POSITIVE,
     "weight_decay": NOT_NEGATIVE,
+    "adam_learning_rate": NOT_NEGATIVE,
     "temperature": POSITIVE,
     # Each is another three matrix products a tensor in the program.
     "newton_schulz_steps": between(1, 100),

@@ -21,6 +21,11 @@ def moving_average(decay: float, old: PyTree, new: PyTree) -> PyTree:
     return jax.tree.map(lambda a, b: decay * a + (1 - decay) * b, old, new)
 
 
+def nonzero(total: jax.Array) -> jax.Array:
+    """Replaces a total weight of 0 by 1, so that the mean over no samples is 0."""
+    return jnp.where(total == 0, 1, total)
+
+
 def sum_type(tree: PyTree) -> jnp.dtype:
     """The type of averages of a tree, and of weights and rates beside it: float32, or float64 for it."""
     double = any(x.dtype == jnp.float64 for x in jax.tree.leaves(tree))
@@ -86,6 +91,19 @@ def stack(tree: PyTree, agents: int) -> PyTree:
     return jax.tree.map(
         lambda x: jnp.tile(jnp.asarray(x)[None], (agents,) + (1,) * jnp.ndim(x)), tree
     )
+
+
+def shapes_of_one(tree: PyTree) -> PyTree:
+    """Returns the shapes and dtypes of one agent's leaves."""
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), tree)
+
+
+def name_of(path: tuple[Any, ...]) -> str:
+    """Returns the path of a leaf as text, such as "block/0/kernel"."""
+    # The array of an NNX variable is its attribute `value`.
+    if len(path) > 1 and path[-1] == jax.tree_util.GetAttrKey("value"):
+        path = path[:-1]
+    return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
 def per_agent(values: jax.Array, x: jax.Array) -> jax.Array:

@@ -79,7 +79,7 @@ def stacked_batch(
 ) -> tuple[PyTree, jax.Array, jax.Array]:
     """Checks the batches of all agents, and returns them as JAX arrays with int32 labels and a mask.
 
-    Samples with a negative label are masked like padding.
+    Samples with a negative label are masked like padding. The mask is boolean, or holds weights.
     """
     rows = agents // count_shards()
     fix = "Stack one batch per agent, for example with ccl_jax.batches."
@@ -90,13 +90,14 @@ def stacked_batch(
             f"[{rows}, batch]. {fix} For other targets, pass a loss_fn to make_train_step."
         )
     check_leading_axes("inputs", inputs, (rows,), fix)
-    mask = jnp.ones(labels.shape, bool) if mask is None else jnp.asarray(mask, bool)
+    mask = _as_mask(mask, labels.shape)
     if mask.shape != labels.shape:
         raise ValueError(
             f"mask has shape {list(mask.shape)}. Pass one value per label, {list(labels.shape)}."
         )
     labels = labels.astype(jnp.int32)
-    return jax.tree.map(jnp.asarray, inputs), jnp.maximum(labels, 0), mask & (labels >= 0)
+    mask = jnp.where(labels >= 0, mask, jnp.zeros_like(mask))
+    return jax.tree.map(jnp.asarray, inputs), jnp.maximum(labels, 0), mask
 
 
 def stacked_examples(
@@ -109,13 +110,20 @@ def stacked_examples(
     check_leading_axes("inputs", inputs, (rows,), fix)
     shape = (rows, *(jax.tree.leaves(inputs)[0].shape[1:2] or (1,)))
     check_leading_axes("targets", targets, shape, fix)
-    mask = jnp.ones(shape, bool) if mask is None else jnp.asarray(mask, bool)
-    if mask.shape != shape:
+    mask = _as_mask(mask, shape)
+    if mask.shape[:2] != shape:
         raise ValueError(
-            f"mask has shape {list(mask.shape)}. Pass one value per example, {list(shape)}. To ignore "
-            "single tokens, mark them in the targets and skip them in loss_fn."
+            f"mask has shape {list(mask.shape)}. Pass one value per example, {list(shape)}, or one "
+            "per token, with further axes."
         )
     return inputs, targets, mask
+
+
+def _as_mask(mask: Any, shape: tuple[int, ...]) -> jax.Array:
+    """Returns one boolean per example, or else floating-point weights."""
+    mask = jnp.ones(shape, bool) if mask is None else jnp.asarray(mask)
+    is_plain = mask.dtype == bool and mask.shape == shape
+    return mask if is_plain else mask.astype(trees.sum_type(mask))
 
 
 def is_float(x: Any) -> bool:

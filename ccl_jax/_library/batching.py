@@ -27,6 +27,8 @@ class Batch(NamedTuple):
       labels: `[agents, batch]` integer class indices; a negative label means "ignore this sample".
         With a `loss_fn`, any pytree of targets with leaves `[agents, batch, ...]`.
       mask: `[agents, batch]` bool, False for samples that are padding. None means no padding.
+        Numbers instead of booleans are weights: the loss is `sum(mask * losses) / sum(mask)`. If a
+        `loss_fn` returns one loss per token, the mask has the shape `[agents, batch, tokens]`.
 
     Example:
       >>> batch = ccl_jax.Batch({"tokens": jnp.zeros((4, 8, 20), int)}, jnp.zeros((4, 8), int))
@@ -49,24 +51,27 @@ def batches(
     epochs: int = 1,
     start_epoch: int = 0,
     seed: int = 0,
+    weights: Any = None,
 ) -> Iterator[Batch]:
     """Iterates over stacked mini-batches, in the same order as the trainer.
 
-    In each epoch, every agent sees each of its samples once. The order depends only on the seed, the
-    epoch and the agent. All batches have the same shape: an agent that runs out of samples is padded
-    with its first samples of the epoch, whose mask is False. Batch statistics therefore always come from
-    distinct samples.
+    In each epoch, every agent sees each of its samples once. If the agents need different numbers of
+    batches, each spreads its samples evenly over the epoch, so that every step represents all the
+    data. All batches have the same shape: they are padded with other samples of the same agent, whose
+    mask is False. These samples enter batch statistics, but their losses are ignored.
 
     Args:
       inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`, of any dtype.
         Memory-mapped arrays are read one batch at a time.
       labels: `[samples]`, the training labels; or the targets of a `loss_fn`, in the form of `inputs`.
       partition: A `Partition`, or a sequence with one array of sample indices per agent.
-      batch_size: The number of samples per agent and step; at most the size of the smallest shard.
+      batch_size: The number of samples per step of the largest agent.
       epochs: The number of epochs to iterate over.
       start_epoch: The number of epochs already done. If you call this function once per epoch, pass
         the epoch's index here, so that every epoch is shuffled differently.
       seed: The seed of the shuffling.
+      weights: The nonnegative weights of the losses, `[samples]` or `[samples, tokens]`. They become the
+        `mask` of each batch, with 0 for padding.
 
     Returns:
       An iterator of `Batch` with NumPy arrays. An epoch has `ceil(largest shard / batch_size)` steps.
@@ -75,11 +80,11 @@ def batches(
       ValueError: If the arrays differ in length or do not match the partition.
 
     Example:
-      >>> inputs, labels = np.arange(10.0).reshape(5, 2), np.array([0, 0, 1, 1, 1])
-      >>> for batch in ccl_jax.batches(inputs, labels, [[0, 1], [2, 3, 4]], batch_size=2):
+      >>> inputs, labels = np.arange(12.0).reshape(6, 2), np.array([0, 0, 1, 1, 1, 1])
+      >>> for batch in ccl_jax.batches(inputs, labels, [[0, 1], [2, 3, 4, 5]], batch_size=2):
       ...     print(batch.inputs.shape, batch.mask.tolist())
-      (2, 2, 2) [[True, True], [True, True]]
-      (2, 2, 2) [[False, False], [True, False]]
+      (2, 2, 2) [[True, False], [True, True]]
+      (2, 2, 2) [[True, False], [True, True]]
     """
     inputs, labels, samples = _as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
@@ -87,13 +92,19 @@ def batches(
     ranges.check_range("start_epoch", start_epoch, ranges.at_least(0))
     check_seed(seed)
     feeds.steps_per_epoch(shards, batch_size)  # Checks the batch size before the first iteration.
+    shuffler = feeds.Shuffler(shards, batch_size, seed)
+    if weights is not None:
+        weights = _as_weights(weights, samples)
 
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
-            order = feeds.epoch_indices(shards, batch_size, epoch, seed)
-            for rows, mask in zip(_wrap_around(order), order != feeds.PADDING, strict=True):
-                yield _select(inputs, labels, rows, mask)
+            for rows, mask in zip(*shuffler.rows_and_mask(epoch), strict=True):
+                batch = _select(inputs, labels, rows, mask)
+                if weights is not None:
+                    batch = batch._replace(mask=weights[rows])
+                    batch.mask[~mask] = 0
+                yield batch
 
     return iterate()
 
@@ -196,12 +207,15 @@ def _as_groups(groups: Any, shards: Partition, samples: int) -> np.ndarray:
     return groups
 
 
-def _wrap_around(order: np.ndarray) -> np.ndarray:
-    """Replaces the padding in an epoch's `[steps, agents, batch]` by each agent's first samples."""
-    steps, agents, batch_size = order.shape
-    by_agent = order.swapaxes(0, 1).reshape(agents, -1)
-    filled = [np.resize(row[row != feeds.PADDING], len(row)) for row in by_agent]
-    return np.reshape(filled, (agents, steps, batch_size)).swapaxes(0, 1)
+def _as_weights(weights: Any, samples: int) -> np.ndarray:
+    weights = np.asarray(weights)
+    check_leading_axes("weights", weights, (samples,), "Pass one row of weights per label.")
+    if weights.dtype.kind in "OSU" or not 0 <= weights.min() <= weights.max() < np.inf:
+        raise ValueError(
+            "weights contains a negative, infinite or missing value. Pass finite numbers, and use 0 "
+            "to ignore a sample."
+        )
+    return weights
 
 
 def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarray) -> Batch:

@@ -1,10 +1,13 @@
 """Converts Equinox modules, which take one example at a time, to pure functions of a batch."""
 
 import inspect
+from collections.abc import Iterator
 from typing import Any
 
 import jax
 
+from ccl_jax import trees
+from ccl_jax.models._modes import IsFrozen, evaluation_mode_problems, nothing_frozen
 from ccl_jax.training._model import FunctionalModel
 
 PyTree = Any
@@ -14,7 +17,8 @@ def from_equinox(module: Any, state: Any = None) -> tuple[FunctionalModel, PyTre
     """Converts an Equinox module for `make_train_step`.
 
     The module is vmapped over the batch, with the axis name "batch". Cross-features use its inference
-    mode. To get the trained module, call `eqx.combine(ccl_jax.consensus(train_state.params), module)`.
+    mode. In training, each layer keeps its own mode, and frozen batch norm layers keep their statistics.
+    To get the trained module, call `eqx.combine(ccl_jax.consensus(train_state.params), module)`.
 
     Args:
       module: A module whose `__call__(x)` takes one example. The argument `key` is passed if it has one.
@@ -51,10 +55,8 @@ def from_equinox(module: Any, state: Any = None) -> tuple[FunctionalModel, PyTre
     takes_key = "key" in inspect.signature(type(module).__call__).parameters
 
     def call(
-        params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array, inference: bool
+        model: Any, model_state: PyTree, inputs: PyTree, key: jax.Array
     ) -> tuple[PyTree, PyTree]:
-        model = eqx.nn.inference_mode(eqx.combine(params, static), inference)
-
         def of_example(example: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
             options = {"key": key} if takes_key else {}
             if state is None:
@@ -66,11 +68,41 @@ def from_equinox(module: Any, state: Any = None) -> tuple[FunctionalModel, PyTre
         return jax.vmap(of_example, out_axes=(0, None), axis_name="batch")(inputs, keys)
 
     def train(
-        params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array
+        params: PyTree,
+        model_state: PyTree,
+        inputs: PyTree,
+        key: jax.Array,
+        *,
+        is_frozen: IsFrozen = nothing_frozen,
     ) -> tuple[PyTree, PyTree]:
-        return call(params, model_state, inputs, key, inference=False)
+        def keep_if_frozen(path: tuple[Any, ...], layer: Any) -> Any:
+            if isinstance(layer, eqx.nn.BatchNorm) and is_frozen(trees.name_of(path).split("/")):
+                return eqx.nn.inference_mode(layer)
+            return layer
+
+        model = jax.tree.map_with_path(
+            keep_if_frozen, eqx.combine(params, static), is_leaf=_has_mode
+        )
+        return call(model, model_state, inputs, key)
 
     def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
-        return call(params, model_state, inputs, jax.random.key(0), inference=True)[0]
+        model = eqx.nn.inference_mode(eqx.combine(params, static))
+        return call(model, model_state, inputs, jax.random.key(0))[0]
 
-    return FunctionalModel(train, evaluate, per_sample=True), params, state
+    return FunctionalModel(train, evaluate, per_sample=True, module=static), params, state
+
+
+def mode_problems(module: Any, is_frozen: IsFrozen) -> Iterator[str]:
+    """Yields a warning if the whole module seems to have been left in inference mode."""
+    in_evaluation = {}
+    for path, layer in jax.tree.leaves_with_path(module, is_leaf=_has_mode):
+        name = trees.name_of(path)
+        if _has_mode(layer) and getattr(layer, "p", None) != 0 and not is_frozen(name.split("/")):
+            in_evaluation[name] = layer.inference
+    return evaluation_mode_problems(in_evaluation, "eqx.nn.inference_mode(module, False)")
+
+
+def _has_mode(layer: Any) -> bool:
+    import equinox as eqx
+
+    return isinstance(layer, (eqx.nn.BatchNorm, eqx.nn.Dropout))

@@ -2,14 +2,15 @@
 
 import dataclasses
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
 from flax import linen as nn
 
 from ccl_jax._library.arguments import Outputs
-from ccl_jax.models._nnx import call
+from ccl_jax.models._modes import IsFrozen, nothing_frozen
+from ccl_jax.models._nnx import call, in_training_mode
 from ccl_jax.training._model import FunctionalModel, as_functional
 
 if TYPE_CHECKING:
@@ -51,13 +52,45 @@ def from_linen(
         )
     model_state = dict(variables)
     params = model_state.pop("params")
-    return dataclasses.replace(as_functional(module), module=module), params, model_state
+    model = as_functional(module)
+
+    def train(
+        params: PyTree,
+        model_state: PyTree,
+        inputs: PyTree,
+        key: Any = None,
+        *,
+        is_frozen: IsFrozen = nothing_frozen,
+    ) -> tuple[Outputs, PyTree]:
+        with nn.intercept_methods(functools.partial(_keep_frozen_statistics, is_frozen)):
+            return model.train(params, model_state, inputs, key)
+
+    return dataclasses.replace(model, train=train, module=module), params, model_state
+
+
+def _keep_frozen_statistics(
+    is_frozen: IsFrozen, method: Callable[..., Any], args: Any, kwargs: Any, context: Any
+) -> Any:
+    """A Linen interceptor that calls frozen batch norm layers in evaluation mode."""
+    layer = context.module
+    if (
+        isinstance(layer, nn.BatchNorm)
+        and context.method_name == "__call__"
+        and is_frozen(layer.path)
+    ):
+        # Linen accepts the mode as an attribute or as an argument, but not as both. The layer is a
+        # temporary copy that belongs to this call of `apply`.
+        object.__setattr__(layer, "use_running_average", True)
+        args = args[:1]
+        kwargs = {name: value for name, value in kwargs.items() if name != "use_running_average"}
+    return method(*args, **kwargs)
 
 
 def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalModel, PyTree, PyTree]:
     """Converts a Flax NNX module for `make_train_step`; the module itself is not modified.
 
-    Training uses the mode of `module.train()`, with new dropout keys for every agent and step.
+    Training uses the mode of `module.train()`, with new dropout keys for every agent and step. Layers
+    that are already in evaluation mode stay in it, and frozen batch norm layers keep their statistics.
     Cross-features use the mode of `module.eval()`. To copy the result back into the module, call
     `nnx.update(module, ccl_jax.consensus(state.params))`, and likewise for `state.model_state`.
 
@@ -94,11 +127,10 @@ def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalMod
         )
     module = nnx.clone(module)
     filters: Any = (nnx.Param, nnx.RngKey, nnx.RngCount, ...)
-    module.train()
-    train_graph, *states = nnx.split(module, *filters)
-    params, rng_keys, rng_counts, model_state = states
-    module.eval()
-    eval_graph = nnx.graphdef(module)
+    _, params, rng_keys, rng_counts, model_state = nnx.split(module, *filters)
+    in_evaluation = nnx.clone(module)
+    in_evaluation.eval()
+    eval_graph = nnx.graphdef(in_evaluation)
     mask = None
     if trainable is not None:
         selected = {
@@ -111,8 +143,14 @@ def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalMod
         return nnx.merge(graph, *jax.tree.map(lambda x: x, (*states, rng_counts)))
 
     def train(
-        params: PyTree, model_state: PyTree, inputs: PyTree, key: jax.Array
+        params: PyTree,
+        model_state: PyTree,
+        inputs: PyTree,
+        key: jax.Array,
+        *,
+        is_frozen: IsFrozen = nothing_frozen,
     ) -> tuple[Outputs, PyTree]:
+        train_graph = nnx.graphdef(in_training_mode(module, is_frozen))
         old_keys, structure = jax.tree.flatten(rng_keys)
         call_key, *stream_keys = jax.random.split(key, len(old_keys) + 1)
         new_keys = [
@@ -127,4 +165,5 @@ def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalMod
         merged = merge(eval_graph, params, model_state, rng_keys)
         return call(merged, inputs, False, jax.random.key(0))
 
-    return FunctionalModel(train, evaluate, per_sample=True, trainable=mask), params, model_state
+    model = FunctionalModel(train, evaluate, per_sample=True, trainable=mask, module=module)
+    return model, params, model_state

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import networkx as nx
 import numpy as np
 
-from ccl_jax import losses, ranges, trees
+from ccl_jax import _messages, losses, ranges, trees
 from ccl_jax._library import arguments
 from ccl_jax._library.arguments import ApplyFn, Outputs, TopologyLike, is_float
 from ccl_jax._library.speed import with_fast_convolutions
@@ -255,6 +255,7 @@ def compute_cross_features(
     topology = arguments.as_topology(topology)
     arguments.check_stacked(params, topology.agents)
     batch = losses.Batch(*arguments.stacked_batch(inputs, labels, mask, topology.agents))
+    batch = batch._replace(mask=_unweighted(batch.mask))
     params, batch = jax.lax.stop_gradient((jax.tree.map(jnp.asarray, params), batch))
 
     def forward(params: PyTree, inputs: PyTree) -> Outputs:
@@ -332,7 +333,7 @@ def ccl_losses(
     if isinstance(distance, str):
         distance = look_up("distance", distance, losses.DISTANCES)
     features, labels = jnp.asarray(features, cross.neighbor_features.dtype), jnp.asarray(labels)
-    mask = cross.sample_mask if mask is None else jnp.asarray(mask, bool)
+    mask = cross.sample_mask if mask is None else _unweighted(jnp.asarray(mask))
     mask &= labels >= 0
     l_mv = model_variant_loss(
         features, cross.neighbor_features, cross.neighbor_mask, mask, distance
@@ -382,3 +383,12 @@ def _matrix_mixer(matrix: jax.Array) -> Callable[[PyTree], PyTree]:
         return mixing._matrix_product(rows, jax.lax.all_gather(tree, AXIS, tiled=True))
 
     return mix
+
+
+def _unweighted(mask: jax.Array) -> jax.Array:
+    if jnp.issubdtype(mask.dtype, jnp.floating):
+        _messages.warn(
+            "CCL's losses weight all samples equally, so the weights in mask only select the samples. "
+            "Pass `mask > 0`."
+        )
+    return mask.astype(bool)

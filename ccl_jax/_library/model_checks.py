@@ -8,10 +8,10 @@ import jax
 import jax.numpy as jnp
 from flax import linen as nn
 
-from ccl_jax import models, trees
-from ccl_jax._library import arguments
+from ccl_jax import _jaxprs, models, trees
+from ccl_jax._library import arguments, equinox_models
 from ccl_jax._library.speed import with_fast_convolutions
-from ccl_jax.models import _modes
+from ccl_jax.models import _modes, _nnx
 from ccl_jax.training._model import FunctionalModel
 
 PyTree = Any
@@ -27,9 +27,8 @@ def as_functional(model: Any) -> FunctionalModel:
     if isinstance(model, FunctionalModel):
         return model
     for package, converter in _CONVERTERS.items():
-        is_module = any(base.__module__.startswith(package) for base in type(model).__mro__)
         # The transformations of Equinox return modules that wrap a function.
-        if is_module and not hasattr(model, "__wrapped__"):
+        if _is_module_of(package, model) and not hasattr(model, "__wrapped__"):
             raise ValueError(
                 f"model is a {type(model).__name__}. Pass a function apply_fn(params, inputs), or the "
                 f"first result of ccl_jax.{converter}."
@@ -91,6 +90,26 @@ def mode_problems(model: Any) -> Iterator[str]:
     yield from models._mode_attribute_problems(module)
 
 
+def evaluation_mode_problems(module: Any, is_frozen: _modes.IsFrozen) -> Iterator[str]:
+    """Yields a warning if an NNX or Equinox module seems to have been left in evaluation mode."""
+    if _is_module_of("flax.nnx", module):
+        yield from _nnx.mode_problems(module, is_frozen)
+    elif _is_module_of("equinox", module):
+        yield from equinox_models.mode_problems(module, is_frozen)
+
+
+def frozen_statistics_problems(statistics: list[str], is_frozen: _modes.IsFrozen) -> Iterator[str]:
+    """Yields a warning if a frozen layer of an unknown type still updates its statistics."""
+    for name in statistics:
+        *layer, _ = name.removeprefix("batch_stats/").split("/")
+        if is_frozen(layer):
+            yield (
+                f"The layer {'/'.join(layer)!r} is frozen, but training changes its statistics. Call it "
+                "in evaluation mode, for example with use_running_average=True."
+            )
+            return
+
+
 def state_problems(params: PyTree) -> Iterator[str]:
     """Yields a warning if the parameters include Linen's batch statistics."""
     if isinstance(params, Mapping) and "params" in params and "batch_stats" in params:
@@ -126,15 +145,11 @@ def reach_outputs(forward: Callable[..., PyTree], params: PyTree, *args: PyTree)
 
     # JAX writes a gradient that is known to be zero as a constant, which depends on no input.
     program = jax.make_jaxpr(jax.grad(energy))(params, *args).jaxpr
-    dependent = {*program.invars, *program.constvars}
+    return _jaxprs.results_depend_on(program, [*program.invars, *program.constvars])
 
-    def is_dependent(atom: Any) -> bool:
-        return not hasattr(atom, "val") and atom in dependent
 
-    for equation in program.eqns:
-        if any(map(is_dependent, equation.invars)):
-            dependent.update(equation.outvars)
-    return [is_dependent(atom) for atom in program.outvars]
+def _is_module_of(package: str, model: Any) -> bool:
+    return any(base.__module__.startswith(package) for base in type(model).__mro__)
 
 
 def _linen_module_of(apply_fn: Any) -> nn.Module | None:

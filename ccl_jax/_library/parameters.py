@@ -5,12 +5,16 @@ neither decayed, mixed nor sent, and small updates of bfloat16 parameters are no
 """
 
 import dataclasses
+import functools
+import inspect
+from collections.abc import Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax import trees
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.step import TrainState
 
@@ -35,6 +39,9 @@ class Layout:
     def __init__(self, shapes: PyTree, trainable: Any) -> None:
         leaves = jax.tree.leaves(shapes)
         self._structure: Any = jax.tree.structure(shapes)
+        self._paths = [
+            trees.name_of(path).split("/") for path, _ in jax.tree.leaves_with_path(shapes)
+        ]
         self._dtypes = [leaf.dtype for leaf in leaves]
         self._is_trained = [True] * len(leaves) if trainable is None else _mask(shapes, trainable)
         self._is_narrow = [
@@ -56,6 +63,20 @@ class Layout:
         return self._structure.unflatten(
             old if x is None else x.astype(dtype) for x, old, dtype in leaves
         )
+
+    def is_frozen(self, layer: Sequence[Any]) -> bool:
+        """Whether all parameters below a path are frozen. A layer without any follows its parent."""
+        prefix = list(map(str, layer))
+        pairs = zip(self._paths, self._is_trained, strict=True)
+        below = [is_trained for path, is_trained in pairs if path[: len(prefix)] == prefix]
+        return not any(below) if below or not prefix else self.is_frozen(prefix[:-1])
+
+    def freeze(self, model: FunctionalModel) -> FunctionalModel:
+        """Returns a model whose frozen layers keep their statistics, if it supports that."""
+        train: Any = model.train
+        if "is_frozen" not in inspect.signature(train).parameters:
+            return model
+        return dataclasses.replace(model, train=functools.partial(train, is_frozen=self.is_frozen))
 
     def bind(self, model: FunctionalModel, params: PyTree) -> FunctionalModel:
         """Returns a model of the trainable parameters, with the frozen ones of one agent's `params`."""

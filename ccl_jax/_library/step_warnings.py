@@ -5,12 +5,12 @@ from typing import Any
 
 import jax
 
-from ccl_jax import _messages, algorithms
+from ccl_jax import _messages
 from ccl_jax._library import model_checks
 from ccl_jax._library.parameters import Layout
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.training import _custom_loss, _known_problems
+from ccl_jax.training import _custom_loss, _known_problems, _statistics
 from ccl_jax.training._known_problems import Choices
 from ccl_jax.training._model import FunctionalModel
 
@@ -34,6 +34,7 @@ def of_model(
     layout: Layout,
     variables: tuple[PyTree, PyTree],
     inputs: PyTree,
+    agents: int,
 ) -> None:
     """Issues the warnings that depend on the parameters. Only shapes and dtypes are used."""
 
@@ -45,7 +46,11 @@ def of_model(
 
     trained = jax.eval_shape(layout.trained, variables[0])
     problems = list(model_checks.state_problems(variables[0]))
-    if _settings(choices).get("weight_decay"):
+    problems += model_checks.evaluation_mode_problems(model.module, layout.is_frozen)
+    if statistics := _statistics.batch_statistics(layout.freeze(model), *variables, inputs):
+        problems += model_checks.frozen_statistics_problems(statistics, layout.is_frozen)
+        problems += _known_problems.batch_statistics(choices, agents)
+    if choices.settings.get("weight_decay"):
         problems += model_checks.decay_problems(outputs_of, trained, *variables, inputs)
     has_frozen = len(jax.tree.leaves(trained)) < len(jax.tree.leaves(variables[0]))
     uses_ccl = choices.lambda_m or choices.lambda_d
@@ -62,17 +67,19 @@ def of_model(
         _messages.warn(problem)
 
 
-def _settings(choices: Choices) -> dict[str, Any]:
-    """Returns all hyperparameters of the algorithm, including its defaults."""
-    if choices.algorithm is None:
-        return {}
-    method = algorithms.get(choices.algorithm)
-    return {**method.hyperparameters, **method.fixed, **choices.hyperparameters}
+def of_weights(choices: Choices) -> None:
+    """Issues the warning for a batch with weights, if an exact average is not the pooled mean."""
+    if choices.algorithm == "all-reduce":
+        _messages.warn(
+            "all-reduce weights all agents equally, so the weights in the "
+            "mask apply only within each agent's batch. For the weighted mean over the data of all "
+            'agents, use "tree-all-reduce".'
+        )
 
 
 def _loop_problems(choices: Choices, topology: Topology) -> Iterator[str]:
     """Yields the problems that the trainer avoids by itself."""
-    steps = _settings(choices).get("schedule_steps")
+    steps = choices.settings.get("schedule_steps")
     if steps is not None and "schedule_steps" not in choices.hyperparameters:
         yield (
             f"{choices.algorithm} has schedules of its own, which assume a run of {steps:,} steps. "

@@ -1,5 +1,6 @@
 """Builds pure `init` and `step` functions from the step that the trainer runs."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping, Sequence
@@ -9,17 +10,18 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import _messages, algorithms, ranges, signatures, trees
-from ccl_jax._library import arguments, budget, model_checks, step_warnings
+from ccl_jax import _messages, algorithms, ranges, trees
+from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_warnings
 from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.parameters import Layout
 from ccl_jax.algorithms import Algorithm, Method, _optax, capabilities, contracts, optimizers
+from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
 from ccl_jax.network import Faults
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import _custom_loss, _known_problems, _private
+from ccl_jax.training import _custom_loss, _known_problems, _private, _weights
 from ccl_jax.training._assembly import assemble
 from ccl_jax.training._custom_loss import LossFn
 from ccl_jax.training._model import FunctionalModel
@@ -75,6 +77,7 @@ def make_train_step(
     loss_fn: LossFn | None = None,
     num_classes: int | None = None,
     trainable: Any = None,
+    microbatch_size: int | None = None,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
@@ -100,8 +103,8 @@ def make_train_step(
         the model can return any pytree.
       topology: A `Topology`, a mixing matrix or a networkx graph.
       algorithm: The name of a registered algorithm; or an Optax optimizer, which every agent applies
-        locally after gossip; or an `Algorithm`. Only a name is checked for compatibility with the
-        graph, compression and faults.
+        locally after gossip; or an `Algorithm`. A graph or network that the algorithm does not support
+        is an error for a name, and a warning for the result of `algorithms.create`.
       learning_rate: A number or an Optax schedule. It is required, except with an Optax optimizer,
         which has its own.
       gossip_rate: γ in (0, 1], or a schedule. The default is the algorithm's, usually 1.
@@ -117,7 +120,7 @@ def make_train_step(
       measure_heterogeneity: Whether to report both CCL losses even if their weights are 0.
       class_weights: One weight per class for the cross-entropy.
       label_smoothing: The fraction of each label that is spread over all classes.
-      clip_norm: The largest l2 norm of an agent's gradient.
+      clip_norm: The largest l2 norm of an agent's gradient, or with exact averages of the mean gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
       sam_adaptive: Whether to use its adaptive form, ASAM.
       compression: "sign", "int8" or "top-k:FRACTION". Strong compression needs a small `gossip_rate`.
@@ -125,7 +128,8 @@ def make_train_step(
       message_noise: The standard deviation of Gaussian noise on messages.
       local_steps: The number of steps per exchange.
       gossip_steps: The number of gossip rounds per exchange.
-      gossip_batch_stats: Whether `model_state` is also mixed. By default it stays local.
+      gossip_batch_stats: Whether `model_state` is also mixed. By default it stays local, except that
+        exact averages always include it.
       seed: The seed of message noise and random exchanges, and of dropout if `init` gets no key.
       privacy: The result of `privacy.calibrate`, for differentially private training. The batches must
         then come from `private_batches`. The state is private, but the losses and counts in
@@ -136,11 +140,17 @@ def make_train_step(
         the second entry of the batch. For feature losses, the model must return `(features,
         predictions)` or a dictionary with the entry "features". The data-variant loss needs integer
         labels, one per example or per token, as `targets` or `targets["labels"]`.
+        The function sees the agent's whole batch, including its padding. If it has a third argument
+        `mask` without a default, it also receives the batch's mask. With a mask per token, it returns
+        one loss per token. With `privacy`, it sees one example at a time.
       num_classes: The number of classes for the data-variant loss with a `loss_fn`. The default is the
         size of the last axis of the predictions, or of the output "logits".
       trainable: A pytree of booleans that is a prefix of the parameters, or a function that maps the
         parameters to one, like a mask in Optax. Parameters with False are shared by all agents, and are
-        never changed or sent. By default all parameters are trained.
+        never changed or sent. Frozen batch norm layers keep their statistics. By default all parameters
+        are trained.
+      microbatch_size: Saves memory by passing at most this many examples at a time to the model and to
+        `loss_fn`. By default, a `loss_fn` gets the whole batch.
 
     Returns:
       The pair `(init, step)`.
@@ -165,7 +175,7 @@ def make_train_step(
       ((4, 16, 3), ['data_variant', 'model_variant'])
     """
     source = model_checks.as_functional(model)
-    functions = model_checks.for_step(source, is_classifier=loss_fn is None)
+    for_step = functools.partial(model_checks.for_step, is_classifier=loss_fn is None)
     trainable = source.trainable if trainable is None else trainable
     algorithm = _optax.unwrap(algorithm)
     method = algorithms.get(algorithm) if isinstance(algorithm, str) else None
@@ -174,9 +184,17 @@ def make_train_step(
         options["gossip_rate"] = gossip_rate
     built_algorithm = _build_algorithm(algorithm, options)
     schedule = _make_schedule(learning_rate, options.get("optimizer", algorithm))
-    graph = _topology_for(method, topology)
+    checking: Any = contextlib.nullcontext
+    if isinstance(algorithm, Created):
+        # Earlier releases did not check objects, and their programs must keep running.
+        method = dataclasses.replace(algorithm.method, capabilities=algorithm.capabilities)
+        options, checking = dict(algorithm.hyperparameters), _messages.as_warning
+    graph = None
+    with checking():
+        graph = _topology_for(method, topology)
+    graph = graph or _topology_for(None, topology)
     ranges.check_range("seed", seed, ranges.SEED)
-    _check_task(loss_fn, num_classes)
+    loss_checks.check_task(loss_fn, num_classes)
 
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
     assemble_for = functools.partial(
@@ -200,6 +218,7 @@ def make_train_step(
             sam_adaptive=sam_adaptive,
             privacy=privacy,
             loss_fn=loss_fn,
+            microbatch_size=microbatch_size,
         ),
         compression=compression or "none",
         faults=faults,
@@ -209,11 +228,12 @@ def make_train_step(
         local_steps=local_steps,
         gossip_steps=gossip_steps,
     )
-    network, objective = assemble_for(devices=1)
+    network, objective = assemble_for(devices=1, checking=checking)
     if privacy is not None:
         _private.check_algorithm(built_algorithm)
     if method and method.capabilities and method.capabilities.float64:
-        capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
+        with checking():
+            capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
 
     is_optax = isinstance(algorithm, optax.GradientTransformation)
     choices = _known_problems.Choices(
@@ -227,11 +247,13 @@ def make_train_step(
         lambda_d=lambda_d,
         distance=distance,
         unnormalized_model=model_checks.unnormalized_name(source),
-    )
+        clip_norm=clip_norm,
+        sam_rho=sam_rho,
+    ).following(built_algorithm)
     step_warnings.of_arguments(choices, built_algorithm, graph, model)
 
     def objective_for(variables: tuple[PyTree, PyTree], inputs: PyTree) -> Objective:
-        outputs = jax.eval_shape(functions.forward, variables, inputs)
+        outputs = jax.eval_shape(for_step(source).forward, variables, inputs)
         classes = num_classes or _count_classes(outputs, objective)
         return dataclasses.replace(objective, num_classes=classes)
 
@@ -244,11 +266,12 @@ def make_train_step(
         layout = Layout(shapes[0], trainable)
         _check_floating(jax.eval_shape(layout.trained, shapes[0]))
         full_objective = objective_for(shapes, inputs)
-        step_warnings.of_model(choices, source, layout, shapes, inputs)
+        step_warnings.of_model(choices, source, layout, shapes, inputs, graph.agents)
 
         @jax.jit  # One compilation is much faster than one for each small operation.
         def start(params: PyTree, model_state: PyTree, key: jax.Array) -> TrainState:
-            parts = (layout.bind(functions, params), built_algorithm, network, full_objective)
+            functions = layout.bind(for_step(layout.freeze(source)), params)
+            parts = (functions, built_algorithm, network, full_objective)
             trained = (layout.trained(params), model_state)
             state = _start_state(*parts, trained, inputs, key, gossip_batch_stats)
             return layout.for_user(state, trees.stack(params, graph.agents))
@@ -259,21 +282,27 @@ def make_train_step(
     def step(state: TrainState, batch: Batch | PrivateBatch) -> tuple[TrainState, StepMetrics]:
         stacked = _stacked_batch(batch, graph.agents, objective)
         arguments.check_stacked(state.params, graph.agents)
-        shapes, inputs = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype),
-            ((state.params, state.model_state), stacked.images),
-        )
+        shapes, inputs = trees.shapes_of_one(((state.params, state.model_state), stacked.images))
+        if stacked.mask.dtype != bool:
+            step_warnings.of_weights(choices)
         layout, full_objective = Layout(shapes[0], trainable), objective_for(shapes, inputs)
         # The number of classes and of devices are known only now, when the step is traced.
         step_of_trainer = make_step(
-            layout.bind(functions, jax.tree.map(lambda x: x[0], state.params)),
+            layout.bind(
+                for_step(layout.freeze(source)), jax.tree.map(lambda x: x[0], state.params)
+            ),
             built_algorithm,
-            assemble_for(devices=arguments.count_shards())[0],
+            assemble_for(devices=arguments.count_shards(), checking=_already_checked)[0],
             full_objective,
             schedule,
             gossip_batch_stats=gossip_batch_stats,
         )
         new_state, metrics = step_of_trainer(layout.for_algorithm(state), stacked)
+        if privacy is not None and loss_fn is not None:
+            outputs = jax.eval_shape(source.forward, shapes, inputs)
+            loss_checks.warn_if_not_per_example(
+                loss_fn, outputs, trees.shapes_of_one(stacked.labels)
+            )
         if privacy is not None:
             old_state = layout.for_algorithm(state)
             new_state, metrics = budget.enforce(privacy, old_state, new_state, metrics)
@@ -285,16 +314,8 @@ def make_train_step(
     return init, step
 
 
-def _check_task(loss_fn: LossFn | None, num_classes: int | None) -> None:
-    if loss_fn is not None:
-        signatures.check_callable("loss_fn", loss_fn, "outputs", "targets")
-    if num_classes is not None:
-        ranges.check_range("num_classes", num_classes, ranges.COUNT)
-        if loss_fn is None:
-            raise ValueError(
-                "num_classes applies only with a loss_fn. Remove it; the cross-entropy has one class "
-                "for each logit."
-            )
+def _already_checked() -> contextlib.AbstractContextManager[None]:
+    return contextlib.suppress(ValueError)
 
 
 def _count_classes(outputs: PyTree, objective: Objective) -> int:
@@ -315,10 +336,11 @@ def _count_classes(outputs: PyTree, objective: Objective) -> int:
 
 def _fail_on_large_labels(state: TrainState, batch: needs.Batch, num_classes: int) -> TrainState:
     """Stops training on labels without a logit. A compiled step cannot raise, so it returns NaN."""
-    is_invalid = (batch.mask & (batch.labels >= num_classes)).any(axis=1)
+    is_counted = batch.mask.astype(bool)
+    is_invalid = (is_counted & (batch.labels >= num_classes)).any(axis=1)
     if not isinstance(is_invalid, jax.core.Tracer) and is_invalid.any():
         _messages.warn(
-            f"The batch has the label {batch.labels[batch.mask].max()}, but the model has only "
+            f"The batch has the label {batch.labels[is_counted].max()}, but the model has only "
             f"{num_classes} logits. Number the classes from 0, and use -1 for samples to ignore."
         )
     invalid = jax.tree.map(lambda x: jnp.full_like(x, jnp.nan), state.params)
@@ -429,6 +451,12 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
             )
         budget.check_batch(batch, objective.privacy)
         inputs, labels, mask = stack(*batch[:3], agents)
+        if mask.dtype != bool:
+            _messages.warn(
+                "Differential privacy clips the gradient of each example, so the weights in the mask "
+                "only select the examples. Pass the weights in the targets, and apply them in loss_fn."
+            )
+            mask = jax.vmap(_weights.counted)(mask)
         return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(

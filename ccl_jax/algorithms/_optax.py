@@ -29,7 +29,7 @@ def needs_loss(optimizer: optax.GradientTransformation, params: PyTree) -> bool:
     Raises:
       ValueError: If the update needs further arguments, as a line search does.
     """
-    one_agent = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), params)
+    one_agent = trees.shapes_of_one(params)
 
     def trace(**arguments: Any) -> None:
         with jax.numpy_dtype_promotion("standard"):

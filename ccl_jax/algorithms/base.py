@@ -30,7 +30,7 @@ import optax
 
 from ccl_jax import _messages, signatures, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import _phases, contracts, graph_checks
+from ccl_jax.algorithms import _exact, _phases, contracts, graph_checks
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.names import check_free, look_up_own
 from ccl_jax.network import Message, Round
@@ -174,6 +174,11 @@ class Capabilities:
     noiseless: str = ""
     float64: bool = False
 
+    @property
+    def averages_every_step(self) -> bool:
+        """Whether all agents take the same step with an exact mean, and so hold the same model."""
+        return self.how == "average" and not self.rarely
+
 
 GOSSIP = Capabilities()
 # Recursions over steps, published for one graph that is used in every step.
@@ -264,7 +269,35 @@ class Method:
                 "Algorithm."
             )
         contracts.check_functions(self.name, built)
-        return built
+        return Created.of(built, self, hyperparameters)
+
+
+class Created(Algorithm):
+    """An `Algorithm` that remembers its entry of the registry, so that it is checked like its name.
+
+    Attributes:
+      method: The entry.
+      hyperparameters: The hyperparameters that were passed.
+      inner: The result of the entry's builder, which may itself come from `create`.
+    """
+
+    method: Method
+    hyperparameters: Mapping[str, Any]
+    inner: Algorithm
+
+    @classmethod
+    def of(cls, inner: Algorithm, method: Method, hyperparameters: Mapping[str, Any]) -> "Created":
+        created = cls(*inner)
+        created.method, created.hyperparameters, created.inner = method, hyperparameters, inner
+        return created
+
+    @property
+    def capabilities(self) -> Capabilities | None:
+        """The declared capabilities, or else those of the algorithm that the builder wraps."""
+        return self.method.capabilities or getattr(self.inner, "capabilities", None)
+
+    def _replace(self, **functions: Any) -> "Created":
+        return self.of(self.inner._replace(**functions), self.method, self.hyperparameters)
 
 
 REGISTRY: dict[str, Method] = {}
@@ -347,7 +380,8 @@ def create(name: str, **hyperparameters: Any) -> Algorithm:
       **hyperparameters: Values that replace the defaults.
 
     Returns:
-      The `Algorithm`.
+      The `Algorithm`. Its attribute `capabilities` holds the declared `Capabilities`, and
+      `make_train_step` warns about the settings that it would refuse for the name.
 
     Raises:
       ValueError: If the name or a hyperparameter is unknown, or a value is out of range.
@@ -426,15 +460,21 @@ def each_agent(transform: optax.GradientTransformation) -> optax.GradientTransfo
 
 
 def clip(algorithm: Algorithm, largest: float) -> Algorithm:
-    """A method whose local step uses gradients of at most this l2 norm, agent by agent."""
+    """Limits the l2 norm of each agent's gradient, or with exact averages of the mean gradient."""
 
-    def update(grads, eval_params, state, talk, lr):
-        norms = jax.vmap(optax.tree.norm)(grads)
-        scale = jnp.minimum(1.0, largest / jnp.maximum(norms, 1e-12))
-        grads = jax.tree.map(lambda g: g * trees.per_agent(scale.astype(g.dtype), g), grads)
-        return algorithm.update(grads, eval_params, state, talk, lr)
+    def clipping(update):
+        def clipped_update(grads, *arguments):
+            norms = jax.vmap(optax.tree.norm)(grads)
+            scale = jnp.minimum(1.0, largest / jnp.maximum(norms, 1e-12))
+            grads = jax.tree.map(lambda g: g * trees.per_agent(scale.astype(g.dtype), g), grads)
+            return update(grads, *arguments)
 
-    return algorithm._replace(update=update)
+        return clipped_update
+
+    update = algorithm.update
+    if isinstance(update, _exact.ExactUpdate):
+        return algorithm._replace(update=dataclasses.replace(update, apply=clipping(update.apply)))
+    return algorithm._replace(update=clipping(update))
 
 
 def sgd_direction(

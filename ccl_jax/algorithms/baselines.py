@@ -11,7 +11,7 @@ from typing import NamedTuple
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import base, dsgd, graph_checks
+from ccl_jax.algorithms import _exact, base, dsgd, graph_checks
 
 EXACT = (
     "computes exact averages over all agents, which do not support dropped messages. Remove "
@@ -41,7 +41,8 @@ def all_reduce(
 ) -> base.Algorithm:
     """Centralized SGD over the data of all agents, who stay equal and weigh alike.
 
-    An agent that has run out of samples in an epoch counts with a gradient of 0.
+    As in gossip, an agent's weight does not depend on its number of samples, and an empty batch counts
+    with a gradient of 0. `tree-all-reduce` weights all samples equally.
 
     Args:
       momentum: beta.
@@ -53,12 +54,21 @@ def all_reduce(
     def communicate(params, state, talk, lr):
         return params, state, None
 
-    def update(grads, eval_params, state, talk, lr):
-        d, local = direction.update(talk.average(grads), state.local, eval_params)
+    def average(grads, talk):
+        if not talk.statistics:
+            return (talk.average(grads),)
+        grads, totals = talk.average(
+            (grads, _exact.weighted(talk.statistics, talk.batch_sizes > 0))
+        )
+        talk.statistics = _exact.normalized(totals, talk.statistics)
+        return (grads,)
+
+    def apply(grads, eval_params, state, talk, lr):
+        d, local = direction.update(grads, state.local, eval_params)
         return trees.axpy(-lr, d, eval_params), LocalState(local)
 
     init = lambda params, talk: LocalState(direction.init(params))
-    return base.Algorithm(init, communicate, update)
+    return base.Algorithm(init, communicate, _exact.ExactUpdate(average, apply))
 
 
 @base.register(

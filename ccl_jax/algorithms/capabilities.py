@@ -107,7 +107,8 @@ def check_mixed_statistics(method: base.Method) -> None:
     Raises:
       ValueError: It does not, and talks otherwise or not at all.
     """
-    if method.capabilities and method.capabilities.how != "gossip":
+    declared = method.capabilities
+    if declared and declared.how != "gossip" and not declared.averages_every_step:
         raise ValueError(
             f"gossip_batch_stats mixes with neighbours, but {method.name} does not gossip. Remove "
             "--gossip_batch_stats."

@@ -128,6 +128,8 @@ def _differs(what: str, found: trees.Difference) -> str:
 
 def check_value(method: str, name: str, value: Any, default: Any, annotation: Any = None) -> None:
     """A hyper-parameter is of the kind of its default, and a number is in its range."""
+    if name == "adam_learning_rate":
+        return  # MatrixOptions checks it.
     if name == "gossip_rate" and callable(value):
         return  # a schedule, which has checked its numbers
     is_optimizer = isinstance(value, optax.GradientTransformation)

@@ -6,16 +6,18 @@ and DeMuon, He et al., arXiv:2510.01377, which tracks the mean momentum of all a
     muon:    d_i = D(momentum(u_i));   x_i <- xt_i - eta d_i,   u_i = g_i(xt_i) + lam xt_i
     demuon:  m'_i = beta m_i + (1 - beta) u_i;   y <- W (y + m' - m);   x_i <- xt_i - eta D(y_i)
 
-D acts tensor by tensor. A matrix is every tensor with two axes or more: [h, w, in, out] of a
-convolution is flattened to [h w in, out]. A matrix G = U S V^T becomes about U V^T, by Newton-Schulz
-or exactly. All other tensors (biases, scales of norms) are divided by their own l2 norm, as DeMuon
-does; the first Muon takes Adam for them. No factor for the shape is applied. The learning rate is so
-the size of the step: rates of SGD do not carry over.
+D acts tensor by tensor. A matrix G = U S V^T becomes about U V^T, by Newton-Schulz or exactly. No factor
+for the shape is applied, so the learning rate is the size of the step: rates of SGD do not carry over.
+
+`ccl_jax.matrix_axes` selects the matrices. Adam trains all other parameters; in DeMuon, the tracker y is
+its first moment. With matrix_axes="flatten", or in a step without a model, D is that of the DeMuon
+paper: every tensor [..., out] with several axes is a matrix, and vectors are divided by their l2 norm.
 
 DeMuon talks twice a step, models before the gradient and trackers after it: twice the bytes of DSGD.
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -23,7 +25,9 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import base, dsgd, graph_checks
+from ccl_jax.algorithms import _optax, base, dsgd, graph_checks
+from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
+from ccl_jax.algorithms._matrix_options import MatrixOptions, Overrides
 
 _COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 _EPS = 1e-7
@@ -51,9 +55,9 @@ def newton_schulz(g: jax.Array, steps: int = 5) -> jax.Array:
 
 
 def polar(g: jax.Array) -> jax.Array:
-    """U V^T of g = U S V^T `[rows, columns]`."""
+    """U V^T of g = U S V^T `[rows, columns]`; 0 for the gradient of an empty batch."""
     u, _, vt = jnp.linalg.svd(g, full_matrices=False)
-    return u @ vt
+    return jnp.where(g.any(), u @ vt, 0)
 
 
 def direction(step: str, tree: Any, newton_schulz_steps: int = 5) -> Any:
@@ -68,8 +72,7 @@ def direction(step: str, tree: Any, newton_schulz_steps: int = 5) -> Any:
         return tree
     if step == "normalized":
         return _divided(tree, optax.tree.norm(tree))
-    iterated = functools.partial(newton_schulz, steps=newton_schulz_steps)
-    orthogonal = polar if step == "polar" else iterated
+    orthogonal = _orthogonalizer(step, newton_schulz_steps)
 
     def each(x: jax.Array) -> jax.Array:
         if x.ndim < 2:
@@ -77,6 +80,28 @@ def direction(step: str, tree: Any, newton_schulz_steps: int = 5) -> Any:
         return orthogonal(x.reshape(-1, x.shape[-1])).reshape(x.shape)
 
     return jax.tree.map(each, tree)
+
+
+def _orthogonalizer(step: str, newton_schulz_steps: int) -> Callable[[jax.Array], jax.Array]:
+    return polar if step == "polar" else functools.partial(newton_schulz, steps=newton_schulz_steps)
+
+
+def _by_role(
+    axes: MatrixAxes,
+    momentum: optax.GradientTransformation,
+    orthogonal: Callable[[jax.Array], jax.Array],
+    adam: optax.GradientTransformation,
+) -> optax.GradientTransformation:
+    """Orthogonalizes the momentum of every agent's matrices, and applies `adam` to the rest."""
+
+    def orthogonalize(role: Role, x: jax.Array) -> jax.Array:
+        return role.axes.from_matrices(jax.vmap(orthogonal)(role.axes.to_matrices(x)), x.shape)
+
+    matrices = optax.chain(momentum, optax.stateless(lambda m, _: axes.map(orthogonalize, m)))
+    labels = functools.partial(axes.map, lambda role, _: "muon" if role.muon_axes else "adam")
+    transform = optax.partition({"muon": matrices, "adam": adam}, labels)
+    update = functools.partial(_optax.update_each, transform)
+    return optax.GradientTransformation(jax.vmap(transform.init), update)
 
 
 def _divided(tree: Any, norm: jax.Array) -> Any:
@@ -96,15 +121,35 @@ def muon(
     weight_decay: float = 1e-4,
     gossip_rate: base.GossipRate = 1.0,
     newton_schulz_steps: int = 5,
+    matrix_axes: Overrides = None,
+    adam_learning_rate: optax.ScalarOrSchedule | None = None,
 ) -> base.Algorithm:
-    """Muon with gossip; arguments as `dsgd.dsgd`, and the iterations of Newton-Schulz."""
+    """Muon with gossip; the arguments are those of `dsgd.dsgd` and `demuon`."""
+    matrices = MatrixOptions(matrix_axes, adam_learning_rate)
     sgd = base.sgd_direction(momentum, nesterov, weight_decay)
 
-    def update(grads, state, params=None):
+    def flattened(grads, state, params=None):
         d, state = sgd.update(grads, state, params)
         return jax.vmap(lambda x: direction("newton-schulz", x, newton_schulz_steps))(d), state
 
-    return dsgd.local_steps(optax.GradientTransformation(sgd.init, update), gossip_rate)
+    def local_optimizer(params, talk, lr):
+        if matrices.ignores_model(talk):
+            return optax.GradientTransformation(sgd.init, flattened)
+        return _by_role(
+            matrices.axes(params, talk),
+            optax.chain(optax.add_decayed_weights(weight_decay), optax.trace(momentum, nesterov)),
+            _orthogonalizer("newton-schulz", newton_schulz_steps),
+            optax.chain(optax.scale_by_adam(), optax.scale(matrices.adam_factor(talk, lr))),
+        )
+
+    def init(params, talk):
+        return dsgd.DsgdState(local_optimizer(params, talk, 1.0).init(params))
+
+    def update(grads, mixed, state, talk, lr):
+        d, local = local_optimizer(mixed, talk, lr).update(grads, state.local, mixed)
+        return trees.axpy(-lr, d, mixed), dsgd.DsgdState(local)
+
+    return dsgd.local_steps(sgd, gossip_rate)._replace(init=init, update=update)
 
 
 class DemuonState(NamedTuple):
@@ -113,10 +158,12 @@ class DemuonState(NamedTuple):
     Attributes:
       tracker: y, like params.
       momentum: m, like params.
+      adam: The state of Adam, for the parameters that are not matrices.
     """
 
     tracker: base.PyTree
     momentum: base.PyTree
+    adam: optax.OptState = ()
 
 
 @base.register(
@@ -132,6 +179,8 @@ def demuon(
     weight_decay: float = 1e-4,
     step: str = "newton-schulz",
     newton_schulz_steps: int = 5,
+    matrix_axes: Overrides = None,
+    adam_learning_rate: optax.ScalarOrSchedule | None = None,
 ) -> base.Algorithm:
     """DeMuon.
 
@@ -141,15 +190,32 @@ def demuon(
       step: "newton-schulz", "polar", "normalized" (with momentum GT-NSGDm) or "plain" (without
         momentum GT-DSGD).
       newton_schulz_steps: Iterations of Newton-Schulz; at least 1.
+      matrix_axes: The overrides of `ccl_jax.matrix_axes`, or "flatten" for the published form.
+      adam_learning_rate: The learning rate of the parameters that Adam trains; by default Muon's.
 
     Raises:
       ValueError: `step` is none of these.
     """
     base.choice("step", step, _STEPS)
+    matrices = MatrixOptions(matrix_axes, adam_learning_rate)
+
+    def flattened(y, state, params=None):
+        return jax.vmap(lambda x: direction(step, x, newton_schulz_steps))(y), state
+
+    def local_optimizer(params, talk, lr):
+        if step in ("normalized", "plain") or matrices.ignores_model(talk):
+            return optax.GradientTransformation(lambda _: (), flattened)
+        return _by_role(
+            matrices.axes(params, talk),
+            optax.identity(),
+            _orthogonalizer(step, newton_schulz_steps),
+            optax.chain(optax.scale_by_adam(b1=0.0), optax.scale(matrices.adam_factor(talk, lr))),
+        )
 
     def init(params, talk):
         zeros = optax.tree.zeros_like
-        return DemuonState(zeros(params), zeros(params))
+        adam = local_optimizer(params, talk, 1.0).init(params)
+        return DemuonState(zeros(params), zeros(params), adam)
 
     def communicate(params, state, talk, lr):
         message = talk.send("params", params)
@@ -160,7 +226,7 @@ def demuon(
         m = trees.moving_average(momentum, state.momentum, u)
         y = jax.tree.map(lambda y, new, old: y + new - old, state.tracker, m, state.momentum)
         y = talk.mix(talk.send("tracker", y, alike=False))
-        d = jax.vmap(lambda x: direction(step, x, newton_schulz_steps))(y)
-        return trees.axpy(-lr, d, eval_params), DemuonState(y, m)
+        d, adam = local_optimizer(eval_params, talk, lr).update(y, state.adam, eval_params)
+        return trees.axpy(-lr, d, eval_params), DemuonState(y, m, adam)
 
     return base.Algorithm(init, communicate, update)

@@ -6,18 +6,13 @@ around the gossip of `dsgd`. Decentralized Adam is the baseline of Lin et al., I
 arXiv:2102.04761; AdamW decouples the weight decay (Loshchilov & Hutter, arXiv:1711.05101).
 """
 
-import functools
-import inspect
-from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _optax, base, dsgd
+from ccl_jax.algorithms import _named_optimizers, _optax, base, dsgd
 
 
 @base.register(
@@ -71,7 +66,7 @@ def from_optax(
     """Any optimizer of optax, by its name.
 
     Args:
-      optimizer: Name of a function of optax that takes a learning rate: "lion", "adagrad" ...
+      optimizer: "muon", or the name of a function of Optax that takes a learning rate, such as "lion".
       gossip_rate: gamma in (0, 1].
       **options: Its other arguments.
 
@@ -79,46 +74,20 @@ def from_optax(
       ValueError: optax has no such optimizer, it does not take the options, needs more than
         gradients, or its step is not proportional to the learning rate (fromage).
     """
-    return _from_transformation(_by_name(optimizer, options), gossip_rate)
-
-
-def _by_name(
-    optimizer: str,
-    options: dict[str, Any],
-    build: Callable[..., optax.GradientTransformation] | None = None,
-) -> optax.GradientTransformation:
-    """Builds an optimizer with a learning rate of 1; by default with Optax's function of that name."""
-    build = build or getattr(optax, optimizer, None)
-    parameters = inspect.signature(build).parameters if inspect.isfunction(build) else {}
-    if "learning_rate" not in parameters:
-        raise ValueError(
-            f"optax has no optimizer {optimizer!r}. Use the name of an Optax optimizer, such as "
-            "lion, adagrad, lamb or rmsprop."
-        )
-    if "learning_rate" in options:
-        raise ValueError(
-            f"The learning rate of optax.{optimizer} cannot be a hyperparameter. Set it with --lr."
-        )
-    unknown = sorted(set(options) - set(parameters))
-    if unknown:
-        raise ValueError(
-            f"optax.{optimizer} has no argument {', '.join(unknown)}. Its arguments are: "
-            f"{', '.join(parameters)}."
-        )
-    for name, value in options.items():
-        plain = isinstance(value, (int, float, str)) and not isinstance(value, bool)
-        if plain and isinstance(parameters[name].default, bool):
-            raise ValueError(f"{name} of optax.{optimizer} is {value!r}; it must be true or false")
-    _check_linear(optimizer, functools.partial(build, **options))
-    return build(learning_rate=1.0, **options)
+    return _from_transformation(optimizer, gossip_rate, **options)
 
 
 def _from_transformation(
-    optimizer: optax.GradientTransformation, gossip_rate: base.GossipRate
+    choice: str | optax.GradientTransformation, gossip_rate: base.GossipRate, **options: Any
 ) -> base.Algorithm:
     """Gossip, then each agent adds its optimizer's update, multiplied by the step's learning rate."""
+    for_step = _named_optimizers.make(choice, options)
+
+    def init(params, talk):
+        return dsgd.DsgdState(jax.vmap(for_step(params, talk, 1.0).init)(params))
 
     def update(grads, mixed, state, talk, lr):
+        optimizer = for_step(mixed, talk, lr)
         losses = _optax.losses_of(talk) if _optax.needs_loss(optimizer, mixed) else None
         updates, local = _optax.update_each(optimizer, grads, state.local, mixed, losses)
         if losses is not None:
@@ -127,29 +96,7 @@ def _from_transformation(
             updates, local = trees.where_agent(talk.batch_sizes > 0, (updates, local), idle)
         return trees.axpy(lr, updates, mixed), state._replace(local=local)
 
-    return dsgd.local_steps(base.each_agent(optimizer), gossip_rate)._replace(update=update)
-
-
-@jax.ensure_compile_time_eval()  # The algorithm may be built inside a jitted function.
-def _check_linear(name: str, build: Callable[..., optax.GradientTransformation]) -> None:
-    """Tries an optimizer on two parameters; half the learning rate must give half the step."""
-    params, grads = {"w": jnp.array([1.0, -2.0])}, {"w": jnp.array([0.3, 0.1])}
-    try:
-        with jax.numpy_dtype_promotion("standard"):
-            transforms = [build(learning_rate=rate) for rate in (1.0, 0.5)]
-            whole, half = (t.update(grads, t.init(params), params)[0]["w"] for t in transforms)
-    except (TypeError, ValueError, NotImplementedError) as error:
-        raise ValueError(
-            f"optax.{name} cannot be used as the local optimizer ({error}). Check its "
-            "hyperparameters, or use another optimizer."
-        ) from error
-    if isinstance(whole, jax.core.Tracer):
-        return  # A hyperparameter is traced, so the steps are not known.
-    if not np.allclose(0.5 * whole, half, rtol=1e-4):
-        raise ValueError(
-            f"the update of optax.{name} is not proportional to the learning rate, so it cannot "
-            "follow a schedule. Use another optimizer, such as lion, adagrad, lamb or rmsprop."
-        )
+    return dsgd.local_steps(optax.identity(), gossip_rate)._replace(init=init, update=update)
 
 
 def _per_agent(transform: optax.GradientTransformation) -> optax.GradientTransformation:

@@ -7,26 +7,26 @@ along a spanning tree, the root sends both sums back, and every agent takes the 
 
 The models therefore stay identical, and training equals that of a single model on the union of the
 batches, however the data are partitioned. This is the usual all-reduce of data centres (for example
-Goyal et al., arXiv:1706.02677), routed between neighbours.
+Goyal et al., arXiv:1706.02677), routed between neighbours. With weighted examples, n_i is their total
+weight. The running statistics of batch norm are averaged in the same message.
 
 A step takes twice the depth of the tree in communication rounds and needs every agent. The method is
 therefore meant for few steps with large batches, and for an optimizer that makes good use of them.
 """
 
-import functools
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from ccl_jax import ranges, trees
-from ccl_jax.algorithms import _optax, base, graph_checks, optimizers
+from ccl_jax import trees
+from ccl_jax.algorithms import _exact, _named_optimizers, _optax, base, graph_checks
 from ccl_jax.network import Round
 
 PyTree = Any
 
 NAME = "tree-all-reduce"
+OWN_OPTIMIZERS = {"sgd": _named_optimizers.sgd}
 
 
 class TreeState(NamedTuple):
@@ -63,93 +63,41 @@ def tree_all_reduce(
       optimizer: "sgd", "muon", the name of another Optax optimizer such as "adamw", or an optimizer
         object. The updates of an object are multiplied by the learning rate of the step.
       **options: The arguments of a named optimizer. "sgd" and "muon" accept `momentum` (default 0.9),
-        `nesterov` (True) and `weight_decay` (1e-4). Other names accept their arguments in Optax.
+        `nesterov` (True) and `weight_decay` (1e-4). "muon" also accepts `matrix_axes` and the other
+        arguments of `optax.contrib.muon`. Other names accept their arguments in Optax.
 
     Raises:
       ValueError: If the optimizer is unknown or does not accept the options.
     """
-    transform = _make_optimizer(optimizer, options)
+    _named_optimizers.check_ranges(NAME, options)
+    for_step = _named_optimizers.make(optimizer, options, **OWN_OPTIMIZERS)
 
     def init(params: PyTree, comm: Round) -> TreeState:
-        return TreeState(jax.vmap(transform.init)(params))
+        return TreeState(jax.vmap(for_step(params, comm, 1.0).init)(params))
 
     def communicate(
         params: PyTree, state: TreeState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, TreeState, None]:
         return params, state, None
 
-    def update(
-        grads: PyTree, params: PyTree, state: TreeState, comm: Round, lr: jax.Array
+    def average(grads: PyTree, comm: Round) -> tuple[PyTree, jax.Array | None]:
+        needs_loss = _optax.needs_loss(for_step(grads, comm, 1.0), grads)
+        means = (grads, _optax.losses_of(comm) if needs_loss else None, comm.statistics)
+        totals = comm.tree_sum("gradients", _exact.weighted(means, comm.batch_weights))
+        grads, losses, comm.statistics = _exact.normalized(totals, means)
+        return grads, losses
+
+    def apply(
+        grads: PyTree,
+        params: PyTree,
+        state: TreeState,
+        comm: Round,
+        lr: jax.Array,
+        losses: jax.Array | None,
     ) -> tuple[PyTree, TreeState]:
-        losses = _optax.losses_of(comm) if _optax.needs_loss(transform, params) else None
-        grads, losses = _mean_over_samples((grads, losses), comm)
         updates, optimizer_state = _optax.update_each(
-            transform, grads, state.optimizer, params, losses
+            for_step(params, comm, lr), grads, state.optimizer, params, losses
         )
         return trees.axpy(lr, updates, params), TreeState(optimizer_state)
 
-    return base.Algorithm(init, communicate, update)
-
-
-def _mean_over_samples(means: PyTree, comm: Round) -> PyTree:
-    """Turns each agent's means over its own batch into the means over all samples of the step."""
-    dtype = trees.sum_type(means)
-    sizes = comm.batch_sizes.astype(dtype)
-    weighted = jax.tree.map(lambda x: trees.per_agent(sizes, x) * x.astype(dtype), means)
-    sums, total_size = comm.tree_sum("gradients", (weighted, sizes))
-
-    def divide(total: jax.Array, like: jax.Array) -> jax.Array:
-        return (total / trees.per_agent(jnp.maximum(total_size, 1), total)).astype(like.dtype)
-
-    return jax.tree.map(divide, sums, means)
-
-
-def _make_optimizer(
-    optimizer: str | optax.GradientTransformation, options: dict[str, Any]
-) -> optax.GradientTransformation:
-    """Returns an optimizer whose updates are those of a learning rate of 1."""
-    if isinstance(optimizer, str):
-        for name, value in options.items():
-            if name in ranges.OPTIONS:
-                ranges.check_option(NAME, name, value, None)
-        own = {"sgd": _sgd, "muon": _muon}.get(optimizer)
-        return optimizers._by_name(optimizer, options, own)
-    if options:
-        raise ValueError(
-            f"{', '.join(options)} cannot be set, because the optimizer is already built. Pass "
-            "hyperparameters to the function that builds the optimizer."
-        )
-    return optimizer
-
-
-def _sgd(
-    learning_rate: float, momentum: float = 0.9, nesterov: bool = True, weight_decay: float = 1e-4
-) -> optax.GradientTransformation:
-    """SGD with the defaults of `dsgdm-n`. `optax.sgd` has no weight decay."""
-    return optax.chain(
-        optax.add_decayed_weights(weight_decay), optax.sgd(learning_rate, momentum, nesterov)
-    )
-
-
-def _muon(
-    learning_rate: float, momentum: float = 0.9, nesterov: bool = True, weight_decay: float = 1e-4
-) -> optax.GradientTransformation:
-    """Muon with decoupled weight decay for kernels; Adam for vectors and for a layer named "head"."""
-    return optax.contrib.muon(
-        learning_rate,
-        beta=momentum,
-        nesterov=nesterov,
-        weight_decay=weight_decay,
-        muon_weight_dimension_numbers=functools.partial(jax.tree.map_with_path, _as_matrix),
-    )
-
-
-def _as_matrix(
-    path: tuple[Any, ...], parameter: jax.Array
-) -> "optax.contrib.MuonDimensionNumbers | None":
-    """Treats a hidden kernel `[..., outputs]` as a matrix whose rows are all of its other axes."""
-    names = jax.tree_util.keystr(path, simple=True, separator="/").split("/")
-    if parameter.ndim < 2 or "head" in names:
-        return None
-    last = parameter.ndim - 1
-    return optax.contrib.MuonDimensionNumbers(tuple(range(last)), last)
+    return base.Algorithm(init, communicate, _exact.ExactUpdate(average, apply))

@@ -1,6 +1,6 @@
 """Feeds: in which order agents see their samples, and how these reach the training step.
 
-The order is made on the host, one epoch at a time, as a table of indices (`epoch_indices`). A feed has
+The order is made on the host, one epoch at a time, as a table of indices (`Shuffler`). A feed has
 an item for every step, what is moved to the device in that step, and turns it into a batch inside the
 jitted step:
 
@@ -19,9 +19,16 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.data import images
+from ccl_jax.data._order import (  # noqa: F401 (public names of this module)
+    PADDING,
+    Shuffler,
+    as_filler,
+    epoch_indices,
+    smaller_batch,
+    steps_per_epoch,
+)
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.data.partition import Partition
-from ccl_jax.randomness import Stream, generator
 
 PyTree = Any
 Batches = tuple[np.ndarray, np.ndarray, np.ndarray]
@@ -61,59 +68,19 @@ class Feed(Protocol):
 
 
 class Sampler(Protocol):
-    """Chooses batches in another way than by shuffling, for example by Poisson sampling.
+    """Chooses the batches, for example by shuffling or by Poisson sampling."""
 
-    Attributes:
-      steps: The number of steps of an epoch.
-      batch_size: The length of a batch, including its padding.
-    """
+    @property
+    def steps(self) -> int:
+        """The number of steps of an epoch."""
 
-    steps: int
-    batch_size: int
+    @property
+    def batch_size(self) -> int:
+        """The length of a batch, including its padding."""
 
     def indices(self, epoch: int, agents: slice | Sequence[int]) -> np.ndarray:
-        """Returns `[steps, agents, batch]` int32 positions in the training set, or `PADDING`."""
+        """Returns `[steps, agents, batch]` int32 positions in the training set; padding is negative."""
         ...
-
-
-PADDING = -1
-"""The index that stands for no sample."""
-
-
-def steps_per_epoch(partition: Partition, batch_size: int) -> int:
-    """Steps until the agent with the most samples has seen all, max_i ceil(n_i / batch_size)."""
-    sizes = partition.sizes
-    if batch_size < 1:
-        raise ValueError(f"batch_size must be 1 or more, got {batch_size}.")
-    if batch_size > sizes.min():
-        raise ValueError(
-            f"batch_size {batch_size} is larger than the shard of agent {sizes.argmin()}, which "
-            f"holds {sizes.min()} samples (agent {sizes.argmax()} holds {sizes.max()}). Use a "
-            f"batch_size of at most {sizes.min()} ({smaller_batch(partition)} gives several steps "
-            "per epoch), fewer agents or a less heterogeneous split."
-        )
-    return -(-int(sizes.max()) // batch_size)
-
-
-def smaller_batch(partition: Partition) -> int:
-    """A batch size of which an epoch of few samples has several steps: a power of 2."""
-    return 2 ** max(0, int(np.log2(max(1, partition.sizes.min() // 4))))
-
-
-def epoch_indices(partition: Partition, batch_size: int, epoch: int, seed: int) -> np.ndarray:
-    """The order of samples in one epoch: every sample of every agent exactly once.
-
-    Each agent's order is a shuffle of its own that depends on (seed, epoch, agent) only. Agents with
-    fewer samples than the largest end the epoch with padding.
-
-    Returns:
-      `[steps, agents, batch_size]` int32 positions in the training set, or `PADDING`.
-    """
-    steps = steps_per_epoch(partition, batch_size)
-    table = np.full((partition.agents, steps * batch_size), PADDING, np.int32)
-    for agent, held in enumerate(partition.indices):
-        table[agent, : len(held)] = generator(Stream.BATCHES, seed, epoch, agent).permutation(held)
-    return table.reshape(partition.agents, steps, batch_size).swapaxes(0, 1)
 
 
 def gather(
@@ -122,15 +89,16 @@ def gather(
     """Fetches samples of a training set by `indices [..., batch]`, inside the jitted step.
 
     Images are uint8, labels int32, and the mask is False at padding, where labels are 0 and images are
-    the batch's own once more.
+    the fillers that the indices encode, or else the batch's own once more.
     """
-    mask = indices != PADDING
+    mask = indices >= 0
     # Padding at the end of a batch shows the batch's own samples again, so that batch statistics are
     # those of real images. Other padding, as in an empty batch, may show sample 0.
     held = mask.sum(axis=-1, keepdims=True, dtype=jnp.int32)
     place = jax.lax.broadcasted_iota(jnp.int32, indices.shape, indices.ndim - 1)
     again = jnp.where(mask, place, place % jnp.maximum(held, 1))
     shown = jnp.maximum(jnp.take_along_axis(indices, again, axis=-1), 0)
+    shown = jnp.where(indices < PADDING, as_filler(indices), shown)
     return images[shown], jnp.where(mask, labels[shown], 0), mask
 
 
@@ -157,18 +125,15 @@ class Ordered:
         sampler: Sampler | None = None,
     ) -> None:
         self.agents = partition.agents
-        self.steps = sampler.steps if sampler else steps_per_epoch(partition, batch_size)
-        self.batch_size = sampler.batch_size if sampler else batch_size
-        self._sampler = sampler
+        self._sampler = sampler or Shuffler(partition, batch_size, seed)
+        self.steps = self._sampler.steps
+        self.batch_size = self._sampler.batch_size
         self.here = here
         self.unreadable: set[int] = set()
-        self._order = lambda epoch: epoch_indices(partition, batch_size, epoch, seed)
 
     def order(self, epoch: int, start: int = 0) -> np.ndarray:
         """`[steps, agents here, batch]` int32 indices of an epoch from its step `start` on."""
-        if self._sampler:
-            return self._sampler.indices(epoch, self.here)[start:]
-        return self._order(epoch)[start:, self.here]
+        return self._sampler.indices(epoch, self.here)[start:]
 
 
 class InMemory(Ordered):
@@ -229,10 +194,13 @@ class Decoded(Ordered):
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[Batches]:
         """Images, labels and mask for each step; see `Feed.epoch`."""
-        for pixels, labels, mask in self._decode(self.order(epoch, start)):
-            if not mask.all():
-                fill_gaps(pixels, mask)
-            yield pixels, labels, mask
+        order = self.order(epoch, start)
+        decoded = self._decode(np.where(order < PADDING, as_filler(order), order))
+        for indices, (pixels, labels, is_decoded) in zip(order, decoded, strict=True):
+            if not is_decoded.all():
+                fill_gaps(pixels, is_decoded)
+            mask = is_decoded & (indices >= 0)
+            yield pixels, np.where(mask, labels, 0), mask
 
     def fetch(self, constants: tuple, item: Batches) -> tuple[jax.Array, jax.Array, jax.Array]:
         """The item is the batch already; see `Feed.fetch`."""

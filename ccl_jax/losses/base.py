@@ -243,7 +243,7 @@ def masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
 
     Args:
       values: `[batch]`, one value per sample.
-      mask: `[batch]` bool, False for padding.
+      mask: `[batch]` bool, False for padding; or numbers, for a weighted mean.
 
     Returns:
       A scalar; 0 if all samples are padding.
@@ -259,5 +259,9 @@ def masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
             "applies to the last axis. Sum or average over the features first.",
             stacklevel=2,
         )
+    if mask.dtype != bool:
+        weights = mask.astype(trees.sum_type(values))
+        weighted = weights * jnp.where(weights != 0, values, 0).astype(weights.dtype)
+        return weighted.sum() / trees.nonzero(weights.sum())
     count = jnp.maximum(mask.sum(dtype=values.dtype), 1.0)
     return jnp.where(mask, values, 0.0).sum() / count

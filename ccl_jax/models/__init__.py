@@ -375,7 +375,9 @@ def _train(model: Model, train: bool) -> dict[str, bool]:
 
 
 def _mode_attribute_problems(model: Model) -> Iterator[str]:
-    """Yields a warning if the mode of a Linen module is an attribute, and therefore never changes."""
+    """Yields a warning if the mode of a module is set by attributes, and never changes."""
+    if isinstance(model, _nnx.NnxModel):
+        yield from model.mode_problems()
     if not isinstance(model, nn.Module) or _train(model, True):
         return
     for name in _modes.IN_TRAINING:

@@ -2,13 +2,13 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.models._modes import mode_arguments
+from ccl_jax.models._modes import IsFrozen, evaluation_mode_problems, mode_arguments, nothing_frozen
 
 PyTree = Any
 
@@ -93,15 +93,69 @@ class NnxModel:
             return outputs
         return outputs, {name: tree for name, tree in _variables(module).items() if name == STATE}
 
+    def mode_problems(self) -> Iterator[str]:
+        """See the function `mode_problems`."""
+        from flax import nnx
+
+        return mode_problems(nnx.eval_shape(lambda: self._build(nnx.Rngs(0))))
+
     @functools.cached_property
     def _structure(self) -> _Structure:
         from flax import nnx
 
         module = nnx.eval_shape(lambda: self._build(nnx.Rngs(0)))
-        module.train()
-        train_graph, *states = nnx.split(module, *_filters())
+        train_graph, *states = nnx.split(in_training_mode(module), *_filters())
         module.eval()
         return _Structure(train_graph, nnx.graphdef(module), *states)
+
+
+def in_training_mode(module: Any, is_frozen: IsFrozen = nothing_frozen) -> Any:
+    """Returns a copy in training mode, except for frozen batch norm and layers in evaluation mode."""
+    from flax import nnx
+
+    module = nnx.clone(module)
+    modes = [(path, layer, name, getattr(layer, name)) for path, layer, name in _switches(module)]
+    module.train()
+    for path, layer, name, in_evaluation in modes:
+        has_frozen_statistics = name == "use_running_average" and is_frozen(path)
+        if in_evaluation or has_frozen_statistics:
+            setattr(layer, name, True)
+        if has_frozen_statistics and type(layer) is nnx.BatchNorm:
+            object.__setattr__(layer, "__class__", _frozen_batch_norm())
+    return module
+
+
+def mode_problems(module: Any, is_frozen: IsFrozen = nothing_frozen) -> Iterator[str]:
+    """Yields a warning if `module.eval()` seems to have been called before training."""
+    in_evaluation = {
+        "/".join(map(str, path)): bool(getattr(layer, name))
+        for path, layer, name in _switches(module)
+        if not is_frozen(path) and getattr(layer, "rate", getattr(layer, "dropout_rate", None)) != 0
+    }
+    return evaluation_mode_problems(in_evaluation, "module.train()")
+
+
+def _switches(module: Any) -> Iterator[tuple[tuple[Any, ...], Any, str]]:
+    """Yields the path, the layer and the name of each attribute that `module.eval()` sets to True."""
+    from flax import nnx
+
+    for path, layer in nnx.iter_graph(module):
+        for name in ("deterministic", "use_running_average"):
+            if isinstance(layer, nnx.Module) and hasattr(layer, name):
+                yield path, layer, name
+
+
+@functools.cache
+def _frozen_batch_norm() -> type:
+    from flax import nnx
+
+    class FrozenBatchNorm(nnx.BatchNorm):
+        """Ignores the mode argument, which would take precedence over the layer's attribute."""
+
+        def __call__(self, x: Any, use_running_average: Any = None, **options: Any) -> Any:
+            return super().__call__(x, True, **options)
+
+    return FrozenBatchNorm
 
 
 def _filters() -> Any:

@@ -32,7 +32,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax import trees
+from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs._spanning_tree import shallowest_tree
 from ccl_jax.network._latency import RoundCounter
@@ -69,8 +69,13 @@ class Round:
       exact: A scalar bool, whether `mix` is the mean over all agents; None if it never is.
       batch_sizes: `[agents]` int32, the number of samples in each agent's batch. The sizes are 1
         outside a training step, and in a private step, which must not reveal them.
+      example_weights: `[agents, batch, ...]`, the weights of the losses; None if all are equal.
       losses: `[agents]`, each agent's loss without feature losses, for use in the update. It is None
         before the gradient, outside a training step, and in a private step.
+      statistics: The running statistics that the forward pass has updated, as a dictionary of arrays
+        `[agents, ...]`. An algorithm's update may replace them by their mean.
+      matrix_axes: A function that returns the result of `ccl_jax.matrix_axes` for the model; None
+        outside a training step.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -117,7 +122,17 @@ class Round:
         self._counter = RoundCounter(int(has_edges), network.gossip_steps, agents)
         self._measuring = False
         self.batch_sizes = jnp.ones_like(self.ids)
+        self.example_weights: jax.Array | None = None
         self.losses: jax.Array | None = None
+        self.statistics: dict[int, jax.Array] = {}
+        self.matrix_axes: Callable[[], Any] | None = None
+
+    @property
+    def batch_weights(self) -> jax.Array:
+        """`[agents]`, the total weight of each agent's batch; without weights, its size."""
+        if self.example_weights is None:
+            return self.batch_sizes
+        return self.example_weights.reshape(len(self.ids), -1).sum(axis=1)
 
     @property
     def agents(self) -> int:
@@ -336,6 +351,8 @@ class Round:
           over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
             with the most neighbours, which answers with the mean.
         """
+        if when is True:
+            self._warn_if_imperfect("average")
         size = message_bytes(tree, lead=1)
         messages = jnp.ones(self.ids.shape, jnp.int32)
         if over_hub:
@@ -366,6 +383,7 @@ class Round:
         Raises:
           ValueError: If the graph is not static, undirected and connected.
         """
+        self._warn_if_imperfect("tree_sum")
         spanning_tree = shallowest_tree(self._network.topology)
         size = self._network.sizes[name] = message_bytes(tree, lead=1)
         messages = jnp.asarray(spanning_tree.degrees)[self.ids]
@@ -390,6 +408,13 @@ class Round:
         """Returns the `Traffic` of this round so far."""
         rounds = self._counter.total(self.active, self.exact)
         return self._ledger.traffic()._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
+
+    def _warn_if_imperfect(self, operation: str) -> None:
+        if self._network.remembers or self._network.message_noise:
+            _messages.warn(
+                f"Round.{operation} is exact, so faults, compression and noise do not affect it. To "
+                "simulate them, use an algorithm that gossips."
+            )
 
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""

@@ -15,9 +15,10 @@ from flax import linen as nn
 
 from ccl_jax import algorithms, graphs, models
 from ccl_jax._library.train_step import _topology_for
-from ccl_jax.algorithms import _optax, optimizers, tree_all_reduce
+from ccl_jax.algorithms import _matrix_options, _optax, optimizers, tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import _nnx
+from ccl_jax.runs._stored_rules import traces_matrix_axes
 from ccl_jax.runs.config import Config
 
 PLACEHOLDER = "object"
@@ -48,7 +49,10 @@ class Objects:
         """Builds the algorithm of a run."""
         options = config.hyperparameters(epoch_steps)
         if self.optimizer is None:
-            return algorithms.get(config.algorithm).make(**options)
+            algorithm = algorithms.get(config.algorithm).make(**options)
+            if traces_matrix_axes(config):
+                return algorithm
+            return _matrix_options.without_model(algorithm)
         if config.algorithm == tree_all_reduce.NAME:
             return algorithms.create(config.algorithm, **options | {"optimizer": self.optimizer})
         return optimizers._from_transformation(self.optimizer, options.get("gossip_rate", 1.0))

@@ -1,4 +1,4 @@
-"""Rules for reading data that differ between releases. A stored run keeps those it was started with."""
+"""Rules that differ between releases. A stored run keeps those it was started with."""
 
 from typing import Any
 
@@ -11,6 +11,8 @@ from ccl_jax.runs.directory import RunDirectory
 
 # The first run format that reads DICOM and HEIC files, patient folders and spellings.
 _FORMAT_WITH_PATIENTS = 3
+_FORMAT_WITH_SPREADING = 4
+_FORMAT_WITH_MATRIX_AXES = 4
 
 
 def layout(config: Config) -> Layout:
@@ -52,6 +54,21 @@ def rounds_crop_down(config: Config) -> bool:
             if (stored.path / "config.json").exists() and (stored.path / "dataset.json").exists():
                 return bool(stored.read_json("dataset.json").get("round_crop_down"))
     return hub.library(config.model.removeprefix("hub:")) == "transformers"
+
+
+def spreads_samples(config: Config) -> bool:
+    """Whether small agents spread their samples over the epoch, instead of finishing early."""
+    return _format(config) >= _FORMAT_WITH_SPREADING
+
+
+def traces_matrix_axes(config: Config) -> bool:
+    """Whether Muon takes its matrices from the model, instead of flattening all parameters."""
+    return _format(config) >= _FORMAT_WITH_MATRIX_AXES
+
+
+def _format(config: Config) -> int:
+    stored = _first_stored_settings(config)
+    return formats.of(stored) if stored else formats.FORMAT
 
 
 def _stored_settings(config: Config) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class Config(
       model: The name of a registered model, or "hub:NAME" for a pretrained one.
       lr: The peak learning rate.
       schedule: The name of the learning-rate schedule.
-      batch_size: The number of samples per agent and step.
+      batch_size: The number of samples per step of the largest agent.
       epochs: The number of epochs.
       seed: The seed of all random choices.
       dp_epsilon: The privacy budget of each training image or patient; None for no differential privacy.

@@ -208,6 +208,10 @@ class RunDirectory:
         """Writes a JSON file, whole or not at all."""
         self._write(name, json.dumps(plain(value), indent=2) + "\n")
 
+    def write_text(self, name: str, text: str) -> None:
+        """Writes a text file, whole or not at all."""
+        self._write(name, text)
+
     def _write(self, name: str, text: str) -> None:
         if hosts.is_first():
             partial = self.path / f".{name}.partial"

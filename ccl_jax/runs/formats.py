@@ -2,8 +2,10 @@
 
     1  2e3e69d
     2  66217f7, 26427b1   more settings; dataset.json; what losses and the network remember has names
-    3  after 49ae896d     checkpoints, metrics and records count the communication rounds; a real site
+    3  e3ae6277           checkpoints, metrics and records count the communication rounds; a real site
                           stores its run's identity, and the consensus model in its last checkpoint
+    4  after e3ae6277     unequal agents spread their samples over the epoch, and Muon's state follows
+                          `matrix_axes`; earlier runs resume with their own rules (`_stored_rules`)
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -16,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 3
+FORMAT = 4
 
 Arrays = dict[str, np.ndarray]
 

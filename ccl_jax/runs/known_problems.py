@@ -5,13 +5,17 @@ The problems that a training loop can also have are in `ccl_jax.training._known_
 
 from collections.abc import Iterator
 
+import jax
+
+from ccl_jax import models
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.data import datasets
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import _objects
 from ccl_jax.runs.config import Config
-from ccl_jax.training import _known_problems
+from ccl_jax.runs.preparation import Run
+from ccl_jax.training import _known_problems, _statistics
 from ccl_jax.training._known_problems import (  # noqa: F401 (public names of this module)
     CORRECTED,
     CORRECTED_FRACTION,
@@ -21,16 +25,55 @@ from ccl_jax.training._known_problems import (  # noqa: F401 (public names of th
     UNSTABLE_LAMBDA_M,
     UNSTABLE_RELAYED_LAMBDA,
 )
+from ccl_jax.training._model import as_functional
+
+# The label divergence above which data count as skewed. Random shards of digits stay below it.
+_SKEWED = 0.25
 
 
-def of(config: Config) -> list[str]:
+def of(config: Config, algorithm: Algorithm | None = None) -> list[str]:
     """Returns the warnings for a run with these settings, one line each."""
-    return [*_of_data_and_checkpoints(config), *_known_problems.of_settings(_choices(config))]
+    choices = _choices(config).following(algorithm)
+    return [*_of_data_and_checkpoints(config, choices), *_known_problems.of_settings(choices)]
 
 
 def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[str]:
     """Returns the warnings for an algorithm on a graph, one line each."""
-    return _known_problems.of_graph(_choices(config), algorithm, topology)
+    return _known_problems.of_graph(_choices(config).following(algorithm), algorithm, topology)
+
+
+def of_agents(run: Run) -> Iterator[str]:
+    """Yields the warnings that follow from the differences between the agents' data."""
+    config, data = run.config, run.data
+    choices = _choices(config).following(run.algorithm)
+    if _is_skewed(run) and _has_batch_statistics(run):
+        flag = " For this model, pass --norm=group." if models.is_built_in(run.model) else ""
+        yield from (
+            text + flag for text in _known_problems.batch_statistics(choices, config.agents)
+        )
+    sizes = data.partition.sizes
+    is_unequal = sizes.max() >= LARGE_SHARE * sizes.min() and run.privacy is None
+    if choices.algorithm == "all-reduce" and is_unequal:
+        yield (
+            f"all-reduce weights all agents equally, although they hold {sizes.min():,} to "
+            f"{sizes.max():,} samples. To weight all samples equally, use --algorithm=tree-all-reduce."
+        )
+
+
+def _is_skewed(run: Run) -> bool:
+    config, data = run.config, run.data
+    has_sources = data.sites is not None or config.domain or config.partition in ("sites", "users")
+    has_skewed_labels = config.partition != "iid" and data.report["label_divergence"] > _SKEWED
+    return bool(has_sources or data.shifts or has_skewed_labels)
+
+
+def _has_batch_statistics(run: Run) -> bool:
+    if models.is_built_in(run.model):  # Tracing these models can take seconds.
+        return run.config.norm == "batch"
+    shape = run.dataset.image_shape
+    images = jax.ShapeDtypeStruct((2, *shape), "float32")
+    variables = models.shapes(run.model, shape)
+    return bool(_statistics.batch_statistics(as_functional(run.model), *variables, images))
 
 
 def _choices(config: Config) -> _known_problems.Choices:
@@ -46,6 +89,8 @@ def _choices(config: Config) -> _known_problems.Choices:
         lambda_d=config.lambda_d,
         distance=config.distance,
         unnormalized_model=config.model if is_normless else None,
+        clip_norm=config.clip_norm,
+        sam_rho=config.sam_rho,
     )
 
 
@@ -54,7 +99,7 @@ def _learning_rate(config: Config) -> float | None:
     return None if {"optimizer", "schedule"} & set(_objects.placeholders(config)) else config.lr
 
 
-def _of_data_and_checkpoints(config: Config) -> Iterator[str]:
+def _of_data_and_checkpoints(config: Config, choices: _known_problems.Choices) -> Iterator[str]:
     if config.data_dir is not None and datasets.look_up_source(config.dataset).packaged:
         yield (
             f"--data_dir is ignored for {config.dataset}. To train on your own images, pass "
@@ -63,7 +108,8 @@ def _of_data_and_checkpoints(config: Config) -> Iterator[str]:
     if config.train == finetuning.HEAD and (config.lambda_m or config.lambda_d):
         yield f"With --train=head, {_known_problems.FROZEN_FEATURES} Use --train=last:1."
     usual = finetuning.learning_rate(config.train)
-    adaptive = "adam" in config.algorithm or "muon" in config.algorithm
+    # The rates below were measured with SGD, and do not apply to Adam or Muon.
+    adaptive = {"b1", "matrix_axes"} & choices.settings.keys()
     # Clipping shrinks private gradients, which therefore need a higher learning rate.
     is_plain = not adaptive and config.dp_epsilon is None
     is_high = (_learning_rate(config) or 0) >= 10 * usual

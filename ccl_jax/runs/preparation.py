@@ -236,7 +236,7 @@ def _build(
         model = kind.as_recorded(model, config, directory)
     data = kind.adapt_data(model, data)
     # Before JAX starts. Raises where images are too small for the model.
-    prepare_memory(model, dataset.image_shape, config.batch_size)
+    prepare_memory(model, dataset.image_shape, data.padded_batch_size)
     plan = plan or make_plan(config)
     if objects.model is not None:
         _objects.check_logits(model, dataset.image_shape, dataset.num_classes)
@@ -290,7 +290,7 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
         config=config,
         data=data,
         network=network,
-        algorithm=algorithms.get(config.algorithm).make(**config.hyperparameters(steps)),
+        algorithm=Objects().make_algorithm(config, steps),
         objective=objective,
         schedule=schedule,
         steps=steps * config.epochs,

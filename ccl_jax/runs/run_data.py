@@ -30,7 +30,12 @@ from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, _patients, _runs
 from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import formats
 from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs._stored_rules import has_private_test_images, layout, rounds_crop_down
+from ccl_jax.runs._stored_rules import (
+    has_private_test_images,
+    layout,
+    rounds_crop_down,
+    spreads_samples,
+)
 from ccl_jax.runs.config import IN_MEMORY, Config
 
 AnyDataset = Dataset | StreamedDataset
@@ -86,7 +91,9 @@ class Data:
     @property
     def padded_batch_size(self) -> int:
         """The number of samples that a step computes for each agent, including padding."""
-        return self.batch_size if self.privacy is None else self.privacy.padded_batch_size
+        if self.privacy is not None:
+            return self.privacy.padded_batch_size
+        return min(self.batch_size, int(self.partition.sizes.max()))
 
     @property
     def location(self) -> DataLocation:
@@ -121,7 +128,7 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     sets = [_cut(config, each) for each in sets]
     notes += [note for each in sets for note in each.notes if note not in notes]
     dataset, domains, held = _share_out(config, sets, format)
-    batch_size, more = choose_batch_size(config.batch_size, held)
+    batch_size, more = choose_batch_size(config.batch_size, held, spreads_samples(config))
     notes += more
     clean = dataset.train_labels
     missing = np.setdiff1d(clean, clean[np.concatenate(held.indices)])
@@ -368,16 +375,22 @@ def _named(dataset: AnyDataset, chosen: np.ndarray) -> str:
     return f"{len(names)} of {len(chosen)} classes ({shown})" if names else ""
 
 
-def choose_batch_size(asked: int, held: partition.Partition) -> tuple[int, list[str]]:
-    """The batch size, for 0 one that fits the data; and notes on it."""
-    size, smaller, fewest = asked or _USUAL_BATCH, feeds.smaller_batch(held), held.sizes.min()
-    if asked or size <= fewest:
-        steps = feeds.steps_per_epoch(held, size)
-        if steps >= _FEW_STEPS or smaller >= size:
-            return size, []
+def choose_batch_size(
+    asked: int, held: partition.Partition, spread: bool = True
+) -> tuple[int, list[str]]:
+    """Returns the batch size, for 0 one that fits the data, and notes about it.
+
+    Unless the samples are `spread` over the epoch, a chosen batch also fits the smallest agent.
+    """
+    size, smaller = asked or _USUAL_BATCH, feeds.smaller_batch(held, spread=spread)
+    steps = feeds.steps_per_epoch(held, size)
+    fits = asked or spread or size <= held.sizes.min()
+    if fits and (steps >= _FEW_STEPS or smaller >= size):
+        return size, []
     if not asked:
+        agent, samples = ("largest", held.sizes.max()) if spread else ("smallest", held.sizes.min())
         return smaller, [
-            f"batch_size is {smaller}, because the smallest agent has only {fewest} samples."
+            f"batch_size is {smaller}, because the {agent} agent has only {samples} samples."
         ]
     return size, [
         (
@@ -408,7 +421,12 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
     groups = data.groups if config.dp_unit == PATIENT else None
-    sampler = Sampler(data.privacy, data.partition, config.seed, groups) if data.privacy else None
+    private = Sampler(data.privacy, data.partition, config.seed, groups) if data.privacy else None
+    # A batch that is longer than the largest shard would only add padding.
+    length = min(config.batch_size, int(data.partition.sizes.max()))
+    sampler = private or feeds.Shuffler(
+        data.partition, length, config.seed, spreads_samples(config)
+    )
     feed: Feed
     if isinstance(dataset, StreamedDataset):
         feed = Streaming(
@@ -425,7 +443,7 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
         feed = OnHost(dataset, *order, here, sampler)
     if data.shifts:
         feed = feature_shift.Shifted(feed, data.shifts, data.degrees, dataset.scale)
-    return PrivateFeed(feed, sampler) if sampler else feed
+    return PrivateFeed(feed, private) if private else feed
 
 
 def throughput(data: Data, feed: Feed, row: dict[str, Any]) -> dict[str, Any]:

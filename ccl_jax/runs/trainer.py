@@ -41,6 +41,7 @@ from ccl_jax.runs._components import (  # noqa: F401 (public names of this modul
     make_step,
 )
 from ccl_jax.runs._fitting import Fitter
+from ccl_jax.runs._matrix_table import write_matrix_axes
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.config import Config
@@ -294,6 +295,7 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
     for note in notes(run):
         hosts.note(f"note: {note}")
     write_data(run)
+    write_matrix_axes(run)
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
         with fitter.open_checkpoints() if run.is_saved else _unsaved.NoCheckpoints() as saved:
             trained = _fit(fitter, saved, trackers, stop)
@@ -324,7 +326,8 @@ def notes(run: Run) -> list[str]:
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
     model = run.model.model if isinstance(run.model, _arrays.VectorModel) else run.model
     of_model = models._mode_attribute_problems(model)
-    problems = [*of_graph, *known_problems.of(run.config), *of_model]
+    problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
+    problems += known_problems.of_agents(run)
     return [*run.data.notes, *problems, *run.data.privacy_notes]
 
 

@@ -30,6 +30,7 @@ from ccl_jax.privacy import _patients
 from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import provenance, run_data
 from ccl_jax.runs._location import DataLocation
+from ccl_jax.runs._stored_rules import spreads_samples
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
@@ -303,7 +304,9 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
         parts = divide_site(site.images, site.agents, config.seed, number)
         held += [part + starts[number] for part in parts]
     every = partition.Partition("sites", tuple(held))
-    batch_size, notes = run_data.choose_batch_size(config.batch_size, every)
+    batch_size, notes = run_data.choose_batch_size(
+        config.batch_size, every, spreads_samples(config)
+    )
     dataset = _join(own, sites.class_names)
     agents = sites.agents_here
     known = partition.Partition("sites", tuple(held[agent] for agent in agents))

@@ -37,7 +37,7 @@ def check(config: Config, dataset: Dataset | None, connection: Connection) -> No
     trackers.check_installed(["tensorboard"] * config.tensorboard)
     model_bytes = 0
     if dataset is not None:
-        _check_batch_size(config, dataset)
+        _check_agents(config, dataset)
         model = preparation.make_model(config, max(2, dataset.num_classes))
         leaves = jax.tree.leaves(models.shapes(model, dataset.image_shape))
         model_bytes = sum(x.size * x.dtype.itemsize for x in leaves)
@@ -60,17 +60,11 @@ def _check_unused(directory: RunDirectory) -> None:
         )
 
 
-def _check_batch_size(config: Config, dataset: Dataset) -> None:
+def _check_agents(config: Config, dataset: Dataset) -> None:
     images = len(dataset.train_labels)
     if images < config.agents:
         raise ValueError(
             f"This site has {images} training images for {config.agents} agents. Pass fewer --agents."
-        )
-    # A private run samples its batches, whose size is then only an average.
-    if config.dp_epsilon is None and config.batch_size > images // config.agents:
-        raise ValueError(
-            f"--batch_size={config.batch_size} exceeds the {images // config.agents} training images "
-            "of an agent at this site. Pass a smaller --batch_size at all sites."
         )
 
 

@@ -3,7 +3,8 @@
 The trainer and `make_train_step` both use this function, so they accept and refuse the same settings.
 """
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ccl_jax.algorithms import Method, capabilities
@@ -23,12 +24,13 @@ def assemble(
     faults: Faults | None,
     seed: int,
     gossip_batch_stats: bool,
+    checking: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
     **network_options: Any,
 ) -> tuple[Network, Objective]:
     """Returns the network, and the objective on that network.
 
     Args:
-      method: The registered algorithm; None for an object, which declares no requirements.
+      method: The registered algorithm; None for one that declares no requirements.
       hyperparameters: The hyperparameters that the user has set.
       topology: The graph.
       objective: The losses.
@@ -36,6 +38,7 @@ def assemble(
       faults: The failures of the network.
       seed: The seed of message noise and of random exchanges.
       gossip_batch_stats: Whether batch statistics are mixed.
+      checking: The context of each check of the algorithm, which may turn its error into a warning.
       **network_options: Further arguments of `Network`.
 
     Raises:
@@ -43,7 +46,8 @@ def assemble(
     """
     if method is not None:
         gossip_steps = network_options.get("gossip_steps", 1)
-        method.check(topology, **hyperparameters, gossip_steps=gossip_steps)
+        with checking():
+            method.check(topology, **hyperparameters, gossip_steps=gossip_steps)
     exchanges_at_random = method and method.capabilities and method.capabilities.by_chance
     network = Network(
         topology,
@@ -55,8 +59,11 @@ def assemble(
     )
     objective = objective.on(network)
     if method is not None:
-        capabilities.check_network(method, network, **hyperparameters)
+        with checking():
+            capabilities.check_network(method, network, **hyperparameters)
         if gossip_batch_stats:
-            capabilities.check_mixed_statistics(method)
-        objective.check_method(method, hyperparameters)
+            with checking():
+                capabilities.check_mixed_statistics(method)
+        with checking():
+            objective.check_method(method, hyperparameters)
     return network, objective

@@ -5,6 +5,7 @@ further axes, such as `[batch, tokens, F]`, has one row per token. Any other pyt
 flattened to one row per example.
 """
 
+import inspect
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -14,30 +15,50 @@ import jax.numpy as jnp
 
 from ccl_jax import losses, trees
 from ccl_jax.losses import Batch
+from ccl_jax.training import _weights
 
 PyTree = Any
-LossFn = Callable[[PyTree, PyTree], Any]
+LossFn = Callable[..., Any]
 
 _NEEDS_WITH_LABELS = frozenset(["class_sums", "neighbor_prototypes"])
 
 
-def mean_loss(loss_fn: LossFn, outputs: PyTree, batch: Batch) -> tuple[jax.Array, PyTree]:
-    """Returns one agent's loss and metrics, averaged over the examples that are not padding."""
-    result = loss_fn(outputs, batch.labels)
+def takes_mask(loss_fn: LossFn) -> bool:
+    """Whether a loss has an argument `mask` without a default, besides its outputs and targets."""
+    try:
+        _, _, *others = inspect.signature(loss_fn).parameters.values()
+    except (TypeError, ValueError):
+        return False
+    return any(other.name == "mask" and other.default is other.empty for other in others)
+
+
+def call(loss_fn: LossFn, outputs: PyTree, targets: PyTree, mask: Any) -> tuple[Any, PyTree]:
+    """Returns the losses and the metrics of a `loss_fn`; None if it has no metrics."""
+    result = loss_fn(outputs, targets, **({"mask": mask} if takes_mask(loss_fn) else {}))
     is_pair = isinstance(result, tuple) and len(result) == 2
-    per_example, metrics = result if is_pair else (result, None)
-    size = len(batch.mask)
-    if getattr(per_example, "shape", None) != (size,):
+    return result if is_pair else (result, None)
+
+
+def mean_loss(loss_fn: LossFn, outputs: PyTree, batch: Batch) -> tuple[jax.Array, PyTree]:
+    """Returns the weighted means of one agent's losses and metrics."""
+    values, metrics = call(loss_fn, outputs, batch.labels, batch.mask)
+    if getattr(values, "shape", None) == batch.mask.shape:
+        return mean_over_examples(values, batch.mask), mean_over_examples(metrics, batch.mask)
+    form, size = jax.tree.map(trees.form, values), len(batch.mask)
+    if batch.mask.ndim > 1:
         raise ValueError(
-            f"loss_fn returns {jax.tree.map(trees.form, per_example)} for a batch of {size}. It must "
-            f"return one loss per example, with shape [{size}], or a pair (losses, metrics). Average "
-            "over all other axes, but not over the batch."
+            f"loss_fn returns {form}, but the mask has one value per token. Return one loss per token, "
+            f"with shape {list(batch.mask.shape)}."
         )
-    return mean_over_examples(per_example, batch.mask), mean_over_examples(metrics, batch.mask)
+    raise ValueError(
+        f"loss_fn returns {form} for a batch of {size}. It must return one loss per example, with "
+        f"shape [{size}], or a pair (losses, metrics). Average over all other axes, but not over the "
+        "batch. To return one loss per token, pass a mask or weights per token."
+    )
 
 
 def mean_over_examples(metrics: PyTree, mask: jax.Array) -> PyTree:
-    """Averages leaves `[batch, ...]` over the examples that are not padding. Scalars are kept."""
+    """Averages leaves `[batch, ...]` over the axes that they share with the mask. Scalars are kept."""
 
     def mean(path: tuple[Any, ...], leaf: Any) -> jax.Array:
         values = jnp.asarray(leaf)
@@ -49,8 +70,11 @@ def mean_over_examples(metrics: PyTree, mask: jax.Array) -> PyTree:
                 f"loss_fn returns the metric{jax.tree_util.keystr(path)} as {trees.form(values)}. A "
                 f"metric must be a scalar, or have one row for each of the {len(mask)} examples."
             )
-        count = jnp.maximum(mask.sum(dtype=values.dtype), 1)
-        return jnp.where(trees.per_agent(mask, values), values, 0).sum(axis=0) / count
+        weights = _weights.summed_to(mask, values.shape).astype(values.dtype)
+        values = values.reshape(weights.size, *values.shape[weights.ndim :])
+        weights = trees.per_agent(weights.ravel(), values)
+        weighted = weights * jnp.where(weights != 0, values, 0)
+        return weighted.sum(axis=0) / trees.nonzero(weights.sum())
 
     return jax.tree.map_with_path(mean, metrics)
 
@@ -89,6 +113,7 @@ def labels_and_mask(
     """Returns the label and the mask of every row. The label is -1 if there are no classes."""
     row_shape = _features_in(outputs).shape[:-1]
     rows = math.prod(row_shape)
+    mask = _weights.summed_to(mask, row_shape).astype(bool).ravel()
     labels = targets if hasattr(targets, "dtype") else _entry(targets, "labels")
     is_integer = hasattr(labels, "dtype") and jnp.issubdtype(labels.dtype, jnp.integer)
     if is_integer and _is_prefix(labels.shape, row_shape):

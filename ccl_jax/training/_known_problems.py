@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms
-from ccl_jax.algorithms import Algorithm
+from ccl_jax.algorithms import Algorithm, Capabilities, _exact, _named_optimizers, tree_all_reduce
+from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Faults, Network, Round
 
@@ -33,9 +34,11 @@ UNSTABLE_RELAYED_LAMBDA = 0.01
 CORRECTED = ("d2", "ed", "edm", "exact-diffusion", "nids")
 CORRECTED_FRACTION, CORRECTED_RATE = 0.3, 0.5
 
-# Gossip rates that train with top-k, in units of the fraction (docs/network.md). On digits, these
-# methods diverge or stay at chance level at their default rate with fractions up to _STRONG_TOP_K.
-_TOP_K_RATES = {"qg-dsgdm": 1, "qg-dsgdm-n": 1, "choco-sgd": 3}
+# On digits, gossip stays at chance level at its default rate with fractions up to _STRONG_TOP_K. A rate
+# that equals the fraction trains, or for these methods a multiple of it (docs/network.md).
+_TOP_K_RATES = {"choco-sgd": 3, "dsgd": 3}
+# A smaller gossip rate has not helped these methods.
+_WITHOUT_TOP_K = ("gut", "qg-gutm", "proxskip")
 _STRONG_TOP_K = 0.1
 
 # Methods whose momentum also has what gossip moves.
@@ -53,7 +56,7 @@ class Choices:
     """The choices of a user that can cause a known problem.
 
     Attributes:
-      algorithm: The name of a registered algorithm; None for an `Algorithm` object.
+      algorithm: The name of a registered algorithm; None for one that is not registered.
       hyperparameters: The hyperparameters that the user has set.
       learning_rate: The learning rate; None if it is not a known number.
       compression: The name of a compressor, or "none".
@@ -63,6 +66,8 @@ class Choices:
       lambda_d: The weight of the data-variant loss.
       distance: The name of the distance between features.
       unnormalized_model: The name of the model, if it is known to have no normalisation.
+      clip_norm: The largest norm of a gradient, or None.
+      sam_rho: The radius of sharpness-aware minimization.
     """
 
     algorithm: str | None
@@ -75,6 +80,32 @@ class Choices:
     lambda_d: float
     distance: str
     unnormalized_model: str | None
+    clip_norm: float | None
+    sam_rho: float
+
+    @property
+    def capabilities(self) -> Capabilities:
+        """The algorithm's capabilities. One that declares none is assumed to gossip."""
+        declared = algorithms.get(self.algorithm).capabilities if self.algorithm else None
+        return declared or Capabilities()
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """All hyperparameters, including the defaults of the algorithm and of its optimizer."""
+        if self.algorithm is None:
+            return {}
+        method = algorithms.get(self.algorithm)
+        settings = {**method.hyperparameters, **method.fixed, **self.hyperparameters}
+        own = tree_all_reduce.OWN_OPTIMIZERS if self.capabilities.how == "average" else {}
+        return _named_optimizers.defaults_of(settings.get("optimizer"), **own) | settings
+
+    def following(self, algorithm: Algorithm | None) -> "Choices":
+        """Returns the choices for the registered algorithm that an object really is, or wraps."""
+        if not isinstance(algorithm, Created):
+            return self
+        name, options = algorithm.method.name, algorithm.hyperparameters
+        choices = dataclasses.replace(self, algorithm=name, hyperparameters=options)
+        return choices.following(algorithm.inner)
 
 
 def of_settings(choices: Choices) -> list[str]:
@@ -85,7 +116,37 @@ def of_settings(choices: Choices) -> list[str]:
 
 def of_graph(choices: Choices, algorithm: Algorithm, topology: Topology) -> list[str]:
     """Returns the warnings for an algorithm on a graph, one line each."""
-    return [*_unequal_shares(choices, topology), *_drifting_momentum(choices, algorithm, topology)]
+    return [
+        *_unequal_shares(choices, topology),
+        *_drifting_momentum(choices, algorithm, topology),
+        *_before_the_average(choices, algorithm),
+    ]
+
+
+def batch_statistics(choices: Choices, agents: int) -> Iterator[str]:
+    """Yields the warning for a model with batch statistics, unless the agents train alone."""
+    if agents > 1 and choices.capabilities.how != "none":
+        yield (
+            "Batch norm uses the statistics of each agent's own batch, which harms training if the "
+            "agents' data differ, even with exact averages. Use LayerNorm or GroupNorm instead, or "
+            "freeze pretrained batch norm layers."
+        )
+
+
+def _before_the_average(choices: Choices, algorithm: Algorithm) -> Iterator[str]:
+    """Warns about operations that make an exact mean gradient depend on the partition."""
+    if not choices.capabilities.averages_every_step:
+        return
+    if choices.sam_rho:
+        yield (
+            "With SAM, each agent perturbs the model along its own gradient, so the result depends on "
+            "the partition despite exact averages. Remove --sam_rho to match training on pooled data."
+        )
+    if choices.clip_norm is not None and not isinstance(algorithm.update, _exact.ExactUpdate):
+        yield (
+            "With a custom update function, --clip_norm clips each agent's gradient before the average, "
+            "which biases it. Clip the mean gradient inside the update instead."
+        )
 
 
 def _idle_faults(choices: Choices) -> Iterator[str]:
@@ -100,8 +161,8 @@ def _idle_faults(choices: Choices) -> Iterator[str]:
 
 
 def _large_decay(choices: Choices) -> Iterator[str]:
-    lr, weight_decay = choices.learning_rate, choices.hyperparameters.get("weight_decay")
-    if lr and weight_decay and lr * weight_decay >= 1:
+    lr, weight_decay = choices.learning_rate, choices.settings.get("weight_decay")
+    if lr and isinstance(weight_decay, (int, float)) and lr * weight_decay >= 1:
         yield (
             f"weight_decay {weight_decay:g} times lr {lr:g} is {lr * weight_decay:.2g}, which makes "
             f"training diverge. Use a --weight_decay far below {1 / lr:.2g}."
@@ -118,9 +179,7 @@ def _corrected_top_k(choices: Choices) -> Iterator[str]:
     if fraction is None or name is None or name not in CORRECTED:
         return
     method = algorithms.get(name)
-    rate = {**method.hyperparameters, **method.fixed, **choices.hyperparameters}.get(
-        "gossip_rate", 0
-    )
+    rate = choices.settings.get("gossip_rate", 0)
     most = CORRECTED_RATE / CORRECTED_FRACTION
     if fraction >= CORRECTED_FRACTION and not callable(rate) and rate <= most * fraction:
         return
@@ -135,12 +194,18 @@ def _corrected_top_k(choices: Choices) -> Iterator[str]:
 
 def _top_k_gossip_rate(choices: Choices) -> Iterator[str]:
     name, fraction = choices.algorithm or "", _top_k_fraction(choices)
-    if fraction is None or name not in _TOP_K_RATES or fraction > _STRONG_TOP_K:
+    gossips = name and name not in CORRECTED and choices.capabilities.how == "gossip"
+    if fraction is None or fraction > _STRONG_TOP_K or not gossips:
         return
-    if "gossip_rate" not in choices.hyperparameters:
+    if "gossip_rate" not in choices.settings or name in _WITHOUT_TOP_K:
+        yield (
+            f"With {choices.compression}, {name} is likely to diverge. Use --compression=int8, or "
+            "--algorithm=choco-sgd."
+        )
+    elif "gossip_rate" not in choices.hyperparameters:
         yield (
             f"With {choices.compression}, {name} is likely to diverge at its default gossip rate. Start "
-            f"with --gossip_rate={_TOP_K_RATES[name] * fraction:g}."
+            f"with --gossip_rate={_TOP_K_RATES.get(name, 1) * fraction:g}."
         )
 
 
@@ -148,7 +213,7 @@ def _runaway_losses(choices: Choices) -> Iterator[str]:
     model = choices.unnormalized_model
     if model is None or choices.distance != "mse":
         return
-    if choices.algorithm == "relaysgd" and model != "digits-cnn":
+    if choices.capabilities.how == "relay" and model != "digits-cnn":
         if max(choices.lambda_m, choices.lambda_d) >= UNSTABLE_RELAYED_LAMBDA:
             yield (
                 f"{model} has no normalisation, and with RelaySGD, CCL has diverged at weights of "
@@ -165,8 +230,7 @@ def _runaway_losses(choices: Choices) -> Iterator[str]:
 
 def _unequal_shares(choices: Choices, topology: Topology) -> Iterator[str]:
     """Warns if agents with many neighbours have more weight than others in the common model."""
-    declared = algorithms.get(choices.algorithm).capabilities if choices.algorithm else None
-    gossips = declared is None or declared.how == "gossip"
+    gossips = choices.capabilities.how == "gossip"
     averages = topology.doubly_stochastic or topology.stochastic == "column"
     if not gossips or averages or topology.directed:
         return
@@ -186,17 +250,24 @@ def _drifting_momentum(choices: Choices, algorithm: Algorithm, topology: Topolog
     is_steady = topology.rounds == 1 and least_own_weight >= 1 / 3 - 1e-6
     if is_steady and choices.hyperparameters.get("gossip_rate", 1) == 1:
         return
-    # An object has no name, but the built-in algorithms are defined in modules of their own.
-    module = getattr(algorithm.communicate, "__module__", None)
-    candidates = {algorithms.get(name).build.__module__ for name in MOVED_BY_GOSSIP}
-    if not (choices.algorithm in MOVED_BY_GOSSIP if choices.algorithm else module in candidates):
+    if not _may_drift(choices):
         return
-    if _drives_apart(algorithm, Network(topology, gossip_steps=choices.gossip_steps)):
+    try:
+        drifts = _drives_apart(algorithm, Network(topology, gossip_steps=choices.gossip_steps))
+    except Exception:  # A user's algorithm may work only with the parameters of their model.
+        return
+    if drifts:
         lazy = "" if least_own_weight >= 0.5 else "--weights=lazy or "
         yield (
             f"On {topology.name}, {choices.algorithm or 'this algorithm'} drives agents apart at any "
             f"learning rate. Use {lazy}another algorithm."
         )
+
+
+def _may_drift(choices: Choices) -> bool:
+    """Whether a trial is worth its compilation. The tests run it for all built-in algorithms."""
+    module = algorithms.get(choices.algorithm).build.__module__ if choices.algorithm else ""
+    return choices.algorithm in MOVED_BY_GOSSIP or not module.startswith(algorithms.__name__)
 
 
 def _drives_apart(algorithm: Algorithm, network: Network) -> bool:
@@ -213,6 +284,7 @@ def _drives_apart(algorithm: Algorithm, network: Network) -> bool:
         start = x, algorithm.init(x, Round(network, 0))
         return jax.lax.scan(step, start, jnp.arange(500))[1]
 
-    found = distances(np.random.default_rng(0).normal(size=(network.topology.agents, 1)))
+    initial = np.random.default_rng(0).normal(size=(network.topology.agents, 1))
+    found = distances(initial)
     # Inside a JAX transformation, the result may not be known.
-    return not isinstance(found, jax.core.Tracer) and not found.max() < 10 * found[0]
+    return not isinstance(found, jax.core.Tracer) and not found.max() < 10 * float(np.ptp(initial))

@@ -24,13 +24,15 @@ class FunctionalModel:
 
     Attributes:
       train: `train(params, model_state, inputs, key) -> ((features, logits), model_state)`, the
-        forward pass in training mode. The key differs for every agent and step.
+        forward pass in training mode. The key differs for every agent and step. If the function has
+        the keyword argument `is_frozen`, it receives a function that tells whether the layer with a
+        given path, such as `("backbone", "norm")`, is frozen and should keep its statistics.
       evaluate: `evaluate(params, model_state, inputs) -> (features, logits)`, the forward pass in
         evaluation mode. Cross-features are computed with it.
       per_sample: Whether the outputs for a sample are independent of the rest of the batch, except
         through `model_state`. If so, batches may be concatenated or split, which is faster.
       trainable: The default for the argument `trainable` of `make_train_step`.
-      module: The Linen module that the functions apply, if any. It is used only for warnings.
+      module: The module that the functions apply, if any. It is used only for warnings.
 
     Example:
       >>> def evaluate(params, model_state, inputs):

@@ -10,7 +10,7 @@ from ccl_jax import trees
 from ccl_jax.losses import Batch, collect, needs
 from ccl_jax.network import Message, Round
 from ccl_jax.privacy._centring import CENTRE
-from ccl_jax.training import _custom_loss
+from ccl_jax.training import _custom_loss, _weights
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
 
@@ -90,10 +90,11 @@ def batch_for_losses(
     model: FunctionalModel, objective: Objective, variables: tuple[PyTree, PyTree], batch: Batch
 ) -> Batch:
     """Returns the agents' batches with one label and one mask entry for each row of features."""
+    is_counted = jax.vmap(_weights.counted)(batch.mask)
     if objective.loss_fn is None:
-        return batch
+        return batch._replace(mask=is_counted)
     if not objective.reported:
-        return Batch(batch.images, jnp.zeros(batch.mask.shape, jnp.int32), batch.mask)
+        return Batch(batch.images, jnp.zeros(is_counted.shape, jnp.int32), is_counted)
 
     def of_agent(variables: tuple[PyTree, PyTree], batch: Batch) -> tuple[jax.Array, jax.Array]:
         outputs = jax.eval_shape(model.forward, variables, batch.images)

@@ -12,7 +12,7 @@ from ccl_jax import losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
-from ccl_jax.training import _custom_loss
+from ccl_jax.training import _custom_loss, _statistics, _weights
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import Objective
 
@@ -87,11 +87,11 @@ def _classification(
     objective: Objective, outputs: tuple[jax.Array, jax.Array], batch: needs.Batch
 ) -> tuple[jax.Array, losses.Own, Seen]:
     """Returns the built-in loss, the input of the feature losses, and the loss's own metrics."""
-    own = losses.Own(*outputs, batch.labels, batch.mask)
+    own = losses.Own(*outputs, batch.labels, _weights.counted(batch.mask))
     per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(own.logits, own.labels)
     hit = (own.logits.argmax(axis=-1).astype(own.labels.dtype) == own.labels) & own.mask
-    aux = Seen(losses.masked_mean(per_sample, own.mask), {}, hit.sum(dtype=jnp.int32), None, {})
-    return _classification_loss(objective, own, per_sample), own, aux
+    aux = Seen(losses.masked_mean(per_sample, batch.mask), {}, hit.sum(dtype=jnp.int32), None, {})
+    return _classification_loss(objective, own, per_sample, batch.mask), own, aux
 
 
 def _custom_task(
@@ -109,14 +109,14 @@ def _custom_task(
 
 
 def _classification_loss(
-    objective: Objective, outputs: losses.Own, cross_entropies: jax.Array
+    objective: Objective, outputs: losses.Own, cross_entropies: jax.Array, mask: jax.Array
 ) -> jax.Array:
     """The mean of the per-sample cross-entropies, with class weights and label smoothing."""
 
     def weighted_mean(values: jax.Array) -> jax.Array:
         if objective.class_weights:
             values *= jnp.asarray(objective.class_weights, values.dtype)[outputs.labels]
-        return losses.masked_mean(values, outputs.mask)
+        return losses.masked_mean(values, mask)
 
     loss = weighted_mean(cross_entropies)
     if smoothing := objective.label_smoothing:
@@ -128,26 +128,37 @@ def _classification_loss(
 def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
     """The gradient of `make_loss_fn` by the parameters, accumulated over microbatches where that helps.
 
-    Only the cross-entropy is a mean of what each sample gives by itself: with feature losses or batch
-    statistics the batch stays whole.
+    Only the built-in cross-entropy is known to treat every sample independently. With feature losses or
+    batch statistics the batch stays whole, and with a `loss_fn` unless `microbatch_size` is set.
 
     Returns:
       `gradient_fn(params, model_state, batch, received, rise, key) -> (grads, Seen)`.
     """
     gradient_fn = jax.grad(make_loss_fn(model, objective), has_aux=True)
-    if objective.reported or not as_functional(model).per_sample:
-        return gradient_fn
+    functions = as_functional(model)
+    is_separable = functions.per_sample and not objective.reported and objective.loss_fn is None
+
+    def count_parts(params: PyTree, model_state: PyTree, batch: needs.Batch) -> int:
+        if objective.microbatch_size is not None:
+            if any(_statistics.updated_leaves(functions, params, model_state, batch.images)):
+                raise ValueError(
+                    "microbatch_size would change the model's batch statistics. Remove it, or use a "
+                    "normalization without state, such as GroupNorm."
+                )
+            return math.ceil(len(batch.mask) / objective.microbatch_size)
+        if is_separable and not jax.tree.leaves(model_state):
+            return _microbatches(model, params, batch.images, model_state)
+        return 1
 
     def accumulated(params, model_state, batch, received, rise=1.0, key=None):
-        stateful = bool(jax.tree.leaves(model_state))
-        count = 1 if stateful else _microbatches(model, params, batch.images, model_state)
+        count = count_parts(params, model_state, batch)
         if count == 1:
             return gradient_fn(params, model_state, batch, received, rise, key)
 
         def add(total, own):
             part, key = own
             grads, seen = gradient_fn(params, model_state, part, received, rise, key)
-            share = part.mask.sum() / jnp.maximum(batch.mask.sum(), 1)
+            share = part.mask.sum() / trees.nonzero(batch.mask.sum())
             means = trees.axpy(share, (grads, seen.cross_entropy), total[0])
             metrics = jax.tree.map(lambda x: share.astype(x.dtype) * x, seen.metrics)
             return (means, total[1] + seen.correct), metrics
@@ -168,10 +179,10 @@ def _split(batch: needs.Batch, count: int) -> needs.Batch:
     """Splits a batch into equal parts, and pads the last ones with masked copies of a sample."""
     if padding := -len(batch.mask) % count:
 
-        def pad(x: jax.Array) -> jax.Array:
-            return jnp.pad(x, [(0, padding)] + [(0, 0)] * (x.ndim - 1), mode="edge")
+        def pad(x: jax.Array, mode: str = "edge") -> jax.Array:
+            return jnp.pad(x, [(0, padding)] + [(0, 0)] * (x.ndim - 1), mode=mode)
 
-        batch = jax.tree.map(pad, batch)._replace(mask=jnp.pad(batch.mask, (0, padding)))
+        batch = jax.tree.map(pad, batch)._replace(mask=pad(batch.mask, "constant"))
     return jax.tree.map(lambda x: x.reshape(count, -1, *x.shape[1:]), batch)
 
 

@@ -34,7 +34,10 @@ class LossSettings:
     )
     distance: str = setting("mse", f"distance of features: {listed(losses.DISTANCES)}")
     clip_norm: float | None = setting(
-        None, "largest l2 norm of an agent's gradient; default: no clipping", ranges.POSITIVE
+        None,
+        "largest l2 norm of an agent's gradient, or with exact averages of the mean gradient; "
+        "default: no clipping",
+        ranges.POSITIVE,
     )
     _: dataclasses.KW_ONLY
     sam_rho: float = setting(0.0, "SAM radius rho; 0 for plain gradients", ranges.NOT_NEGATIVE)
@@ -69,6 +72,7 @@ class Objective(LossSettings, _Classes):
         The reported cross-entropy is always unweighted.
       privacy: The mechanism that makes the gradient differentially private; None for the exact one.
       loss_fn: The loss that replaces the cross-entropy; see `ccl_jax.make_train_step`.
+      microbatch_size: The largest number of examples that are differentiated at once, or None.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -81,7 +85,8 @@ class Objective(LossSettings, _Classes):
     local_steps: int = 1
     class_weights: tuple[float, ...] = dataclasses.field(default=(), kw_only=True)
     privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
-    loss_fn: Callable[[Any, Any], Any] | None = dataclasses.field(default=None, kw_only=True)
+    loss_fn: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
+    microbatch_size: int | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
@@ -112,6 +117,12 @@ class Objective(LossSettings, _Classes):
         for name, options in self.loss_options.items():
             losses.get(name).check_options(options)
         look_up("distance", self.distance, losses.DISTANCES)
+        ranges.check_range("microbatch_size", self.microbatch_size, ranges.COUNT)
+        if self.microbatch_size is not None and (self.reported or self.privacy is not None):
+            raise ValueError(
+                "microbatch_size cannot be combined with feature losses, which need the whole batch, "
+                "or with privacy, which splits the batch itself. Remove microbatch_size."
+            )
         if self.privacy is not None:
             check_objective(self.weights, self.sam_rho, self.measure)
 

@@ -93,8 +93,8 @@ class TrainingSettings:
     )
     batch_size: int = of_training(
         32,
-        "samples per agent and step; 0 (the default for your own data) uses 32, or fewer for small "
-        "shards",
+        "samples per step of the largest agent; smaller agents take proportionally fewer. 0 (the "
+        "default for your own data) uses 32, or fewer for a small dataset",
         ranges.at_least(0),
     )
     epochs: int = of_training(200, "number of epochs", ranges.at_least(1))
@@ -145,6 +145,10 @@ class TrainingSettings:
         if isinstance(self.gossip_rate, str):
             given["gossip_rate"] = schedules.gossip_rate(self.gossip_rate, epoch_steps)
         given |= _hparams(self.hparam)
+        peak = given.get("adam_learning_rate")
+        if isinstance(peak, (int, float)) and peak > 0 and self.schedule in schedules.SCHEDULES:
+            steps = epoch_steps * self.epochs, epoch_steps * self.warmup_epochs
+            given["adam_learning_rate"] = schedules.make(self.schedule, peak, *steps)
         method = algorithms.REGISTRY.get(self.algorithm)
         if method and "schedule_steps" in method.hyperparameters:
             given.setdefault("schedule_steps", epoch_steps * self.epochs)

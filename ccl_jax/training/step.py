@@ -6,6 +6,7 @@ arrays are stacked over agents, and the whole step is one pure function. The tra
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -15,11 +16,11 @@ import optax
 
 from ccl_jax import losses, lowering, models, randomness, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import Algorithm, _phases, base, contracts
+from ccl_jax.algorithms import Algorithm, _exact, _matrix_tracing, _phases, base, contracts
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
-from ccl_jax.training import _private, sam
+from ccl_jax.training import _private, _statistics, _weights, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
     KnownModels,
@@ -84,6 +85,7 @@ class StepMetrics(NamedTuple):
       exchanged: `[agents]` bool, False in a local step without communication; None if there are no
         such steps.
       aux: The metrics that `loss_fn` returns, averaged over each agent's batch; None without any.
+      weight: `[agents]`, the total weight of the batch; None if its examples are not weighted.
 
     Example:
       >>> def apply_fn(w, x):
@@ -106,6 +108,7 @@ class StepMetrics(NamedTuple):
     traffic: Traffic
     exchanged: jax.Array | None = None
     aux: PyTree = None
+    weight: jax.Array | None = None
 
     @property
     def loss(self) -> jax.Array:
@@ -115,7 +118,8 @@ class StepMetrics(NamedTuple):
     @property
     def mean_loss(self) -> jax.Array:
         """A scalar, the mean loss over the samples of all agents, without feature losses."""
-        weights = self.samples.astype(self.cross_entropy.dtype)
+        weights = self.samples if self.weight is None else self.weight
+        weights = weights.astype(self.cross_entropy.dtype)
         return (weights * self.cross_entropy).sum(axis=-1) / weights.sum(axis=-1)
 
 
@@ -174,7 +178,9 @@ def _start_state(
     agents, network = network.topology.agents, network.whole()
     objective = objective.on(network)
     params, model_state = trees.stack(variables, agents)
-    algorithm_state = algorithm.init(params, Round(network, 0))
+    comm = Round(network, 0)
+    comm.matrix_axes = _lazy_matrix_axes(model, *variables, inputs)
+    algorithm_state = algorithm.init(params, comm)
     contracts.check_start(algorithm_state, agents)
 
     kept = {}
@@ -201,6 +207,11 @@ def _start_state(
         batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), one_batch)
         memory = jax.eval_shape(step, state, batch)[0].memory
     return state._replace(memory=Memory.before(memory))
+
+
+def _lazy_matrix_axes(model: FunctionalModel, *arguments: PyTree) -> Callable[[], Any]:
+    """Only matrix optimizers call the result, so other algorithms do not pay for another trace."""
+    return functools.cache(lambda: _matrix_tracing.trace(model.train, *arguments))
 
 
 def _shapes_of_labels_and_mask(rows: PyTree) -> tuple[Any, Any]:
@@ -244,7 +255,8 @@ def make_step(
       objective: The loss.
       schedule: Learning rate by step.
       gossip_batch_stats: Mix the running statistics of batch norm by the graph's weights, whatever the
-        gossip rate, and count them as traffic; otherwise each agent keeps its own.
+        gossip rate, and count them as traffic; otherwise each agent keeps its own. Algorithms with an
+        exact mean gradient always average them.
 
     Returns:
       `step(state, batch) -> (state, metrics)`. If the objective has a privacy mechanism, the batch
@@ -263,6 +275,7 @@ def make_step(
     if objective.privacy is not None:
         _private.check_algorithm(algorithm)
         model = _private.isolate_examples(model)
+    gossip_batch_stats = gossip_batch_stats and not isinstance(algorithm.update, _exact.ExactUpdate)
     if objective.clip_norm is not None:
         algorithm = base.clip(algorithm, objective.clip_norm)
     local_gradients = _make_local_gradients(model, objective)
@@ -271,8 +284,12 @@ def make_step(
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
         comm = network.round(state.step, state.memory)
+        samples = jax.vmap(_weights.counted)(batch.mask).sum(axis=1, dtype=jnp.int32)
         if objective.privacy is None:  # The size of a Poisson sample is private.
-            comm.batch_sizes = batch.mask.sum(axis=1, dtype=jnp.int32)
+            comm.batch_sizes = samples
+            comm.example_weights = None if batch.mask.dtype == bool else batch.mask
+        shapes = trees.shapes_of_one((state.params, state.model_state, batch.images))
+        comm.matrix_axes = _lazy_matrix_axes(model, *shapes)
         keys = _dropout_keys(state, comm)
 
         # 1. Send the parameters to the neighbours and mix.
@@ -305,13 +322,18 @@ def make_step(
                 algorithm, grads, cross_grads, algorithm_state, comm
             )
 
+        model_state, kept = _skip_empty_batches(samples, aux, known.own_stats, state.kept)
+        statistics = _statistics.select(model_state, _statistics.updated_leaves(model, *shapes))
+        comm.statistics = statistics
+
         # 5. Apply the local update, for example Nesterov momentum.
         params, algorithm_state = _phases.update(
             algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
         )
+        if comm.statistics is not statistics:  # The algorithm has averaged them.
+            model_state = _statistics.insert(model_state, comm.statistics)
 
-        metrics = _report(grads, aux, batch, comm, lr)
-        model_state, kept = _skip_empty_batches(metrics, aux, known.own_stats, state.kept)
+        metrics = _report(grads, aux, samples, comm, lr)
         new_state = TrainState(
             step=state.step + 1,
             params=params,
@@ -360,6 +382,7 @@ def _make_cross_gradient(model: FunctionalModel, objective: Objective) -> Callab
         label_smoothing=objective.label_smoothing,
         class_weights=objective.class_weights,
         loss_fn=objective.loss_fn,
+        microbatch_size=objective.microbatch_size,
     )
     gradient_fn = sam.sharpness_aware(
         make_gradient_fn(model, cross_entropy), objective.sam_rho, objective.sam_adaptive
@@ -379,15 +402,17 @@ def _dropout_keys(state: TrainState, comm: Round) -> jax.Array:
 
 
 def _skip_empty_batches(
-    metrics: StepMetrics, aux: Seen, model_state: PyTree, kept: dict[str, PyTree]
+    samples: jax.Array, aux: Seen, model_state: PyTree, kept: dict[str, PyTree]
 ) -> tuple[PyTree, dict[str, PyTree]]:
     """The new model state and loss state; an agent whose batch is all padding keeps the old ones."""
     old = (model_state, {name: kept[name] for name in aux.kept})
-    return trees.where_agent(metrics.samples > 0, (aux.model_state, aux.kept), old)
+    return trees.where_agent(samples > 0, (aux.model_state, aux.kept), old)
 
 
-def _report(grads: PyTree, seen: Seen, batch: Batch, talk: Round, lr: jax.Array) -> StepMetrics:
-    samples, online = batch.mask.sum(axis=1, dtype=jnp.int32), talk.conditions.online
+def _report(
+    grads: PyTree, seen: Seen, samples: jax.Array, talk: Round, lr: jax.Array
+) -> StepMetrics:
+    online = talk.conditions.online
     return StepMetrics(
         cross_entropy=seen.cross_entropy,
         losses=seen.losses,
@@ -400,6 +425,7 @@ def _report(grads: PyTree, seen: Seen, batch: Batch, talk: Round, lr: jax.Array)
         traffic=talk.traffic(),
         exchanged=jnp.full(samples.shape, talk.active) if talk.local_steps > 1 else None,
         aux=seen.metrics,
+        weight=None if talk.example_weights is None else jnp.where(online, talk.batch_weights, 0),
     )
 
 

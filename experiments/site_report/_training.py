@@ -17,6 +17,7 @@ from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
 from ccl_jax.runs import preparation, run_data, trainer
+from ccl_jax.runs._stored_rules import spreads_samples
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites import _site_runs
@@ -156,8 +157,10 @@ class SubsetTrainer:
             for number, shard in enumerate(shards)
         ]
         partition = Partition("sites", tuple(shuffled))
-        requested = min(config.batch_size, *map(len, shards)) if "batch_size" in self._given else 0
-        batch_size, _ = run_data.choose_batch_size(requested, partition)
+        spread = spreads_samples(config)
+        longest = max(map(len, shards)) if spread else min(map(len, shards))
+        requested = min(config.batch_size, longest) if "batch_size" in self._given else 0
+        batch_size, _ = run_data.choose_batch_size(requested, partition, spread)
         config = config.replace(batch_size=batch_size)
         nowhere = np.zeros(len(self._images.labels), int)
         report = run_data.describe(partition, self._dataset, nowhere, nowhere)

@@ -51,6 +51,26 @@ def test_a_finished_run_of_49ae896d_is_read_and_extended(tmp_path, capsys):
     assert "4.19" in capsys.readouterr().out
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("name", "cross_entropy", "loss"),
+    [
+        ("gossip-muon", 2.294428, 2.273550),
+        ("tree-muon", 2.229890, 2.239859),
+        ("ccl", 1.822649, 1.815151),
+    ],
+)
+def test_unequal_agents_of_e3ae6277_keep_their_order_and_their_muon(
+    name, cross_entropy, loss, tmp_path
+):
+    """The expected values are those of one further epoch with that release."""
+    stored = ccl_jax.load_run(unpack(f"e3ae6277/{name}", tmp_path)).config
+    config = stored.replace(resume=True, quiet=True, epochs=stored.epochs + 1)
+    ended = ccl_jax.train(config.replace(batch_size=0))
+    assert ended["cross_entropy"] == pytest.approx(cross_entropy, rel=1e-4)
+    assert ended["local_loss_mean"] == pytest.approx(loss, rel=1e-4)
+
+
 def checksums(folder: Path) -> dict[str, str]:
     files = (path for path in folder.rglob("*") if path.is_file())
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
@@ -129,5 +149,5 @@ def test_a_later_format_is_refused_by_name(stored):
     settings = json.loads((folder / "config.json").read_text())
     settings["made_with"] |= {"format": formats.FORMAT + 1, "ccl_jax": "9.0"}
     (folder / "config.json").write_text(json.dumps(settings))
-    with pytest.raises(ValueError, match=r"format is 4.* up to 3; use version 9\.0 or later"):
+    with pytest.raises(ValueError, match=r"format is 5.* up to 4; use version 9\.0 or later"):
         ccl_jax.load_run(folder)

@@ -5,7 +5,7 @@ import pytest
 from ccl_jax import algorithms
 from ccl_jax.runs import known_problems
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import make_topology
+from ccl_jax.runs.preparation import make_topology, prepare
 from tests.support.messages import assert_mentions
 
 
@@ -41,7 +41,7 @@ def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
         ({"algorithm": "nids", "compression": "top-k:0.1"}, True),
         ({"algorithm": "nids", "compression": "top-k:0.3"}, False),
         ({"algorithm": "edm", "compression": "int8"}, False),
-        ({"algorithm": "led", "compression": "top-k:0.1"}, False),
+        ({"algorithm": "led", "compression": "top-k:0.1", "gossip_rate": 0.1}, False),
     ],
 )
 def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, said):
@@ -150,3 +150,19 @@ def test_an_agent_whose_data_count_more_is_said(chosen, said):
         config, algorithms.make(config.algorithm), make_topology(config)
     )
     assert [said in note for note in notes] == ([True] if said else [])
+
+
+@pytest.mark.parametrize(
+    ("chosen", "remedy"),
+    [
+        ({"norm": "batch", "algorithm": "tree-all-reduce"}, "--norm=group"),
+        ({"norm": "batch"}, "--norm=group"),
+        ({"norm": "batch", "alpha": 100.0}, None),
+        ({"norm": "batch", "algorithm": "isolated"}, None),
+        ({"algorithm": "all-reduce"}, None),
+        ({"algorithm": "all-reduce", "quantity_alpha": 0.3}, "--algorithm=tree-all-reduce"),
+    ],
+)
+def test_problems_of_agents_with_different_data(chosen, remedy):
+    notes = known_problems.of_agents(prepare(Config(**{"agents": 8, "alpha": 0.01} | chosen)))
+    assert [remedy in note for note in notes] == ([True] if remedy else [])

@@ -1,0 +1,48 @@
+"""The parts that all algorithms with an exact mean gradient share."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from ccl_jax import trees
+from ccl_jax.network import Round
+
+PyTree = Any
+
+
+@dataclasses.dataclass(frozen=True)
+class ExactUpdate:
+    """The `update` of an algorithm in two parts, so that clipping can act between them.
+
+    Attributes:
+      average: `average(grads, comm) -> (grads, ...)` gives every agent the mean gradient.
+      apply: Takes the step. Its arguments are those of `update`, and any further results of `average`.
+    """
+
+    average: Callable[[PyTree, Round], tuple[PyTree, ...]]
+    apply: Callable[..., tuple[PyTree, PyTree]]
+
+    def __call__(
+        self, grads: PyTree, params: PyTree, state: PyTree, comm: Round, lr: jax.Array
+    ) -> tuple[PyTree, PyTree]:
+        grads, *other_means = self.average(grads, comm)
+        return self.apply(grads, params, state, comm, lr, *other_means)
+
+
+def weighted(means: PyTree, weights: jax.Array) -> tuple[PyTree, jax.Array]:
+    """Returns each agent's terms of a weighted mean: its weighted values, and its weight."""
+    dtype = trees.sum_type(means)
+    weights = weights.astype(dtype)
+    return jax.tree.map(lambda x: trees.per_agent(weights, x) * x.astype(dtype), means), weights
+
+
+def normalized(totals: tuple[PyTree, jax.Array], means: PyTree) -> PyTree:
+    """Turns the sums of `weighted` into the mean; if all weights are 0, agents keep their `means`."""
+    sums, weight = totals
+
+    def divide(total: jax.Array, like: jax.Array) -> jax.Array:
+        return (total / trees.per_agent(trees.nonzero(weight), total)).astype(like.dtype)
+
+    return trees.where_agent(weight != 0, jax.tree.map(divide, sums, means), means)

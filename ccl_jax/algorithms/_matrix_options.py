@@ -1,0 +1,76 @@
+"""The hyperparameters `matrix_axes` and `adam_learning_rate`, which all matrix optimizers share."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from ccl_jax import ranges, trees
+from ccl_jax.algorithms import _matrix_axes
+from ccl_jax.algorithms._matrix_axes import MatrixAxes
+from ccl_jax.algorithms.base import Algorithm
+from ccl_jax.network import Round
+
+PyTree = Any
+Overrides = str | Mapping[str, Any] | None
+
+FLATTEN = "flatten"
+
+
+@dataclasses.dataclass(frozen=True)
+class MatrixOptions:
+    """How a matrix optimizer divides the parameters between itself and Adam.
+
+    Attributes:
+      matrix_axes: Overrides, or a result of `ccl_jax.matrix_axes`; "flatten" ignores the model.
+      adam_learning_rate: A number or a schedule; None for the algorithm's learning rate.
+    """
+
+    matrix_axes: Overrides = None
+    adam_learning_rate: optax.ScalarOrSchedule | None = None
+
+    def __post_init__(self) -> None:
+        if self.matrix_axes != FLATTEN:
+            _matrix_axes.parse(self.matrix_axes)
+        rate = self.adam_learning_rate
+        if isinstance(rate, (str, int, float)):
+            ranges.check_option("the optimizer", "adam_learning_rate", rate, None)
+
+    def ignores_model(self, comm: Round) -> bool:
+        """Whether the parameters are flattened, by choice or because the step has no model."""
+        is_unknown = self.matrix_axes is None and comm.matrix_axes is None
+        return is_unknown or self.matrix_axes == FLATTEN
+
+    def axes(self, params: PyTree, comm: Round) -> MatrixAxes:
+        """Returns the roles of the stacked parameters."""
+        if isinstance(self.matrix_axes, MatrixAxes):
+            return self.matrix_axes
+        flattened = _matrix_axes.flattened(trees.shapes_of_one(params))
+        if self.ignores_model(comm):
+            return flattened
+        return (comm.matrix_axes() if comm.matrix_axes else flattened).override(self.matrix_axes)
+
+    def adam_factor(self, comm: Round, lr: Any) -> jax.Array | float:
+        """Returns Adam's learning rate in this step, divided by the algorithm's."""
+        rate = self.adam_learning_rate
+        if rate is None:
+            return 1.0
+        rate = rate(comm.step) if callable(rate) else rate
+        return jnp.asarray(rate, jnp.result_type(lr)) / jnp.where(lr > 0, lr, jnp.inf)
+
+
+def without_model(algorithm: Algorithm) -> Algorithm:
+    """Hides the model from an algorithm, so that any matrix optimizer in it flattens the parameters."""
+
+    def init(params: PyTree, comm: Round) -> PyTree:
+        comm.matrix_axes = None
+        return algorithm.init(params, comm)
+
+    def communicate(params: PyTree, state: PyTree, comm: Round, lr: jax.Array) -> Any:
+        comm.matrix_axes = None
+        return algorithm.communicate(params, state, comm, lr)
+
+    return algorithm._replace(init=init, communicate=communicate)

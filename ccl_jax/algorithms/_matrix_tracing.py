@@ -1,0 +1,211 @@
+"""Finds the role of each parameter by following it through the traced forward pass.
+
+Names and shapes are ambiguous: a kernel with three axes may belong to a 1D convolution, to attention or
+to a stack of layers, and Equinox stores the transpose of Flax's kernels. The operations are not:
+
+- The axes that a matrix product or a convolution sums over are the inputs.
+- A parameter whose rows are looked up is an embedding.
+- A layer whose result reaches no other layer is an output layer.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax.extend import core
+
+from ccl_jax import _jaxprs, _plain_layers, trees
+from ccl_jax.algorithms._matrix_axes import Axes, MatrixAxes, Role
+
+PyTree = Any
+
+# For each axis of an array, the axes of the parameter from which it stems.
+View = tuple[frozenset[int], ...]
+
+# The name of all weights that are not trained, such as those that the model closes over.
+_FROZEN = "<frozen>"
+
+
+class _Value(NamedTuple):
+    """The origin of an array in the forward pass.
+
+    Attributes:
+      views: By name, the parameters of which the array is a rearranged or rescaled copy.
+      layers: The parameters of the last layers that the array has passed through.
+      is_activation: Whether it depends on the model's inputs.
+    """
+
+    views: Mapping[str, View] = {}
+    layers: frozenset[str] = frozenset()
+    is_activation: bool = False
+
+
+def trace(
+    train: Callable[..., Any], params: PyTree, model_state: PyTree, inputs: PyTree
+) -> MatrixAxes:
+    """Returns the roles of one agent's parameters in `train(params, model_state, inputs, key)`."""
+
+    def forward(*arguments: PyTree) -> PyTree:
+        return train(*arguments, jax.random.key(0))[0]
+
+    with _plain_layers.plain_layers():
+        program = jax.make_jaxpr(forward)(params, model_state, inputs)
+    shapes = {trees.name_of(path): x.shape for path, x in jax.tree.leaves_with_path(params)}
+    arguments = [_weight(name, len(shape)) for name, shape in shapes.items()]
+    arguments += [_weight(_FROZEN, x.ndim) for x in jax.tree.leaves(model_state)]
+    arguments += [_Value(is_activation=True)] * len(jax.tree.leaves(inputs))
+    uses = _Uses()
+    uses.follow(program, arguments)
+    return MatrixAxes({name: uses.role(name, shape) for name, shape in shapes.items()})
+
+
+class _Uses:
+    """Walks a jaxpr, and records how it uses the parameters."""
+
+    def __init__(self) -> None:
+        self._axes: dict[str, Axes] = {}
+        self._embeddings: set[str] = set()
+        self._hidden: set[str] = set()
+
+    def role(self, name: str, shape: tuple[int, ...]) -> Role:
+        if name not in self._axes:
+            return Role(shape, "other", None)
+        if name in self._embeddings:
+            return Role(shape, "embedding", self._axes[name])
+        kind = "hidden layer" if name in self._hidden else "output layer"
+        return Role(shape, kind, self._axes[name])
+
+    def follow(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
+        """Returns the values of a program's results."""
+        jaxpr = getattr(program, "jaxpr", program)
+        values = {variable: _weight(_FROZEN, variable.aval.ndim) for variable in jaxpr.constvars}
+        values |= zip(jaxpr.invars, arguments, strict=True)
+
+        def read(atoms: Iterable[Any]) -> list[_Value]:
+            return [_Value() if isinstance(x, core.Literal) else values[x] for x in atoms]
+
+        for equation in jaxpr.eqns:
+            results = self._apply(equation, read(equation.invars))
+            values |= zip(equation.outvars, results, strict=True)
+        return read(jaxpr.outvars)
+
+    def _apply(self, equation: Any, operands: list[_Value]) -> list[_Value]:
+        name, options = equation.primitive.name, equation.params
+        if name == "dot_general":
+            return [self._product(equation, operands)]
+        if name == "conv_general_dilated":
+            output, *inputs = options["dimension_numbers"].rhs_spec
+            self._record(operands[1], inputs, [output])
+            return [self._layer(operands)]
+        if name == "gather":
+            return [self._lookup(equation, operands)]
+        if name == "scan":
+            return self._scan(equation, operands)
+        if name == "cond":
+            branches = [self.follow(branch, operands[1:]) for branch in options["branches"]]
+            return [_merge(results) for results in zip(*branches, strict=True)]
+        if inner := _jaxprs.called_by(equation):
+            return self.follow(inner, operands)
+        return [_rearranged(equation, operands, result.aval) for result in equation.outvars]
+
+    def _product(self, equation: Any, operands: list[_Value]) -> _Value:
+        summed_axes, batch_axes = equation.params["dimension_numbers"]
+        sides = zip(equation.invars, operands, summed_axes, batch_axes, strict=True)
+        for variable, operand, summed, batch in sides:
+            free = set(range(variable.aval.ndim)) - {*summed, *batch}
+            self._record(operand, summed, free)
+        return self._layer(operands)
+
+    def _lookup(self, equation: Any, operands: list[_Value]) -> _Value:
+        table, shape = operands[0], equation.invars[0].aval.shape
+        rows = {
+            axis for axis, size in enumerate(equation.params["slice_sizes"]) if size < shape[axis]
+        }
+        self._record(table, rows, set(range(len(shape))) - rows)
+        self._embeddings.update(table.views)
+        return _merge(operands)._replace(views={})
+
+    def _scan(self, equation: Any, operands: list[_Value]) -> list[_Value]:
+        body = equation.params["jaxpr"]
+        # Scanned operands lose their first axis.
+        arguments = [
+            value._replace(views={name: view[1:] for name, view in value.views.items()})
+            if outer.aval.ndim > inner.ndim
+            else value
+            for value, outer, inner in zip(operands, equation.invars, body.in_avals, strict=True)
+        ]
+        results = self.follow(body, arguments)
+        is_activation = _merge(operands).is_activation
+        return [_Value({}, result.layers, is_activation) for result in results]
+
+    def _record(self, operand: _Value, inputs: Iterable[int], outputs: Iterable[int]) -> None:
+        """Records the axes of an operand's parameters. The first use of a parameter decides."""
+        for name, view in operand.views.items():
+            rows, columns = _origins(view, inputs), _origins(view, outputs)
+            if rows and columns and not rows & columns:
+                self._axes.setdefault(name, Axes(tuple(sorted(rows)), tuple(sorted(columns))))
+
+    def _layer(self, operands: list[_Value]) -> _Value:
+        """Returns the result of a product, which is a layer if one of its factors is a weight."""
+        weights = _merge([x for x in operands if not x.is_activation])
+        activations = _merge([x for x in operands if x.is_activation])
+        # A weight may itself be a product of parameters, as in LoRA.
+        names = weights.layers.union(weights.views)
+        if not names:
+            return activations
+        self._hidden |= activations.layers
+        return _Value({}, names, activations.is_activation)
+
+
+def _weight(name: str, ndim: int) -> _Value:
+    return _Value({name: tuple(frozenset([axis]) for axis in range(ndim))})
+
+
+def _origins(view: View, axes: Iterable[int]) -> frozenset[int]:
+    return frozenset(origin for axis in axes for origin in view[axis])
+
+
+def _merge(values: Sequence[_Value]) -> _Value:
+    is_activation = any(value.is_activation for value in values)
+    views: dict[str, View] = {}
+    for value in () if is_activation else values:
+        views = {**value.views, **views}
+    return _Value(views, frozenset().union(*(value.layers for value in values)), is_activation)
+
+
+def _rearranged(equation: Any, operands: list[_Value], result: Any) -> _Value:
+    """Returns the result of an operation that is not a layer, such as a transpose or a cast."""
+    moved = []
+    for variable, operand in zip(equation.invars, operands, strict=True):
+        views = {}
+        if operand.views and (sources := _source_axes(equation, variable.aval.shape, result.shape)):
+            for name, view in operand.views.items():
+                views[name] = tuple(_origins(view, axes) for axes in sources)
+        moved.append(operand._replace(views=views))
+    return _merge(moved)
+
+
+def _source_axes(equation: Any, old: tuple[int, ...], new: tuple[int, ...]) -> list[list[int]]:
+    """Returns the operand's axes for each axis of the result; an empty list if they are unknown."""
+    name, options = equation.primitive.name, equation.params
+    if name == "transpose":
+        return [[axis] for axis in options["permutation"]]
+    if name == "squeeze":
+        return [[axis] for axis in range(len(old)) if axis not in options["dimensions"]]
+    if name == "unstack":
+        return [[axis] for axis in range(len(old)) if axis != options["axis"]]
+    if name == "broadcast_in_dim":
+        targets = options["broadcast_dimensions"]
+        return [[targets.index(axis)] if axis in targets else [] for axis in range(len(new))]
+    if name == "reshape":
+        return [
+            [axis for axis, (low, high) in enumerate(_spans(old)) if max(low, a) < min(high, b)]
+            for a, b in _spans(new)
+        ]
+    return [[axis] for axis in range(len(old))] if len(old) == len(new) else []
+
+
+def _spans(shape: tuple[int, ...]) -> list[tuple[int, int]]:
+    """Returns the range of strides of each axis. A reshape relates the axes whose ranges overlap."""
+    return [(math.prod(shape[axis + 1 :]), math.prod(shape[axis:])) for axis in range(len(shape))]

@@ -1,0 +1,108 @@
+"""The order in which agents see their samples.
+
+An epoch lasts until the largest agent has seen all of its samples. Smaller agents take smaller batches
+instead of finishing early, so that every step represents the data of all agents.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ccl_jax.data.partition import Partition
+from ccl_jax.randomness import Stream, generator
+
+PADDING = -1
+"""The index that stands for no sample. Lower indices are also padding; see `as_filler`."""
+
+
+def as_filler(indices: Any) -> Any:
+    """Encodes samples that fill a batch without entering the loss. This is its own inverse."""
+    return PADDING - 1 - indices
+
+
+def steps_per_epoch(partition: Partition, batch_size: int) -> int:
+    """Returns the number of batches of the largest agent, max_i ceil(n_i / batch_size)."""
+    if batch_size < 1:
+        raise ValueError(f"batch_size must be 1 or more, got {batch_size}.")
+    return -(-int(partition.sizes.max()) // batch_size)
+
+
+def is_balanced(partition: Partition, batch_size: int) -> bool:
+    """Whether all agents have the same number of batches."""
+    return -(-int(partition.sizes.min()) // batch_size) == steps_per_epoch(partition, batch_size)
+
+
+def smaller_batch(partition: Partition, *, spread: bool = True) -> int:
+    """Returns a power of 2 that gives an epoch of few samples several steps; see `Shuffler`."""
+
+    def quarter_of(samples: int) -> int:
+        return 2 ** int(np.log2(max(1, samples // 4)))
+
+    for_smallest = quarter_of(partition.sizes.min())
+    if not spread or is_balanced(partition, for_smallest):
+        return for_smallest
+    return quarter_of(partition.sizes.max())
+
+
+@dataclasses.dataclass(frozen=True)
+class Shuffler:
+    """A `feeds.Sampler` that uses every sample once per epoch.
+
+    Attributes:
+      partition: The samples of each agent.
+      batch_size: The length of a batch, including its padding.
+      seed: The seed. An agent's permutation depends only on the seed, the epoch and the agent.
+      spread: Whether unequal agents spread their samples over the epoch. If False, they take full
+        batches until they run out, as stored runs of format 3 and earlier do.
+    """
+
+    partition: Partition
+    batch_size: int
+    seed: int
+    spread: bool = True
+
+    @property
+    def steps(self) -> int:
+        """The number of steps of an epoch."""
+        return steps_per_epoch(self.partition, self.batch_size)
+
+    @property
+    def _takes_full_batches(self) -> bool:
+        return not self.spread or is_balanced(self.partition, self.batch_size)
+
+    def rows_and_mask(self, epoch: int) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the positions in the training set and their mask, both `[steps, agents, batch]`.
+
+        Where the mask is False, the positions continue with the agent's next samples. Batch statistics
+        therefore come from a full batch, even if only one sample enters the loss.
+        """
+        steps, slots = self.steps, np.arange(self.batch_size)
+        takes_full_batches = self._takes_full_batches
+        rows = np.empty((steps, self.partition.agents, self.batch_size), np.int32)
+        mask = np.empty(rows.shape, bool)
+        for agent, shard in enumerate(self.partition.indices):
+            rng = generator(Stream.BATCHES, self.seed, epoch, agent)
+            shuffled = rng.permutation(shard)
+            if takes_full_batches:
+                bounds = np.minimum(np.arange(steps + 1) * self.batch_size, len(shard))
+            else:
+                # Without the random offset, all very small agents would train in the same steps.
+                bounds = (np.arange(steps + 1) * len(shard) + rng.integers(steps)) // steps
+            positions = bounds[:-1, None] + slots
+            rows[:, agent] = shuffled[positions % len(shard)]
+            mask[:, agent] = positions < bounds[1:, None]
+        return rows, mask
+
+    def indices(self, epoch: int, agents: slice | Sequence[int]) -> np.ndarray:
+        """Returns `[steps, agents, batch]` int32 positions in the training set; padding is negative."""
+        rows, mask = self.rows_and_mask(epoch)
+        padding = PADDING if self._takes_full_batches else as_filler(rows)
+        return np.where(mask, rows, padding)[:, agents]
+
+
+def epoch_indices(partition: Partition, batch_size: int, epoch: int, seed: int) -> np.ndarray:
+    """Returns one epoch's `[steps, agents, batch_size]` positions in the training set, or `PADDING`."""
+    rows, mask = Shuffler(partition, batch_size, seed).rows_and_mask(epoch)
+    return np.where(mask, rows, PADDING)

@@ -1,0 +1,66 @@
+"""The part of a model's state that training updates, such as the running statistics of batch norm."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax import _jaxprs, trees
+from ccl_jax.training._model import FunctionalModel
+
+PyTree = Any
+
+
+def updated_leaves(
+    model: FunctionalModel, params: PyTree, model_state: PyTree, inputs: PyTree
+) -> list[bool]:
+    """Returns whether each leaf of one agent's state is computed anew by a training step."""
+    if not jax.tree.leaves(model_state):
+        return []
+    program = _state_program(model, params, model_state, inputs)
+    return [source is None for source in _jaxprs.forwarded_arguments(program)]
+
+
+def batch_statistics(
+    model: FunctionalModel, params: PyTree, model_state: PyTree, inputs: PyTree
+) -> list[str]:
+    """Returns the paths of the leaves of one agent's state that training computes from the batch."""
+    if not jax.tree.leaves(model_state):
+        return []
+    program = _state_program(model, params, model_state, inputs)
+    batch = program.invars[-len(jax.tree.leaves(inputs)) :]
+    leaves = zip(
+        jax.tree.leaves_with_path(model_state),
+        _jaxprs.results_depend_on(program, batch),
+        _jaxprs.forwarded_arguments(program),
+        strict=False,
+    )
+    return [
+        trees.name_of(path) for (path, _), depends, source in leaves if depends and source is None
+    ]
+
+
+def select(model_state: PyTree, is_updated: list[bool]) -> dict[int, jax.Array]:
+    """Returns the updated numeric leaves as floating-point arrays, by their position."""
+    return {
+        position: leaf.astype(trees.sum_type(leaf))
+        for position, leaf in enumerate(jax.tree.leaves(model_state))
+        if is_updated[position] and trees.is_number(leaf) and not jnp.iscomplexobj(leaf)
+    }
+
+
+def insert(model_state: PyTree, selected: dict[int, jax.Array]) -> PyTree:
+    """The inverse of `select`. Counters and flags, such as those of Equinox, are rounded."""
+    leaves, structure = jax.tree.flatten(model_state)
+    for position, value in selected.items():
+        dtype = leaves[position].dtype
+        is_float = jnp.issubdtype(dtype, jnp.floating)
+        leaves[position] = (value if is_float else jnp.round(value)).astype(dtype)
+    return jax.tree.unflatten(structure, leaves)
+
+
+def _state_program(model: FunctionalModel, *arguments: PyTree) -> Any:
+    def new_state(params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
+        return model.train(params, model_state, inputs, jax.random.key(0))[1]
+
+    return jax.make_jaxpr(new_state)(*arguments).jaxpr

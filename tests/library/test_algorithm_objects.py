@@ -1,0 +1,94 @@
+"""An algorithm gets the same checks as an object, or under another name, as under its own name."""
+
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import ccl_jax
+from ccl_jax import Faults, algorithms, graphs
+from ccl_jax.network import Network
+from ccl_jax.training import _known_problems
+
+RING = graphs.make("ring", 4)
+
+
+def trace(algorithm, topology=RING, params=None, **options):
+    init, step = ccl_jax.make_train_step(
+        lambda p, x: (x, x @ p[0]), topology, algorithm, learning_rate=0.1, **options
+    )
+    batch = jnp.ones((topology.agents, 1, 2)), jnp.zeros((topology.agents, 1), int)
+    jax.eval_shape(lambda: step(init(params or [jnp.eye(2)], batch[0][0]), batch))
+
+
+@pytest.mark.filterwarnings("ignore:Round.* is exact")
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("tree-all-reduce", {"faults": Faults(offline=0.5)}),
+        ("all-reduce", {"faults": Faults(drop=0.9)}),
+        ("tree-all-reduce", {"local_steps": 2}),
+        ("dsgt", {"message_noise": 0.1}),
+        ("relaysgd", {}),
+        ("sgp", {"topology": graphs.make("star", 4)}),
+    ],
+)
+def test_an_error_for_the_name_is_a_warning_for_the_object(name, options):
+    with pytest.raises(ValueError) as refusal:
+        trace(name, **options)
+    algorithm = algorithms.create(name)
+    assert algorithm._replace().capabilities is algorithms.get(name).capabilities
+    with pytest.warns(UserWarning) as caught:
+        trace(algorithm, **options)
+    assert [str(warning.message) for warning in caught].count(str(refusal.value)) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "message"),
+    [
+        ("dpa", {}, "schedule_steps"),
+        ("adam", {"compression": "top-k:0.1"}, "gossip_rate=0.1"),
+        ("decentlam", {"compression": "top-k:0.1"}, 'compression="int8"'),
+        ("ed", {"compression": "top-k:0.1"}, "corrects the full gossip bias"),
+        ("tree-all-reduce", {"params": [np.eye(2), np.ones(1)]}, "weight decay shrinks"),
+        ("tree-all-reduce", {"sam_rho": 0.1}, "With SAM"),
+    ],
+)
+def test_warnings_follow_objects_and_other_names(name, options, message, registries):
+    capabilities = algorithms.get(name).capabilities
+    register = algorithms.register("mine", summary="", reference="", capabilities=capabilities)
+    register(lambda: algorithms.create(name))
+    for algorithm in (name, algorithms.create(name), "mine"):
+        with pytest.warns(UserWarning, match=re.escape(message)):
+            trace(algorithm, **options)
+
+
+def test_algorithms_without_a_registry_entry_are_judged_by_their_behaviour():
+    with pytest.warns(UserWarning, match="Round.average is exact"):
+        trace(algorithms.Algorithm(*algorithms.create("all-reduce")), faults=Faults(drop=0.5))
+    with pytest.warns(UserWarning, match="drives agents apart"):
+        trace(algorithms.Algorithm(*algorithms.create("gut")), graphs.make("torus", 16))
+
+
+def test_a_wrapped_update_cannot_be_clipped_after_the_average():
+    exact = algorithms.create("tree-all-reduce")
+    with pytest.warns(UserWarning, match="before the average"):
+        trace(exact._replace(update=lambda *arguments: exact.update(*arguments)), clip_norm=1.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", sorted({*algorithms.REGISTRY} - {*_known_problems.MOVED_BY_GOSSIP})
+)
+def test_algorithms_that_skip_the_trial_do_not_drift(name):
+    method = algorithms.get(name)
+    for graph in ("torus", "one-peer-exponential"):
+        topology = graphs.make(graph, 16, stochastic=method.stochastic)
+        try:
+            method.check(topology)
+        except ValueError:
+            continue
+        algorithm = method.make()._replace(combine=None)
+        assert not _known_problems._drives_apart(algorithm, Network(topology))
