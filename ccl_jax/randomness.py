@@ -25,6 +25,7 @@ class Stream(enum.IntEnum):
     NOISE = 9
     DROPOUT = 10
     CENTRE = 11
+    RESENDING = 12
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

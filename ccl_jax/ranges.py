@@ -56,6 +56,9 @@ OPTIONS = {
     "server_step_size": POSITIVE,
     "weight_decay": NOT_NEGATIVE,
     "adam_learning_rate": NOT_NEGATIVE,
+    "shampoo_beta": BELOW_1,
+    "outer_momentum": BELOW_1,
+    "outer_learning_rate": POSITIVE,
     "temperature": POSITIVE,
     # Each is another three matrix products a tensor in the program.
     "newton_schulz_steps": between(1, 100),

@@ -3,12 +3,40 @@
 What `optax.tree` has is taken from there.
 """
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 PyTree = Any
+
+
+class Shared(NamedTuple):
+    """Marks a part of the state that is equal for all agents, and is stored without an agents axis."""
+
+    shared: PyTree
+
+
+def is_stacked(tree: PyTree) -> PyTree:
+    """Returns whether each leaf has an agents axis; scalars and `Shared` leaves have none."""
+
+    def of_node(node: Any) -> PyTree:
+        return jax.tree.map(lambda _: False, node) if _is_shared(node) else np.ndim(node) > 0
+
+    return jax.tree.map(of_node, tree, is_leaf=_is_shared)
+
+
+def map_stacked(fn: Callable[..., Any], tree: PyTree, *others: PyTree) -> PyTree:
+    """Like `jax.tree.map`, but leaves without an agents axis keep their value in `tree`."""
+    return jax.tree.map(
+        lambda stacked, x, *rest: fn(x, *rest) if stacked else x, is_stacked(tree), tree, *others
+    )
+
+
+def _is_shared(node: Any) -> bool:
+    return isinstance(node, Shared)
 
 
 def axpy(a: jax.Array | float, x: PyTree, y: PyTree) -> PyTree:
@@ -123,8 +151,4 @@ def where(condition: jax.Array, x: PyTree, y: PyTree) -> PyTree:
 
 def where_agent(chosen: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     """For each agent, `new` where `chosen [agents]`, else `old`; scalars, which all share, are new."""
-
-    def choose(x: jax.Array, y: jax.Array) -> jax.Array:
-        return jnp.where(per_agent(chosen, x), x, y) if x.ndim else x
-
-    return jax.tree.map(choose, new, old)
+    return map_stacked(lambda x, y: jnp.where(per_agent(chosen, x), x, y), new, old)

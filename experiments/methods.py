@@ -19,7 +19,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms, graphs, losses
-from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.algorithms.base import Method
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import NEEDS, FeatureLoss, needs
@@ -119,7 +118,7 @@ def _facts(method: Method) -> dict[str, str]:
         rounds = str(cost.exchanges)
         if method.ignores_graph and cost.exchanges:
             rounds, sends = "2 (N-1)", "2 P (N-1)/N"
-        elif method.name == tree_all_reduce.NAME:
+        elif method.capabilities and method.capabilities.along_tree:
             rounds, sends = "2 R", f"at most {sends}"
         models = [] if cost.sends_models else ["P"]
         more = " + ".join([*models, *filter(None, (NEEDS[need].sends for need in _CCL.needs))])

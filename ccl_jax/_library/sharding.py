@@ -145,7 +145,8 @@ def _is_distributed(x: Any) -> bool:
 
 def _count_agents(state: PyTree, batch: PyTree) -> int:
     """The common length of the leading axis of all leaves that are not scalars."""
-    sizes = {size for x in jax.tree.leaves((state, batch)) for size in np.shape(x)[:1]}
+    sizes: set[int] = set()
+    trees.map_stacked(lambda x: sizes.add(np.shape(x)[0]), (state, batch))
     if len(sizes) != 1:
         raise ValueError(
             f"The leaves of the state and the batch have leading axes of lengths {sorted(sizes)}. "

@@ -25,6 +25,7 @@ from ccl_jax.algorithms import (
     choco,
     d2,
     decentlam,
+    diloco,
     dpa,
     dsgd,
     edm,
@@ -44,6 +45,7 @@ from ccl_jax.algorithms import (
     relay,
     tree_all_reduce,
 )
+from ccl_jax.algorithms._soap import soap
 
 __all__ = [
     "REGISTRY",
@@ -63,6 +65,7 @@ __all__ = [
     "create",
     "d2",
     "decentlam",
+    "diloco",
     "dpa",
     "dsgd",
     "edm",
@@ -83,5 +86,6 @@ __all__ = [
     "quasi_global_adam",
     "register",
     "relay",
+    "soap",
     "tree_all_reduce",
 ]

@@ -46,3 +46,17 @@ def normalized(totals: tuple[PyTree, jax.Array], means: PyTree) -> PyTree:
         return (total / trees.per_agent(trees.nonzero(weight), total)).astype(like.dtype)
 
     return trees.where_agent(weight != 0, jax.tree.map(divide, sums, means), means)
+
+
+def mean_along_tree(
+    comm: Round, name: str, grads: PyTree, weights: jax.Array, losses: jax.Array | None = None
+) -> tuple[PyTree, jax.Array | None]:
+    """Returns the weighted means of the gradients and the losses, and averages `comm.statistics`.
+
+    All of them share one message, in which only the gradients may be compressed.
+    """
+    means = (grads, losses, comm.statistics)
+    compress = ((True, False, False), False)
+    totals = comm.tree_sum(name, weighted(means, weights), compress=compress)
+    grads, losses, comm.statistics = normalized(totals, means)
+    return grads, losses

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from ccl_jax import ranges
-from ccl_jax.algorithms import _matrix_axes
+from ccl_jax.algorithms import _matrix_axes, _soap
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 from ccl_jax.algorithms._matrix_options import MatrixOptions
 from ccl_jax.network import Round
@@ -81,6 +81,7 @@ class _MatrixOptimizer:
 
 MATRIX_OPTIMIZERS = {
     "muon": _MatrixOptimizer(_muon, optax.contrib.muon, lambda role: role.muon_axes is None),
+    "soap": _MatrixOptimizer(_soap.soap, _soap.soap, lambda role: role.axes is None),
 }
 
 # Arguments that the algorithm sets, or that have another name as hyperparameters.

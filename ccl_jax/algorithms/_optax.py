@@ -77,3 +77,20 @@ def update_each(
     # Optax raises floats to integer counts, which strict promotion forbids.
     with jax.numpy_dtype_promotion("standard"):
         return jax.vmap(optimizer.update)(grads, state, params, **arguments)
+
+
+def update_once(
+    optimizer: optax.GradientTransformation,
+    grads: PyTree,
+    state: optax.OptState,
+    params: PyTree,
+    losses: jax.Array | None = None,
+) -> tuple[PyTree, optax.OptState]:
+    """Like `update_each` for agents with equal arguments. The state may be `trees.Shared`."""
+    agents = len(jax.tree.leaves(params)[0])
+    is_shared = isinstance(state, trees.Shared)
+    stacked_state = trees.stack(state.shared, 1) if isinstance(state, trees.Shared) else state
+    first = jax.tree.map(lambda x: x[:1], (grads, stacked_state, params, losses))
+    updates, state = jax.tree.map(lambda x: x[0], update_each(optimizer, *first))
+    state = trees.Shared(state) if is_shared else trees.stack(state, agents)
+    return trees.stack(updates, agents), state

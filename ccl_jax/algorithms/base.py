@@ -156,6 +156,8 @@ class Capabilities:
       unmixed: Whether it always takes the gradient before mixing.
       noiseless: Any other reason why its messages must be free of noise.
       float64: Whether it needs float64, which TPUs do not have.
+      along_tree: Whether it communicates only through `Round.tree_sum` in its update. It then supports
+        dropped messages and int8 compression, and its local steps come before each exchange.
 
     Example:
       >>> capabilities = ccl_jax.algorithms.Capabilities(lossless="needs all of its neighbours")
@@ -173,6 +175,7 @@ class Capabilities:
     unmixed: bool = False
     noiseless: str = ""
     float64: bool = False
+    along_tree: bool = False
 
     @property
     def averages_every_step(self) -> bool:

@@ -4,6 +4,7 @@ import numpy as np
 
 from ccl_jax.algorithms import base, graph_checks
 from ccl_jax.network import Network
+from ccl_jax.network.compression import INT8
 
 
 def check_network(method: base.Method, network: Network, **hyperparameters: object) -> None:
@@ -49,7 +50,9 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
             f"gossip_steps is {network.gossip_steps}, but {name} does not gossip. Remove "
             "--gossip_steps."
         )
-    if wanted["compression"] and bears.how != "gossip":
+    if bears.along_tree and network.compressor not in (None, INT8):
+        raise ValueError(f"{name} supports only 8-bit compression. Use --compression=int8.")
+    if wanted["compression"] and bears.how != "gossip" and not bears.along_tree:
         raise ValueError(
             f"Compression applies to gossip, but {name} does not gossip. Remove --compression."
         )
@@ -132,8 +135,11 @@ def _check_faults(
             else "requires the messages of the current step"
         )
         _refuse(method, f"{broken}, so it does not support stale messages. Remove --straggle")
-    if why and (network.faults.drop or network.faults.offline):
+    loses_messages = network.faults.drop and not bears.along_tree
+    if why and (loses_messages or network.faults.offline):
         _refuse(method, why)
+    if bears.along_tree:
+        return
     if network.faults.one_way and any(check in method.checks for check in both_ways):
         _refuse(method, "needs links that fail in both directions. Remove --drop_one_way")
     if graph_checks.doubly_stochastic in method.checks and not np.allclose(

@@ -87,8 +87,9 @@ def check_start(state: PyTree, agents: int) -> None:
     Raises:
       ValueError: A leaf is not of numbers, or neither a scalar nor something of each agent.
     """
-    for path, x in jax.tree_util.tree_leaves_with_path(state):
-        if not trees.is_number(x) or jnp.shape(x)[:1] not in ((), (agents,)):
+    stacked = jax.tree.leaves(trees.is_stacked(state))
+    for (path, x), is_stacked in zip(jax.tree.leaves_with_path(state), stacked, strict=True):
+        if not trees.is_number(x) or (is_stacked and jnp.shape(x)[0] != agents):
             raise ValueError(
                 f"init of the method returns state{jax.tree_util.keystr(path)} as {trees.form(x)}. "
                 f"State leaves must be numeric scalars or arrays of shape [{agents}, ...]."

@@ -66,7 +66,7 @@ def from_optax(
     """Any optimizer of optax, by its name.
 
     Args:
-      optimizer: "muon", or the name of a function of Optax that takes a learning rate, such as "lion".
+      optimizer: "muon", "soap", or the name of an Optax optimizer, such as "lion".
       gossip_rate: gamma in (0, 1].
       **options: Its other arguments.
 

@@ -20,20 +20,31 @@ import jax
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _exact, _named_optimizers, _optax, base, graph_checks
+from ccl_jax.algorithms import _exact, _named_optimizers, _optax, _soap, base, graph_checks
 from ccl_jax.network import Round
 
 PyTree = Any
 
 NAME = "tree-all-reduce"
 OWN_OPTIMIZERS = {"sgd": _named_optimizers.sgd}
+CAPABILITIES = base.Capabilities(
+    "average",
+    rarely=False,
+    lossless="needs every agent in every average. Remove --offline",
+    along_tree=True,
+)
+GRAPH: dict[str, Any] = {
+    "graph": "static, undirected, connected",
+    "check": (graph_checks.static, graph_checks.undirected, graph_checks.connected),
+}
 
 
 class TreeState(NamedTuple):
     """The state of `tree-all-reduce`.
 
     Attributes:
-      optimizer: The state of the Optax optimizer, which is the same at every agent.
+      optimizer: The state of the Optax optimizer, which is the same at every agent. SOAP's is stored
+        only once, because its factors can be several times as large as the model.
     """
 
     optimizer: optax.OptState
@@ -43,16 +54,8 @@ class TreeState(NamedTuple):
     NAME,
     summary="exact mean gradient along a spanning tree, then any Optax optimizer",
     reference="data-parallel training, e.g. Goyal et al., arXiv:1706.02677",
-    capabilities=base.Capabilities(
-        "average",
-        rarely=False,
-        lossless=(
-            "needs every agent in every step, so it does not support dropped messages. Remove "
-            "--drop and --offline"
-        ),
-    ),
-    graph="static, undirected, connected",
-    check=(graph_checks.static, graph_checks.undirected, graph_checks.connected),
+    capabilities=CAPABILITIES,
+    **GRAPH,
 )
 def tree_all_reduce(
     *, optimizer: str | optax.GradientTransformation = "sgd", **options: Any
@@ -60,11 +63,12 @@ def tree_all_reduce(
     """Averages the gradients exactly, and applies an Optax optimizer.
 
     Args:
-      optimizer: "sgd", "muon", the name of another Optax optimizer such as "adamw", or an optimizer
-        object. The updates of an object are multiplied by the learning rate of the step.
+      optimizer: "sgd", "muon", "soap", the name of another Optax optimizer such as "adamw", or an
+        optimizer object. The updates of an object are multiplied by the learning rate of the step.
       **options: The arguments of a named optimizer. "sgd" and "muon" accept `momentum` (default 0.9),
         `nesterov` (True) and `weight_decay` (1e-4). "muon" also accepts `matrix_axes` and the other
-        arguments of `optax.contrib.muon`. Other names accept their arguments in Optax.
+        arguments of `optax.contrib.muon`. "soap" accepts `matrix_axes` and the arguments of
+        `algorithms.soap`. Other names accept their arguments in Optax.
 
     Raises:
       ValueError: If the optimizer is unknown or does not accept the options.
@@ -73,7 +77,11 @@ def tree_all_reduce(
     for_step = _named_optimizers.make(optimizer, options, **OWN_OPTIMIZERS)
 
     def init(params: PyTree, comm: Round) -> TreeState:
-        return TreeState(jax.vmap(for_step(params, comm, 1.0).init)(params))
+        transform = for_step(params, comm, 1.0)
+        state = transform.init(jax.tree.map(lambda x: x[0], params))
+        if _soap.is_in(state) and comm.local_steps == 1:
+            return TreeState(trees.Shared(state))
+        return TreeState(jax.vmap(transform.init)(params))
 
     def communicate(
         params: PyTree, state: TreeState, comm: Round, lr: jax.Array
@@ -82,10 +90,8 @@ def tree_all_reduce(
 
     def average(grads: PyTree, comm: Round) -> tuple[PyTree, jax.Array | None]:
         needs_loss = _optax.needs_loss(for_step(grads, comm, 1.0), grads)
-        means = (grads, _optax.losses_of(comm) if needs_loss else None, comm.statistics)
-        totals = comm.tree_sum("gradients", _exact.weighted(means, comm.batch_weights))
-        grads, losses, comm.statistics = _exact.normalized(totals, means)
-        return grads, losses
+        losses = _optax.losses_of(comm) if needs_loss else None
+        return _exact.mean_along_tree(comm, "gradients", grads, comm.batch_weights, losses)
 
     def apply(
         grads: PyTree,
@@ -95,7 +101,9 @@ def tree_all_reduce(
         lr: jax.Array,
         losses: jax.Array | None,
     ) -> tuple[PyTree, TreeState]:
-        updates, optimizer_state = _optax.update_each(
+        # Local steps, which an object runs with a warning, let the agents differ.
+        update = _optax.update_once if comm.local_steps == 1 else _optax.update_each
+        updates, optimizer_state = update(
             for_step(params, comm, lr), grads, state.optimizer, params, losses
         )
         return trees.axpy(lr, updates, params), TreeState(optimizer_state)

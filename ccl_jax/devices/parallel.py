@@ -21,6 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
+from ccl_jax import trees
 from ccl_jax.devices import hosts
 from ccl_jax.network.device_blocks import AXIS
 
@@ -217,16 +218,16 @@ class Plan:
         """
         if self.devices == 1:
             return tree
-        return jax.tree.map(lambda x: self._place(x, _spec(x)), tree)
+        return jax.tree.map(self._place, tree, _specs(tree))
 
     def expected(self, tree: PyTree) -> PyTree:
         """Shapes, dtypes and places of what `put` gives a program: to compile it without the values."""
 
-        def describe(x: Any) -> jax.ShapeDtypeStruct:
-            sharding = NamedSharding(self.mesh, _spec(x))
+        def describe(x: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+            sharding = NamedSharding(self.mesh, spec)
             return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
 
-        return jax.tree.map(describe, tree)
+        return jax.tree.map(describe, tree, _specs(tree))
 
     def replicate(self, tree: PyTree) -> PyTree:
         """Gives every device a copy; virtual ones of a CPU share it."""
@@ -314,7 +315,7 @@ class Plan:
         divided = self.batch_devices > 1
 
         def sharded(state, batch, *shared):
-            specs = jax.tree.map(_spec, (state, batch))
+            specs = _specs((state, batch))
             if divided:
                 batch = self._constrain(batch, PartitionSpec(AXIS, BATCH))
             new, metrics = jax.shard_map(
@@ -328,7 +329,7 @@ class Plan:
             )(state, batch, *shared)
             if divided:
                 # The next step expects the state where this one found it.
-                new = jax.tree.map(lambda x: self._constrain(x, _spec(x)), new)
+                new = jax.tree.map(self._constrain, new, specs[0])
             return new, metrics
 
         return sharded
@@ -338,14 +339,15 @@ class Plan:
 
     def _pmap(self, step: Step) -> Step:
         def cut(x):
-            agents = x.shape[0] // self.devices if x.ndim else 0
-            return x.reshape(self.devices, agents, *x.shape[1:]) if x.ndim else x
+            return x.reshape(self.devices, x.shape[0] // self.devices, *x.shape[1:])
 
         def join(x):
             return x.reshape(x.shape[0] * x.shape[1], *x.shape[2:])
 
         def sharded(state, batch, *shared):
-            axes = jax.tree.map(lambda x: 0 if x.ndim else None, (state, batch))
+            axes = jax.tree.map(
+                lambda stacked: 0 if stacked else None, trees.is_stacked((state, batch))
+            )
             mapped = jax.pmap(
                 step,
                 axis_name=AXIS,
@@ -354,8 +356,8 @@ class Plan:
                 # In the mesh's own order, which is not that of the numbers on every machine.
                 devices=self.mesh.devices.ravel().tolist(),
             )
-            new, metrics = mapped(*jax.tree.map(cut, (state, batch)), *shared)
-            new = jax.tree.map(lambda x, old: join(x) if old.ndim else x, new, state)
+            new, metrics = mapped(*trees.map_stacked(cut, (state, batch)), *shared)
+            new = trees.map_stacked(join, new)
             return new, jax.tree.map(join, metrics)
 
         return sharded
@@ -401,5 +403,7 @@ def _is_on_one_device(x: Any) -> bool:
     return isinstance(x, jax.Array) and len(x.devices()) == 1
 
 
-def _spec(x: Any) -> PartitionSpec:
-    return PartitionSpec(AXIS) if np.ndim(x) else PartitionSpec()
+def _specs(tree: PyTree) -> PyTree:
+    return jax.tree.map(
+        lambda stacked: PartitionSpec(AXIS) if stacked else PartitionSpec(), trees.is_stacked(tree)
+    )

@@ -15,10 +15,23 @@ class SpanningTree(NamedTuple):
     Attributes:
       depth: The largest number of edges between the root and another node.
       degrees: `[nodes]` int32, the number of tree edges at each node.
+      order: `[nodes]` int32, the nodes in breadth-first order, starting with the root.
+      parents: `[nodes]` int32, the parent of each node. The root is its own parent.
     """
 
     depth: int
     degrees: np.ndarray
+    order: np.ndarray
+    parents: np.ndarray
+
+    @property
+    def paths(self) -> np.ndarray:
+        """`[nodes, nodes]` bool, whether the path from i to the root uses the edge above j."""
+        paths = np.zeros((len(self.order),) * 2, bool)
+        for node in self.order[1:]:
+            paths[node] = paths[self.parents[node]]
+            paths[node, node] = True
+        return paths
 
 
 def centre(graph: nx.Graph) -> int:
@@ -42,4 +55,6 @@ def shallowest_tree(topology: Topology) -> SpanningTree:
     root = centre(graph)
     tree = nx.bfs_tree(graph, root, sort_neighbors=sorted)
     degrees = np.array([tree.degree(agent) for agent in range(topology.agents)], np.int32)
-    return SpanningTree(nx.eccentricity(graph, root), degrees)
+    parents = [next(tree.predecessors(agent), root) for agent in range(topology.agents)]
+    order = np.array(list(tree), np.int32)
+    return SpanningTree(nx.eccentricity(graph, root), degrees, order, np.array(parents, np.int32))

@@ -69,6 +69,10 @@ class RoundCounter:
         else:
             self._conditional_rounds.append(jnp.where(when, rounds, 0))
 
+    def delay(self, rounds: jax.Array) -> None:
+        """Adds a number of rounds that is known only when the step runs."""
+        self._conditional_rounds.append(rounds)
+
     def total(self, is_active: jax.Array, is_merging: jax.Array | None) -> jax.Array:
         """Returns the rounds so far as a scalar int32."""
         gossiping, merging = self._now.tolist()

@@ -119,9 +119,15 @@ class Block:
         if schedule.devices == 1:
             return tree
         if schedule.shifts is None:
-            return _together(lambda x: jax.lax.all_gather(x, AXIS, tiled=True), tree)
+            return self.all_gather(tree)
         received = [self._receive(shift, tree) for shift in schedule.shifts]
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), tree, *received)
+
+    def all_gather(self, tree: PyTree) -> PyTree:
+        """Returns the rows of all agents, `[agents, ...]`, for leaves `[block, ...]`."""
+        if self._schedule.devices == 1:
+            return tree
+        return _together(lambda x: jax.lax.all_gather(x, AXIS, tiled=True), tree)
 
     def _receive(self, shift: Shift, tree: PyTree) -> PyTree:
         """What another device passes on to this one."""

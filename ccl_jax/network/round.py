@@ -35,6 +35,7 @@ import optax
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs._spanning_tree import shallowest_tree
+from ccl_jax.network import _tree_sums
 from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network.channels import Channel, Feedback, Moment
@@ -51,6 +52,7 @@ from ccl_jax.network.traffic import (
 )
 
 PyTree = Any
+Leaves = dict[int, jax.Array]  # Some leaves of a pytree, by their position in it.
 
 
 class Round:
@@ -351,8 +353,8 @@ class Round:
           over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
             with the most neighbours, which answers with the mean.
         """
-        if when is True:
-            self._warn_if_imperfect("average")
+        if when is True and (self._network.remembers or self._network.message_noise):
+            _warn_that_exact("average", "faults, compression and noise")
         size = message_bytes(tree, lead=1)
         messages = jnp.ones(self.ids.shape, jnp.int32)
         if over_hub:
@@ -366,16 +368,20 @@ class Round:
         self._pay(size, jnp.where(when, messages, 0))
         return trees.where(when, self._mean(tree, when), tree)
 
-    def tree_sum(self, name: str, tree: PyTree) -> PyTree:
+    def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:
         """Gives every agent the exact sum over all agents, using only the edges of the graph.
 
         Partial sums travel up a spanning tree of least depth, and the total travels back down. Each
         edge of the tree carries one message in each direction, and the number of communication
-        rounds is twice the depth. Compression, noise and faults do not apply.
+        rounds is twice the depth. A dropped message is sent again, which adds rounds and bytes. Noise,
+        offline agents and stragglers do not affect the sum.
 
         Args:
           name: The name of the message.
           tree: Leaves `[agents, ...]`.
+          compress: Whether the network's compression applies; a boolean, or a prefix of `tree` with
+            booleans. Each partial sum is compressed with error feedback, and all agents get the same
+            result.
 
         Returns:
           Leaves `[agents, ...]`. In a local step, the tree is returned unchanged.
@@ -383,13 +389,23 @@ class Round:
         Raises:
           ValueError: If the graph is not static, undirected and connected.
         """
-        self._warn_if_imperfect("tree_sum")
-        spanning_tree = shallowest_tree(self._network.topology)
-        size = self._network.sizes[name] = message_bytes(tree, lead=1)
-        messages = jnp.asarray(spanning_tree.degrees)[self.ids]
-        self._pay(size, jnp.where(self.active, messages, 0))
-        self._counter.collective(2 * spanning_tree.depth)
-        return trees.where(self.active, self._sum(name, tree), tree)
+        network, faults = self._network, self._network.faults
+        leaves, structure = jax.tree.flatten(tree)
+        chosen = jax.tree.leaves(jax.tree.broadcast(compress, tree))
+        lossy = {k: x for k, x in enumerate(leaves) if chosen[k] and network.compressor}
+        exact = {k: x for k, x in enumerate(leaves) if k not in lossy}
+        if faults.offline or faults.straggle or network.message_noise:
+            _warn_that_exact("tree_sum", "offline agents, stragglers and noise")
+
+        size = message_bytes(exact, lead=1)
+        size += network.compressor.message_bytes(lossy, lead=1) if lossy else 0
+        self._pay_along_tree(name, size)
+
+        errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
+        totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors))
+        if lossy and not self._measuring:
+            self._new[name] = trees.where(self.active, new_errors, errors)
+        return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
 
     def measuring(self) -> Self:
         """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
@@ -408,13 +424,6 @@ class Round:
         """Returns the `Traffic` of this round so far."""
         rounds = self._counter.total(self.active, self.exact)
         return self._ledger.traffic()._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
-
-    def _warn_if_imperfect(self, operation: str) -> None:
-        if self._network.remembers or self._network.message_noise:
-            _messages.warn(
-                f"Round.{operation} is exact, so faults, compression and noise do not affect it. To "
-                "simulate them, use an algorithm that gossips."
-            )
 
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""
@@ -495,9 +504,16 @@ class Round:
         """Returns the mean over all agents. The result is not used unless `when` is True."""
         return self._links.mean(tree)
 
-    def _sum(self, name: str, tree: PyTree) -> PyTree:
-        """Returns the sum over all agents. The result is not used in a local step."""
-        return self._links.sum(tree)
+    def _sum(self, name: str, exact: Leaves, lossy: Leaves) -> tuple[Leaves, Leaves]:
+        """Returns the sums of all leaves and the errors of the `lossy` ones; unused in a local step."""
+        if not lossy:
+            return self._links.sum(exact), {}
+        network = self._network
+        totals, errors = _tree_sums.compressed_sum(
+            shallowest_tree(network.topology), network.compressor, self._block.all_gather(lossy)
+        )
+        totals = self._links.sum(exact) | trees.stack(totals, len(self.ids))
+        return totals, jax.tree.map(lambda x: x[self.ids], errors)
 
     def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
         """Runs further gossip steps, in a loop that compiles as quickly as one step."""
@@ -536,12 +552,32 @@ class Round:
         if not self._measuring:
             self._ledger.enter(size, messages, lost)
 
+    def _pay_along_tree(self, name: str, size: int) -> None:
+        """Counts the messages and rounds of one sum, including those of dropped messages."""
+        tree, faults = shallowest_tree(self._network.topology), self._network.faults
+        self._network.sizes[name] = size
+        self._counter.collective(2 * tree.depth)
+        dropped = jnp.zeros_like(self.ids)
+        if faults.drop:
+            delays = _tree_sums.draw_delays(tree, faults, self.step, zlib.crc32(name.encode()))
+            dropped = jnp.where(self.active, delays.dropped[self.ids], 0)
+            self._counter.delay(delays.rounds)
+        messages = jnp.where(self.active, jnp.asarray(tree.degrees)[self.ids], 0)
+        self._pay(size, messages + dropped, dropped)
+
     def _pay_if_owed(self, message: Message) -> None:
         """Pays, once, for a message that neighbours receive and exact averages did without."""
         for name in message.sources:
             if name in self._unheard and not self._measuring:
                 size, sent = self._unheard.pop(name)
                 self._pay(size, jnp.where(self.exact, sent, 0))
+
+
+def _warn_that_exact(operation: str, ignored: str) -> None:
+    _messages.warn(
+        f"Round.{operation} is exact, so {ignored} do not affect it. To simulate them, use an "
+        "algorithm that gossips."
+    )
 
 
 def _channel_average(links: Links, own: PyTree, known: PyTree, channel: Channel) -> PyTree:

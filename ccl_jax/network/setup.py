@@ -57,6 +57,8 @@ class Setup(TalkSettings):
       mixing: How averages are computed: "dense", "sparse" or "auto"; see `ccl_jax.network.mixing`.
       sites: Whether data must stay on their device, and messages come to neighbours alone. A simulation
         is free to bring data to a model, which is faster.
+      along_tree: Whether agents communicate through `Round.tree_sum` at the end of a step. The exchange
+        is then in the last of the local steps, and dropped messages are sent again.
       **talk: Fields of `TalkSettings`.
 
     Raises:
@@ -78,6 +80,7 @@ class Setup(TalkSettings):
         average_from: int | None = None,
         mixing: str = "auto",
         sites: bool = False,
+        along_tree: bool = False,
         **talk: Any,
     ) -> None:
         super().__init__(**talk)
@@ -95,8 +98,10 @@ class Setup(TalkSettings):
             )
         # Bytes of one message by what it is, of every step that has been traced.
         self.sizes: dict[str, int] = {}
+        self.along_tree = along_tree
+        lasting_faults = dataclasses.replace(self.faults, drop=0.0) if along_tree else self.faults
         self.channels = _channels(
-            topology, compressor, self.compression_start, self.faults, self.message_noise
+            topology, compressor, self.compression_start, lasting_faults, self.message_noise
         )
         self.weighted_sums = choose(mixing, topology.degree, topology.agents)
         self.sites = sites
@@ -120,7 +125,7 @@ class Setup(TalkSettings):
     def talks(self, step: jax.Array) -> jax.Array:
         """Scalar bool, whether there is an exchange in a step."""
         if self.coins is None or self.local_steps == 1:
-            return step % self.local_steps == 0
+            return step % self.local_steps == (self.local_steps - 1 if self.along_tree else 0)
         key = randomness.step_key(jax.random.key(self.coins), randomness.Stream.EXCHANGES, step)
         return jax.random.bernoulli(key, 1 / self.local_steps)
 

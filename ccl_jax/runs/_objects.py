@@ -24,7 +24,7 @@ from ccl_jax.runs.config import Config
 PLACEHOLDER = "object"
 _MODEL_PREFIX = f"{PLACEHOLDER}:"
 _OPTIMIZER_HPARAM = (f"optimizer={PLACEHOLDER}",)
-_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME)
+_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Objects:
             if traces_matrix_axes(config):
                 return algorithm
             return _matrix_options.without_model(algorithm)
-        if config.algorithm == tree_all_reduce.NAME:
+        if config.algorithm != "optax":
             return algorithms.create(config.algorithm, **options | {"optimizer": self.optimizer})
         return optimizers._from_transformation(self.optimizer, options.get("gossip_rate", 1.0))
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 import jax
 import numpy as np
 
+from ccl_jax import trees
 from ccl_jax.data import fetch
 from ccl_jax.devices import hosts
 from ccl_jax.runs import formats
@@ -151,9 +152,10 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         step, agents = self.choose("last"), self._agents
         if agents is None:
             return self.read(step, like), self.progress(step)
-        own = self.read(step, jax.tree.map(lambda x: x[agents] if x.ndim else x, like))
-        put = lambda x, own: x.at[agents].set(own) if x.ndim else own
-        return jax.tree.map(put, like, own), self.progress(step)
+        own = self.read(step, trees.map_stacked(lambda x: x[agents], like))
+        return trees.map_stacked(lambda rows, x: x.at[agents].set(rows), own, like), self.progress(
+            step
+        )
 
     def choose(self, which: str | int) -> int:
         """The step of a checkpoint that is whole; a ValueError if there is none.

@@ -21,6 +21,7 @@ Edge = tuple[int, int]
 """A site in this process, and one of its neighbours."""
 
 Outgoing = Mapping[Edge, tuple[Format, Any]]
+Compress = Callable[[int, list[np.ndarray]], list[np.ndarray]]
 Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
 
 
@@ -134,13 +135,23 @@ class Exchange(abc.ABC):
         pairs = zip(totals, values[self.here[0]], strict=True)
         return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
 
-    def tree_sum(self, name: str, values: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
-        """Sums arrays `[agents, ...]` over the agents of all sites, along a tree of least depth."""
+    def tree_sum(
+        self,
+        name: str,
+        values: Mapping[int, Sequence[np.ndarray]],
+        compress: Compress | None = None,
+    ) -> list[np.ndarray]:
+        """Sums arrays `[agents, ...]` over the agents of all sites, along a tree of least depth.
+
+        Each site replaces the sums of its subtree by `compress(site, sums)` before it sends them.
+        """
         sums = {
             site: [np.asarray(x.sum(axis=0, dtype=x.dtype)) for x in arrays]
             for site, arrays in values.items()
         }
-        return self._total_over(self.graph, name, sums, all_present=True, root=self._centre)
+        return self._total_over(
+            self.graph, name, sums, all_present=True, root=self._centre, compress=compress
+        )
 
     @functools.cached_property
     def _centre(self) -> int:
@@ -153,6 +164,7 @@ class Exchange(abc.ABC):
         values: Mapping[int, Sequence[np.ndarray]],
         all_present: bool,
         root: int | None = None,
+        compress: Compress | None = None,
     ) -> list[np.ndarray]:
         if root is None:
             root = min(nx.node_connected_component(graph, self.here[0]))
@@ -161,7 +173,12 @@ class Exchange(abc.ABC):
         # Sites may disagree about who is absent, but they must agree on the number of swaps.
         height = max(depths.values()) if all_present else len(self.graph) - 1
         sums = {site: list(values[site]) for site in self.here}
-        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), is_optional=True)
+        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), bool(compress), is_optional=True)
+
+        def compress_at(depth: int) -> None:
+            for site in self.here:
+                if compress and depths[site] == depth:
+                    sums[site] = compress(site, sums[site])
 
         def send_sums(edges: Sequence[Edge]) -> dict[Edge, list[np.ndarray]]:
             outgoing = {
@@ -172,10 +189,12 @@ class Exchange(abc.ABC):
 
         to_children: list[Edge] = []
         for depth in range(height, 0, -1):
+            compress_at(depth)
             to_parents = [(site, parents[site]) for site in self.here if depths[site] == depth]
             for edge, arrays in send_sums(to_parents).items():
                 sums[edge[0]] = [np.add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
                 to_children.append(edge)
+        compress_at(0)
         for depth in range(height):
             received = send_sums([edge for edge in to_children if depths[edge[0]] == depth])
             sums |= {site: arrays for (site, _), arrays in received.items()}

@@ -383,7 +383,7 @@ class RealSite(Training):
 
     def _own_part(self, state: TrainState) -> TrainState:
         agents = self.sites.agents_here
-        return jax.tree.map(lambda x: np.asarray(x)[agents] if x.ndim else x, state)
+        return trees.map_stacked(lambda x: np.asarray(x)[agents], state)
 
     def _bytes_received(self) -> int:
         return sum(link.bytes_received for link in self._neighbors.links.values())

@@ -15,6 +15,7 @@ from ccl_jax.network import Memory, Network, Round
 from ccl_jax.network.channels import Channel, Compressed
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions, Perfect
+from ccl_jax.network.round import Leaves
 from ccl_jax.sites import _stages
 from ccl_jax.sites._routing import ANY_ROUND, Request, Tables
 
@@ -111,8 +112,14 @@ class SiteRound(Round):
     def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
         return _reduce(Request("mean of all agents", "mean"), tree, when)
 
-    def _sum(self, name: str, tree: PyTree) -> PyTree:
-        return _reduce(Request(name, "sum"), tree, self.active)
+    def _sum(self, name: str, exact: Leaves, lossy: Leaves) -> tuple[Leaves, Leaves]:
+        if not lossy:
+            return _reduce(Request(name, "sum"), exact, self.active), {}
+        request = Request(name, "sum", compressor=self._network.compressor, lossy=len(lossy))
+        totals, errors = _reduce(request, (lossy, exact), self.active, like=((lossy, exact), lossy))
+        # The site compresses one sum for all of its agents, so only the first one keeps the error.
+        errors = jax.tree.map(lambda x: x.at[1:].set(0), errors)
+        return totals[0] | totals[1], errors
 
     def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
         # A loop of JAX cannot be split into stages.
@@ -125,13 +132,13 @@ class SiteRound(Round):
         return self._block.exchange(request, tree, graph_round, self.active)
 
 
-def _reduce(request: Request, tree: PyTree, when: jax.Array) -> PyTree:
-    """Gives each agent of this site the mean or the sum over the agents of all sites."""
-    leaves, structure = jax.tree.flatten(tree)
+def _reduce(request: Request, tree: PyTree, when: jax.Array, like: PyTree = None) -> PyTree:
+    """Reduces over the agents of all sites. The result is `like` another tree, by default `tree`."""
+    leaves, structure = jax.tree.flatten(tree if like is None else like)
     if not leaves:
         return tree
     shapes = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in leaves]
-    results = _stages.call_host(request, [ANY_ROUND, when, *leaves], shapes)
+    results = _stages.call_host(request, [ANY_ROUND, when, *jax.tree.leaves(tree)], shapes)
     stacked = [jnp.broadcast_to(result, x.shape) for result, x in zip(results, leaves, strict=True)]
     return jax.tree.unflatten(structure, stacked)
 

@@ -5,13 +5,16 @@ their neighbours at other sites. A neighbouring site receives only the rows that
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+import jax
 import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.network.compression import Compressor
 from ccl_jax.sites._exchange import Edge, Exchange
 from ccl_jax.sites._transport.formats import Arrays, Spec
 
@@ -31,11 +34,15 @@ class Request:
       kind: "send" broadcasts arrays `[agents, ...]` to neighbours, "reply" returns one entry of arrays
         `[agents, degree, ...]` to each neighbour, and "mean" and "sum" reduce over all agents.
       is_compressed: Whether the arrays are outputs of a compressor.
+      compressor: Compresses the partial sums of a "sum".
+      lossy: The number of leading arrays that it compresses. Their errors follow the sums in the result.
     """
 
     name: str
     kind: Literal["send", "reply", "mean", "sum"]
     is_compressed: bool = False
+    compressor: Compressor | None = None
+    lossy: int = 0
 
     @property
     def needs_all_sites(self) -> bool:
@@ -126,10 +133,27 @@ class Router:
     def _reduce(self, transfer: Transfer) -> ArraysBySite:
         request, _, is_active, arrays = transfer
         if not is_active:
-            return {site: [x[0] for x in own] for site, own in arrays.items()}
+            return {
+                site: [x[0] for x in (*own, *own[: request.lossy])] for site, own in arrays.items()
+            }
+        if request.compressor is not None:
+            return self._compressed_sum(request, arrays)
         if request.kind == "sum":
             return dict.fromkeys(arrays, self._exchange.tree_sum(request.name, arrays))
         return dict.fromkeys(arrays, self._exchange.mean(request.name, arrays, all_present=True))
+
+    def _compressed_sum(self, request: Request, arrays: ArraysBySite) -> ArraysBySite:
+        errors = {}
+
+        def compress(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+            lossy, exact = sums[: request.lossy], sums[request.lossy :]
+            # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
+            sent = [np.asarray(x) + 0 for x in _compress(request.compressor, lossy)]
+            errors[site] = list(map(np.subtract, lossy, sent))
+            return sent + exact
+
+        totals = self._exchange.tree_sum(request.name, arrays, compress)
+        return {site: totals + errors[site] for site in arrays}
 
     def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:
         """Sends the arrays, and returns a function that waits for those of the neighbours."""
@@ -196,6 +220,11 @@ class Router:
         place[real] = np.arange(len(real))
         valid = np.arange(len(members)) < len(real)
         return Tables(ids, members, valid, place, np.ones(len(place), bool))
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _compress(compressor: Compressor, arrays: list[np.ndarray]) -> list[jax.Array]:
+    return compressor(arrays, lead=0)
 
 
 def _format(request: Request, arrays: Sequence[np.ndarray], entries: Index) -> Arrays:

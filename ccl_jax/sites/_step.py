@@ -15,6 +15,7 @@ from ccl_jax.sites._round import SiteNetwork
 from ccl_jax.sites._routing import Request, Router, Tables, Transfer
 from ccl_jax.sites._stages import Call, Staged
 from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
+from ccl_jax.trees import map_stacked
 
 PyTree = Any
 Copies = dict[str, PyTree]
@@ -142,7 +143,7 @@ class SiteStep:
     def _of_site(self, site: int, tree: PyTree) -> PyTree:
         if len(self._rows) == 1:
             return tree
-        return jax.tree.map(lambda x: np.asarray(x)[self._rows[site]] if x.ndim else x, tree)
+        return map_stacked(lambda x: np.asarray(x)[self._rows[site]], tree)
 
 
 class _FeedOfSite:
@@ -163,7 +164,7 @@ def _transfer(calls: Mapping[int, Call]) -> Transfer:
 
 
 def _join(trees: Sequence[PyTree]) -> PyTree:
-    """Concatenates the agents of several sites. Scalars are equal at all sites."""
+    """Concatenates the agents of several sites. Other leaves are equal at all sites."""
     if len(trees) == 1:
         return trees[0]
-    return jax.tree.map(lambda *x: np.concatenate(x) if x[0].ndim else x[0], *trees)
+    return map_stacked(lambda *x: np.concatenate(x), *trees)

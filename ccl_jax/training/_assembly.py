@@ -9,6 +9,7 @@ from typing import Any
 
 from ccl_jax.algorithms import Method, capabilities
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network
 from ccl_jax.network.compression import make as make_compressor
 from ccl_jax.training.objective import Objective
@@ -55,9 +56,15 @@ def assemble(
         compressor=make_compressor(compression),
         faults=faults,
         noise_seed=seed,
+        along_tree=bool(method and method.capabilities and method.capabilities.along_tree),
         **network_options,
     )
     objective = objective.on(network)
+    if network.compressor and network.faults.drop and needs.foreign(objective.needs):
+        raise ValueError(
+            "Feature losses receive the neighbours' models, whose compressed copies would differ after "
+            "dropped messages. Remove --compression, --drop or the feature losses."
+        )
     if method is not None:
         with checking():
             capabilities.check_network(method, network, **hyperparameters)

@@ -96,7 +96,7 @@ class Choices:
             return {}
         method = algorithms.get(self.algorithm)
         settings = {**method.hyperparameters, **method.fixed, **self.hyperparameters}
-        own = tree_all_reduce.OWN_OPTIMIZERS if self.capabilities.how == "average" else {}
+        own = tree_all_reduce.OWN_OPTIMIZERS if self.algorithm == tree_all_reduce.NAME else {}
         return _named_optimizers.defaults_of(settings.get("optimizer"), **own) | settings
 
     def following(self, algorithm: Algorithm | None) -> "Choices":

@@ -27,6 +27,12 @@ RUNS = {
     "two agents and a merge": (*FINE_TUNED, "--agents=2", "--final_merge"),
     "all-reduce": ("--algorithm=all-reduce", "--class_weights=balanced"),
     "tree-all-reduce": ("--algorithm=tree-all-reduce", "--hparam=optimizer=muon", "--lr=0.02"),
+    "soap and int8": (
+        "--algorithm=tree-all-reduce",
+        "--hparam=optimizer=soap",
+        "--compression=int8",
+        "--lr=0.02",
+    ),
 }
 
 

@@ -39,6 +39,22 @@ CASES = {
     "ccl and gossip steps": {**CCL, "gossip_steps": 3},
     "spanning tree of a chain": {"algorithm": "tree-all-reduce", "topology": "chain"},
     "spanning tree of several agents per site": {"algorithm": "tree-all-reduce", "agents": 2},
+    "compressed sums": {"algorithm": "tree-all-reduce", "compression": "int8"},
+    "compressed sums of two agents per site": {
+        "algorithm": "tree-all-reduce",
+        "compression": "int8",
+        "agents": 2,
+    },
+    "compressed sums and local steps": {
+        "algorithm": "diloco",
+        "compression": "int8",
+        "local_steps": 2,
+    },
+    "sums of batch statistics": {
+        "algorithm": "tree-all-reduce",
+        "model": "resnet8",
+        "norm": "batch",
+    },
     "augmentation": {"augment": "flip-turn"},
     **{name: {"algorithm": name} for name in algorithms.REGISTRY},
 }

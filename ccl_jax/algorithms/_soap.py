@@ -1,0 +1,222 @@
+"""SOAP: Adam in the eigenbasis of Shampoo's preconditioner (Vyas et al., arXiv:2409.11321).
+
+For a parameter that is a matrix with gradient G:
+
+    M <- b1 M + (1 - b1) G;   L <- b L + (1 - b) G G^T;   R <- b R + (1 - b) G^T G
+    A, B = the eigenvectors of L and R
+    V <- b2 V + (1 - b2) (A^T G B)^2;   direction = A [(A^T M B) / (sqrt(V) + eps)] B^T
+
+M and V have Adam's bias corrections. Without A and B this is Adam, which all other parameters get.
+
+Exact averages can afford only few steps, so these details differ from Algorithm 3 of the paper:
+
+- L and R include the current gradient, so the first step is already preconditioned.
+- The eigenvectors come from `eigh` instead of one power iteration, and are renewed in each of the
+  first 20 steps.
+- V moves to a new basis as (A_new^T A)^2 V (B^T B_new)^2, with elementwise squares.
+- For a matrix, eps grows by 1e-5 max(sqrt(V)). Otherwise the rounding errors in the null space of a
+  low-rank gradient would become steps of full size.
+"""
+
+import functools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from ccl_jax import ranges, trees
+from ccl_jax.algorithms import _matrix_axes
+from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
+
+PyTree = Any
+# For the rows and for the columns, `[stack, n, n]`; None for a side without a preconditioner.
+Sides = tuple[jax.Array | None, ...]
+
+_FIRST_STEPS = 20
+_RELATIVE_EPS = 1e-5
+
+# The default precision of TPUs and GPUs would hide the small eigenvalues.
+_matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
+
+
+class Moments(NamedTuple):
+    """SOAP's state for one parameter. A matrix has the shape `[stack, inputs, outputs]`.
+
+    Attributes:
+      first: M.
+      second: V, in the eigenbasis.
+      factors: L and R.
+      bases: A and B.
+    """
+
+    first: jax.Array
+    second: jax.Array
+    factors: Sides
+    bases: Sides
+
+
+class SoapState(NamedTuple):
+    """The state of `soap`.
+
+    Attributes:
+      steps: A scalar int32, the number of steps done.
+      moments: The `Moments` of each leaf of the parameters.
+    """
+
+    steps: jax.Array
+    moments: list[Moments]
+
+
+def soap(
+    learning_rate: optax.ScalarOrSchedule,
+    axes: MatrixAxes | None = None,
+    *,
+    momentum: float = 0.9,
+    b2: float = 0.95,
+    shampoo_beta: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 1e-4,
+    precondition_frequency: int = 1,
+    max_precond_dim: int = 1024,
+) -> optax.GradientTransformation:
+    """Builds the SOAP optimizer (arXiv:2409.11321) as an Optax transformation.
+
+    With `hyperparameters={"optimizer": "soap"}`, algorithms build it themselves and find its axes.
+
+    Args:
+      learning_rate: A number or an Optax schedule.
+      axes: The result of `ccl_jax.matrix_axes`. By default, the last axis of a parameter holds its
+        outputs, which is wrong for attention in Flax and for convolutions in Equinox.
+      momentum: The decay of the first moment.
+      b2: The decay of the second moment.
+      shampoo_beta: The decay of the preconditioner's two factors.
+      eps: The constant that is added to the root of the second moment.
+      weight_decay: The decoupled weight decay of matrices. Other parameters do not decay.
+      precondition_frequency: The number of steps between eigendecompositions, after the first 20 steps.
+      max_precond_dim: The largest size of a factor. A longer side of a matrix, such as a vocabulary, is
+        not preconditioned.
+
+    Returns:
+      An `optax.GradientTransformation`, whose state is at least float32.
+
+    Raises:
+      ValueError: If `precondition_frequency` or `max_precond_dim` is below 1.
+
+    Example:
+      >>> optimizer, params = ccl_jax.algorithms.soap(0.1), jnp.zeros((2, 2))
+      >>> grads = jnp.array([[0.0, 3.0], [0.5, 0.0]])
+      >>> updates, state = optimizer.update(grads, optimizer.init(params), params)
+      >>> print(abs(updates).round(2))
+      [[0.  0.1]
+       [0.1 0. ]]
+    """
+    ranges.check_range("precondition_frequency", precondition_frequency, ranges.COUNT)
+    ranges.check_range("max_precond_dim", max_precond_dim, ranges.COUNT)
+
+    def with_roles(tree: PyTree) -> list[tuple[Role, jax.Array]]:
+        roles = axes or _matrix_axes.flattened(tree)
+        return [(roles[trees.name_of(path)], x) for path, x in jax.tree.leaves_with_path(tree)]
+
+    def init(params: PyTree) -> SoapState:
+        moments = [_initial_moments(*pair, max_precond_dim) for pair in with_roles(params)]
+        return SoapState(jnp.zeros((), jnp.int32), moments)
+
+    def update_leaf(
+        role: Role, grad: jax.Array, moments: Moments, step: jax.Array
+    ) -> tuple[jax.Array, Moments]:
+        g = _as_matrices(role, grad)
+        if jax.tree.leaves(moments.factors):
+            moments = _accumulate_factors(moments, g, shampoo_beta)
+            is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
+            moments = _renew_bases_if(is_due, moments)
+        first = trees.moving_average(momentum, moments.first, g)
+        second = trees.moving_average(b2, moments.second, jnp.square(_rotate(g, moments.bases)))
+        count = step.astype(g.dtype)
+        scale = jnp.sqrt(second / (1 - b2**count))
+        if role.axes:
+            scale += _RELATIVE_EPS * scale.max(axis=(1, 2), keepdims=True)
+        direction = _rotate(first / (1 - momentum**count), moments.bases) / trees.nonzero(
+            scale + eps
+        )
+        direction = _rotate(direction, jax.tree.map(jnp.matrix_transpose, moments.bases))
+        if role.axes:
+            direction = role.axes.from_matrices(direction, grad.shape)
+        return direction.astype(grad.dtype), moments._replace(first=first, second=second)
+
+    def update(grads: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, SoapState]:
+        step = state.steps + 1
+        leaves = zip(with_roles(grads), state.moments, strict=True)
+        results = [update_leaf(role, grad, moments, step) for (role, grad), moments in leaves]
+        directions = jax.tree.unflatten(jax.tree.structure(grads), [x for x, _ in results])
+        return directions, SoapState(step, [moments for _, moments in results])
+
+    def is_matrix(params: PyTree) -> PyTree:
+        return (axes or _matrix_axes.flattened(params)).map(lambda role, _: bool(role.axes), params)
+
+    return optax.chain(
+        optax.GradientTransformation(init, update),
+        optax.add_decayed_weights(weight_decay, is_matrix),
+        optax.scale_by_learning_rate(learning_rate),
+    )
+
+
+def is_in(state: optax.OptState) -> bool:
+    """Whether the state of an Optax optimizer contains that of SOAP."""
+
+    def is_soap(node: Any) -> bool:
+        return isinstance(node, SoapState)
+
+    return any(map(is_soap, jax.tree.leaves(state, is_leaf=is_soap)))
+
+
+def _as_matrices(role: Role, x: jax.Array) -> jax.Array:
+    x = jnp.asarray(x)
+    x = x.astype(trees.sum_type(x))
+    return role.axes.to_matrices(x) if role.axes else x
+
+
+def _initial_moments(role: Role, parameter: jax.Array, max_precond_dim: int) -> Moments:
+    x = _as_matrices(role, parameter)
+    bases: Sides = (None, None)
+    if role.axes:
+        bases = tuple(
+            trees.stack(jnp.eye(size, dtype=x.dtype), len(x)) if size <= max_precond_dim else None
+            for size in x.shape[1:]
+        )
+    return Moments(jnp.zeros_like(x), jnp.zeros_like(x), optax.tree.zeros_like(bases), bases)
+
+
+def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments:
+    factors = tuple(
+        None if factor is None else trees.moving_average(decay, factor, _matmul(side, side.mT))
+        for factor, side in zip(moments.factors, (g, g.mT), strict=True)
+    )
+    return moments._replace(factors=factors)
+
+
+def _renew_bases_if(is_due: jax.Array, moments: Moments) -> Moments:
+    def renew(carry: tuple[jax.Array, jax.Array, Sides]) -> tuple[jax.Array, jax.Array, Sides]:
+        _, second, bases = carry
+        new_bases = jax.tree.map(_eigenvectors, moments.factors)
+        overlaps = jax.tree.map(lambda old, new: jnp.square(_matmul(old.mT, new)), bases, new_bases)
+        return jnp.zeros((), bool), _rotate(second, overlaps), new_bases
+
+    # This loop runs at most once. Unlike `lax.cond`, it also skips its body when agents are vmapped.
+    start = (is_due, moments.second, moments.bases)
+    _, second, bases = jax.lax.while_loop(lambda carry: carry[0], renew, start)
+    return moments._replace(second=second, bases=bases)
+
+
+def _eigenvectors(factor: jax.Array) -> jax.Array:
+    largest = factor.max(axis=(1, 2), keepdims=True)
+    # The shift keeps the eigenvectors, and spares the solver a singular matrix.
+    shift = jnp.finfo(factor.dtype).eps * jnp.eye(factor.shape[1], dtype=factor.dtype)[None]
+    return jnp.linalg.eigh(factor / trees.nonzero(largest) + shift)[1]
+
+
+def _rotate(x: jax.Array, bases: Sides) -> jax.Array:
+    """Returns A^T x B."""
+    left, right = bases
+    x = x if left is None else _matmul(left.mT, x)
+    return x if right is None else _matmul(x, right)

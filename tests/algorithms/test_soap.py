@@ -1,0 +1,117 @@
+"""SOAP against a NumPy computation in float64, and on degenerate gradients and large matrices."""
+
+import chex
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import ccl_jax
+from ccl_jax.algorithms import soap
+
+
+def updates_of(optimizer, params, grads):
+    def step(state, grad):
+        return optimizer.update(grad, state, params)[::-1]
+
+    return np.asarray(jax.lax.scan(step, optimizer.init(params), grads)[1])
+
+
+def reference(grads, frequency, has_left):
+    """Adam on the flattened matrix in the Kronecker basis, which comes from SVDs of the history."""
+    _, rows, columns = grads.shape
+    first, second, basis = 0, np.zeros(rows * columns), np.eye(rows * columns)
+    for t, grad in enumerate(grads, 1):
+        if t <= 20 or t % frequency == 0:
+            history = [0.7 ** ((t - s) / 2) * g for s, g in enumerate(grads[:t], 1)]
+            left = np.linalg.svd(np.hstack(history))[0] if has_left else np.eye(rows)
+            new = np.kron(left, np.linalg.svd(np.vstack(history))[2].T)
+            second, basis = np.diag(new.T @ basis @ np.diag(second) @ basis.T @ new), new
+        first = 0.8 * first + 0.2 * grad.ravel()
+        second = 0.9 * second + 0.1 * (basis.T @ grad.ravel()) ** 2
+        root = np.sqrt(np.abs(second) / (1 - 0.9**t))
+        scaled = basis.T @ first / (1 - 0.8**t) / (root + 1e-5 * root.max() + 1e-8)
+        yield (basis @ scaled).reshape(rows, columns)
+
+
+@pytest.mark.parametrize(("frequency", "limit"), [(1, 6), (4, 6), (1, 5)])
+def test_it_equals_adam_in_the_kronecker_basis(float64, frequency, limit):
+    params, *grads = np.random.default_rng(0).normal(size=(31, 2, 3, 5))
+    decays = {"momentum": 0.8, "b2": 0.9, "shampoo_beta": 0.7, "weight_decay": 0.1}
+    optimizer = soap(0.5, precondition_frequency=frequency, max_precond_dim=limit, **decays)
+    directions = list(reference(np.reshape(grads, (30, 6, 5)), frequency, limit == 6))
+    expected = -0.5 * (np.reshape(directions, (30, 2, 3, 5)) + 0.1 * params)
+    # The first step divides rounding errors by 1e-5.
+    np.testing.assert_allclose(updates_of(optimizer, params, np.array(grads)), expected, atol=1e-8)
+
+
+def test_vectors_get_adam_without_weight_decay():
+    updates = updates_of(soap(0.1, weight_decay=0.5), jnp.ones(2), jnp.array([[3.0, -0.01]] * 2))
+    np.testing.assert_allclose(updates, [[-0.1, 0.1]] * 2, rtol=1e-5)
+
+
+def test_zero_and_low_rank_gradients_cause_no_steps_in_other_directions():
+    rng = np.random.default_rng(0)
+    grad = np.outer(rng.normal(size=40), rng.normal(size=30)).astype("float32")
+    updates = updates_of(soap(1.0), 0 * grad, np.stack([0 * grad, grad, 1e6 * grad, 0 * grad]))
+    assert not updates[0].any()
+    for values in np.linalg.svdvals(updates[1:]):
+        # Rounding errors of 1e-7 are divided by 1e-5. Without that floor, all values would exceed 1.
+        assert 0.4 < values[0] < 1.1 and values[1] < 0.1
+
+
+def test_a_vocabulary_gets_no_factor():
+    state = jax.eval_shape(soap(0.1).init, jax.ShapeDtypeStruct((50_000, 64), jnp.bfloat16))
+    assert sum(x.size for x in jax.tree.leaves(state)) == 2 * 50_000 * 64 + 2 * 64 * 64 + 1
+
+
+def linear_step(agents, algorithm="tree-all-reduce"):
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: (x, x @ w),
+        ccl_jax.graphs.make("ring", agents),
+        algorithm,
+        learning_rate=0.1,
+        hyperparameters={"optimizer": "soap"},
+    )
+    rng = np.random.default_rng(0)
+    batch = rng.normal(size=(agents, 24 // agents, 3)), rng.integers(4, size=(agents, 24 // agents))
+    return step, init(jnp.zeros((3, 4)), batch[0][0]), batch
+
+
+@pytest.mark.parametrize("spmd", ["shard_map", "pmap"])
+def test_agents_share_one_state_on_several_devices(float64, spmd):
+    step, alone, batch = linear_step(1, "optax")
+    step = jax.jit(step)
+    alone = step(step(alone, batch)[0], batch)[0]
+    step, state, batch = linear_step(8)
+    step = ccl_jax.shard_step(step, devices=2, spmd=spmd)
+    state = step(step(state, batch)[0], batch)[0]
+    chex.assert_trees_all_close(np.asarray(state.params), np.repeat(alone.params, 8, 0), atol=1e-8)
+    sizes = [sum(x.size for x in jax.tree.leaves(each.algorithm)) for each in (alone, state)]
+    assert sizes[0] == sizes[1]
+
+
+@pytest.mark.slow
+def test_a_run_with_imperfect_links_resumes_exactly(tmp_path):
+    config = ccl_jax.Config(
+        **{
+            "algorithm": "tree-all-reduce",
+            "hparam": ("optimizer=soap",),
+            "agents": 4,
+            "devices": 2,
+        },
+        **{
+            "compression": "int8",
+            "drop": 0.2,
+            "lr": 0.01,
+            "schedule": "constant",
+            "figures": False,
+        },
+    )
+    whole = ccl_jax.train(config.replace(epochs=2), save=False)
+    ccl_jax.train(config.replace(epochs=1, workdir=str(tmp_path)))
+    resumed = ccl_jax.train(config.replace(epochs=2, workdir=str(tmp_path), resume=True))
+    for name in ("consensus_loss", "communication_rounds", "bytes_sent_per_agent"):
+        assert resumed[name] == whole[name]
+    assert whole["consensus_distance"] == 0 and whole["communication_rounds"] > 4 * whole["steps"]
+    assert "output layer" in (tmp_path / "matrix_axes.txt").read_text()
