@@ -1,4 +1,4 @@
-"""Trains a Flax NNX model that has batch normalization and dropout with CCL."""
+"""Trains a Flax NNX model that has dropout with CCL."""
 
 import jax
 from flax import nnx
@@ -11,7 +11,7 @@ import ccl_jax
 class CNN(nnx.Module):
     def __init__(self, rngs):
         self.conv = nnx.Conv(1, 8, (3, 3), rngs=rngs)
-        self.norm = nnx.BatchNorm(8, momentum=0.9, rngs=rngs)
+        self.norm = nnx.GroupNorm(8, num_groups=2, rngs=rngs)
         self.hidden = nnx.Linear(8 * 8 * 8, 64, rngs=rngs)
         self.dropout = nnx.Dropout(0.1, rngs=rngs)
         self.head = nnx.Linear(64, 10, rngs=rngs)

@@ -246,7 +246,13 @@ def mean_and_std(runs: list[dict], metric: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "folder", ["cifar10_small-cifar10", "ccl_verdict-cifar10", "ccl_verdict-cifar10-cosine"]
+    "folder",
+    [
+        "cifar10_small-cifar10",
+        "ccl_verdict-cifar10",
+        "ccl_verdict-cifar10-cosine",
+        "ccl_verdict-cifar10-weights",
+    ],
 )
 def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     """Uses SciPy's paired test instead of the statistics of the reports."""
@@ -254,7 +260,7 @@ def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]
             for run in committed(folder)
-            if ("lambda_m" in run["settings"]) == with_ccl
+            if ("lambda_m" in run["settings"]) == with_ccl and "validation" not in run["settings"]
         }
         for with_ccl in (False, True)
     )
@@ -276,13 +282,7 @@ def test_the_table_of_situations_follows_from_the_records():
     }
     columns = ("tree-all-reduce (Muon)", "cga", "qg-dsgdm-n", "relaysgd")
     expected = [
-        tuple(
-            accuracy.get(
-                (cell, method), "not run" if study.applies(method, cell) else "not supported"
-            )
-            for method in columns
-        )
-        for cell in study.cells
+        tuple(accuracy.get((cell, method), "not run") for method in columns) for cell in study.cells
     ]
     page = (ROOT / "docs/results.md").read_text()
     section = page.partition("### Other data, graphs and links\n")[2].partition("\n## ")[0]

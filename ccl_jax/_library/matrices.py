@@ -22,11 +22,12 @@ def matrix_axes(
     *,
     overrides: str | Mapping[str, Any] | None = None,
 ) -> MatrixAxes:
-    """Finds the input and output axes of each parameter, as Muon uses them.
+    """Finds the input and output axes of each parameter, as Muon and SOAP use them.
 
     The forward pass is traced, so the result depends neither on the framework nor on the names of the
     layers. The input axes are those that a matrix product or a convolution sums over. Muon trains the
     hidden layers. Adam trains embeddings, output layers and all other parameters, such as biases.
+    SOAP trains every parameter that has input and output axes.
 
     Args:
       model: An `apply_fn` or a `FunctionalModel`, as for `make_train_step`.

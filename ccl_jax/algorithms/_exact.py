@@ -39,13 +39,18 @@ def weighted(means: PyTree, weights: jax.Array) -> tuple[PyTree, jax.Array]:
 
 
 def normalized(totals: tuple[PyTree, jax.Array], means: PyTree) -> PyTree:
-    """Turns the sums of `weighted` into the mean; if all weights are 0, agents keep their `means`."""
+    """Turns the sums of `weighted` into means with the dtypes of `means`; 0 without any weight."""
     sums, weight = totals
 
     def divide(total: jax.Array, like: jax.Array) -> jax.Array:
         return (total / trees.per_agent(trees.nonzero(weight), total)).astype(like.dtype)
 
-    return trees.where_agent(weight != 0, jax.tree.map(divide, sums, means), means)
+    return jax.tree.map(divide, sums, means)
+
+
+def replace_statistics(comm: Round, means: PyTree, total_weight: jax.Array) -> None:
+    """Gives every agent the mean statistics, unless all batches were empty."""
+    comm.statistics = trees.where_agent(total_weight != 0, means, comm.statistics)
 
 
 def mean_along_tree(
@@ -58,5 +63,6 @@ def mean_along_tree(
     means = (grads, losses, comm.statistics)
     compress = ((True, False, False), False)
     totals = comm.tree_sum(name, weighted(means, weights), compress=compress)
-    grads, losses, comm.statistics = normalized(totals, means)
+    grads, losses, statistics = normalized(totals, means)
+    replace_statistics(comm, statistics, totals[1])
     return grads, losses

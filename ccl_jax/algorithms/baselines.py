@@ -60,7 +60,7 @@ def all_reduce(
         grads, totals = talk.average(
             (grads, _exact.weighted(talk.statistics, talk.batch_sizes > 0))
         )
-        talk.statistics = _exact.normalized(totals, talk.statistics)
+        _exact.replace_statistics(talk, _exact.normalized(totals, talk.statistics), totals[1])
         return (grads,)
 
     def apply(grads, eval_params, state, talk, lr):

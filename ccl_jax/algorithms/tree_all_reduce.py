@@ -38,6 +38,10 @@ GRAPH: dict[str, Any] = {
     "check": (graph_checks.static, graph_checks.undirected, graph_checks.connected),
 }
 
+# XLA rounds an update differently if it is computed once and then copied. Up to this number of agents,
+# each computes its own, so that stored runs and recorded results can be repeated bit for bit.
+_FEW_AGENTS = 64
+
 
 class TreeState(NamedTuple):
     """The state of `tree-all-reduce`.
@@ -102,7 +106,9 @@ def tree_all_reduce(
         losses: jax.Array | None,
     ) -> tuple[PyTree, TreeState]:
         # Local steps, which an object runs with a warning, let the agents differ.
-        update = _optax.update_once if comm.local_steps == 1 else _optax.update_each
+        are_many_equal = comm.agents > _FEW_AGENTS and comm.local_steps == 1
+        is_shared = isinstance(state.optimizer, trees.Shared)
+        update = _optax.update_once if is_shared or are_many_equal else _optax.update_each
         updates, optimizer_state = update(
             for_step(params, comm, lr), grads, state.optimizer, params, losses
         )

@@ -66,7 +66,7 @@ _MEGABYTES = (
 
 def write(outcome: Outcome, results: Path, total: int) -> Path:
     """Writes the page of a study of so many runs, its figures and curves.csv; returns their folder."""
-    where = command.folder(outcome.study, results)
+    where = _folder(outcome.study, results)
     where.mkdir(parents=True, exist_ok=True)
     drawings = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
     (where / PAGE).write_text(page(outcome, drawings, results, total), encoding="utf-8")
@@ -81,10 +81,16 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     return where
 
 
+def _folder(study: Study, results: Path) -> Path:
+    """A report with added methods has its own folder, because the study's finding does not cover it."""
+    folder = command.folder(study, results)
+    return folder / "added" if study.added else folder
+
+
 def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, total: int) -> str:
     """The page as Markdown: what was found, and folded below it all that it rests on."""
     study, count, elsewhere = outcome.study, len(outcome.records), command.results_flag(results)
-    verdict, found = _finding(outcome, command.folder(study, results) / "finding.md")
+    verdict, found = _finding(outcome, _folder(study, results) / "finding.md")
     known = records.known(results) if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())

@@ -92,6 +92,13 @@ EXPECTED = {
     "tree-all-reduce": Expected(
         "exact", NESTEROV, over_time=False, hyper={"momentum": BETA, "weight_decay": 0.0}
     ),
+    # With one inner step of SGD, the outer step is SGD with Nesterov momentum.
+    "diloco": Expected(
+        "exact",
+        NESTEROV,
+        over_time=False,
+        hyper={"optimizer": "sgd", "outer_learning_rate": 1.0, "outer_momentum": BETA},
+    ),
     "fedavg": Expected("exact", HEAVY, graph="star", over_time=False, hyper={"nesterov": False}),
     "relaysgd": Expected(
         "exact", NESTEROV, graph="chain", over_time=False, keeps_mean=False, full_graph=False

@@ -35,8 +35,9 @@ REFUSED["average_from"] = {
     *("d2", "ed", "edm", "exact-diffusion", "extra", "nids", "simplegt", "led", "proxskip"),
     *("gut", "qg-gutm", "comp-ngc", "comp-cga", "all-reduce", "fedavg", "isolated", "relaysgd"),
 }
-for refused_methods in REFUSED.values():
-    refused_methods.add("tree-all-reduce")
+REFUSED["local_steps"].add("tree-all-reduce")
+for refused_setting in ("gossip_steps", "message_noise", "average_from"):
+    REFUSED[refused_setting] |= {"tree-all-reduce", "diloco"}
 VALUES = {
     "average_from": 0,
     "message_noise": 0.1,

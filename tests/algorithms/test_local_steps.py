@@ -22,6 +22,7 @@ def step_lengths(name: str, steps: int, **network) -> np.ndarray:
     graph = graphs.make(GRAPHS.get(name, "ring"), AGENTS, stochastic=method.stochastic)
     network = Network(graph, **network)
     plain = {"momentum": 0.0, "weight_decay": 0.0, "optimizer": "sgd"}
+    plain |= {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
     algorithm = algorithms.make(name, **{k: plain[k] for k in plain if k in method.hyperparameters})
     ones = jnp.ones((AGENTS, 1))
 

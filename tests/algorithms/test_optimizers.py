@@ -71,9 +71,7 @@ def test_refuses():
         algorithms.make("optax", optimizer="apply_updates")
     with pytest.raises(ValueError, match="lion has no argument eps"):
         algorithms.make("optax", optimizer="lion", eps=1.0)
-    with pytest.raises(
-        ValueError, match=r"learning rate of optax\.lion cannot be a hyperparameter"
-    ):
+    with pytest.raises(ValueError, match=r"learning rate cannot be a hyperparameter"):
         algorithms.make("optax", optimizer="lion", learning_rate=0.1)
     with pytest.raises(
         ValueError, match=r"nesterov of optax\.sgd is 'no'; it must be true or false"

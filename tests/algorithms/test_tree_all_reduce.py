@@ -121,6 +121,13 @@ def test_an_optimizer_object_on_an_irregular_graph_and_several_devices(float64, 
     assert_all_agents_have(train_one_model(optimizer, params, batches), trained)
 
 
+def test_many_agents_take_the_same_step_with_one_computation(float64, monkeypatch):
+    monkeypatch.setattr(ccl_jax.algorithms.tree_all_reduce, "_FEW_AGENTS", AGENTS - 1)
+    params, batches = make_problem()
+    trained = train_agents(params, batches, hyperparameters={"optimizer": muon()})
+    assert_all_agents_have(train_one_model(muon(), params, batches), trained)
+
+
 def test_a_private_step_does_not_depend_on_the_size_of_the_poisson_sample():
     """Examples whose gradient is 0 must leave no trace, as they would through the agents' weights."""
     mechanism = ccl_jax.privacy.Mechanism(
@@ -179,7 +186,8 @@ def test_a_sum_takes_twice_the_radius_and_two_messages_per_tree_edge(graph):
     [
         ("one-peer-exponential", {}, "a static graph"),
         ("exponential", {}, "an undirected graph"),
-        ("ring", {"faults": ccl_jax.Faults(drop=0.1)}, "needs every agent in every step"),
+        ("ring", {"faults": ccl_jax.Faults(offline=0.1)}, "needs every agent"),
+        ("ring", {"compression": "sign"}, "only 8-bit"),
         ("ring", {"local_steps": 2}, "an exchange in every step"),
         ("ring", {"hyperparameters": {"optimizer": "moun"}}, "no optimizer 'moun'"),
         ("ring", {"hyperparameters": {"momentum": 1.5}}, "momentum of tree-all-reduce is 1.5"),

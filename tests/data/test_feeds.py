@@ -29,7 +29,7 @@ def make_partition(sizes):
     data=st.data(),
 )
 def test_every_sample_once(sizes, epoch, seed, data):
-    batch_size = data.draw(st.integers(1, min(sizes)))
+    batch_size = data.draw(st.integers(1, 50))
     split = make_partition(sizes)
     indices = feeds.epoch_indices(split, batch_size, epoch, seed)
     steps = -(-max(sizes) // batch_size)
@@ -37,8 +37,7 @@ def test_every_sample_once(sizes, epoch, seed, data):
     assert feeds.steps_per_epoch(split, batch_size) == steps
     for agent, held in enumerate(split.indices):
         row = indices[:, agent].ravel()
-        assert sorted(row[: len(held)].tolist()) == sorted(held.tolist())
-        assert np.all(row[len(held) :] == -1)
+        assert sorted(row[row != -1].tolist()) == sorted(held.tolist())
 
 
 def test_order_depends_on_seed_epoch_and_agent_only():
@@ -48,7 +47,7 @@ def test_order_depends_on_seed_epoch_and_agent_only():
     # Neither the other agents nor the batch size play a part.
     alone = Partition("alone", split.indices[:1])
     np.testing.assert_array_equal(
-        feeds.epoch_indices(alone, 20, 3, 7).ravel(), indices[:4, 0].ravel()
+        feeds.epoch_indices(alone, 20, 3, 7).ravel(), indices[:, 0][indices[:, 0] != -1]
     )
     for other in (dict(epoch=4, seed=7), dict(epoch=3, seed=8)):
         assert not np.array_equal(indices, feeds.epoch_indices(split, 5, **other))
@@ -67,10 +66,6 @@ def test_shuffles_are_uniform():
 
 def test_bad_batch_sizes():
     split = make_partition([20, 3, 50])
-    with pytest.raises(ValueError, match=r"8 is larger than the shard of agent 1, which holds 3"):
-        feeds.epoch_indices(split, 8, 0, 0)
-    with pytest.raises(ValueError, match=r"agent 2 holds 50.*at most 3"):
-        feeds.steps_per_epoch(split, 8)
     with pytest.raises(ValueError, match="batch_size must be 1 or more, got 0"):
         feeds.steps_per_epoch(split, 0)
 

@@ -136,6 +136,7 @@ class Regularized(nnx.Module):
         return features, features[:, :3]
 
 
+@pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_an_nnx_model_has_batch_statistics_and_new_dropout_masks():
     module = Regularized(nnx.Rngs(0))
     model, params, model_state = ccl_jax.from_nnx(module)

@@ -85,6 +85,7 @@ def variables():
 
 
 @pytest.mark.parametrize("module", [Training(), Deterministic()], ids=repr)
+@pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_linen_modes_under_other_names(module):
     expected, _ = train(*ccl_jax.from_linen(Train(), variables()), lambda_m=0.1)
     found, _ = train(*ccl_jax.from_linen(module, variables()), lambda_m=0.1)
@@ -141,6 +142,7 @@ def test_an_equinox_module_equals_its_own_training_loop():
     np.testing.assert_allclose(trained(X[0, 0]), mlp(X[0, 0]), rtol=1e-4)  # Sums in float32.
 
 
+@pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_an_equinox_module_with_state_and_dropout():
     module, initial = eqx.nn.make_with_state(Stateful)(jax.random.key(0))
     same = (np.stack([X[0]] * AGENTS), np.stack([Y[0]] * AGENTS))
@@ -286,9 +288,9 @@ def test_training_does_not_continue_on_a_label_without_a_logit():
 
 
 def test_the_last_batch_is_padded_with_distinct_samples_of_the_same_agent():
-    shards = [np.arange(9), np.arange(9, 14)]
-    *_, last = ccl_jax.batches(np.arange(14), np.zeros(14, int), shards, batch_size=4)
-    assert last.mask.sum(axis=1).tolist() == [1, 0]
+    shards = [np.arange(9), np.arange(9, 19)]
+    *_, last = ccl_jax.batches(np.arange(19), np.zeros(19, int), shards, batch_size=4)
+    assert last.mask.sum(axis=1).tolist() == [1, 2]
     for rows, shard in zip(last.inputs, shards, strict=True):
         assert len(set(rows) & set(shard)) == 4
 

@@ -31,6 +31,7 @@ PROBLEMS = {
     "_top_k_gossip_rate": ("default gossip rate", *[{"compression": "top-k:0.1"}] * 2),
     "_runaway_losses": ("no normalisation", *[{"norm": "none", "lambda_m": 1.0}] * 2),
     "_unequal_shares": ("times as much", *[{"algorithm": "dsgd", "topology": "star"}] * 2),
+    "_before_the_average": ("With SAM", *[{"algorithm": "all-reduce", "sam_rho": 0.1}] * 2),
     "_drifting_momentum": ("drives agents apart", *[{"topology": "torus"}] * 2),
 }
 
@@ -47,7 +48,8 @@ def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", **optio
 
 def test_the_table_has_every_known_problem():
     functions = inspect.getmembers(_known_problems, inspect.isgeneratorfunction)
-    assert {name for name, _ in functions} == PROBLEMS.keys()
+    # The warning about batch statistics needs the model's state, and has tests of its own.
+    assert {name for name, _ in functions} == {*PROBLEMS, "batch_statistics"}
 
 
 @pytest.mark.parametrize(("text", "settings", "arguments"), PROBLEMS.values(), ids=PROBLEMS)

@@ -100,7 +100,7 @@ def test_every_method_sends_what_it_should(name, lambdas):
     if name == "all-reduce":  # a ring all-reduce sends 2 (N-1)/N; CCL exchanges models besides
         per_edge = P if lambdas[0] else 0
         got = got - 2 * P * 4 // 5
-    if name == "tree-all-reduce":  # a gradient and a sample count along each edge of the tree
+    if name in ("tree-all-reduce", "diloco"):  # a gradient and a sample count along each tree edge
         per_edge = P if lambdas[0] else 0
         got = got - np.array([2, 2, 1, 1, 2]) * (P + 4)
     extra = SUMS if lambdas[1] else 0

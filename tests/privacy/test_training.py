@@ -165,6 +165,7 @@ def test_batches_and_steps_must_both_be_private():
         plain(state, BATCH)
 
 
+@pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_batch_norm_in_a_model_of_the_user_is_refused():
     class Net(nn.Module):
         @nn.compact

@@ -77,6 +77,7 @@ def test_example_programs_learn(file):
 @pytest.mark.parametrize(
     "page", [page for page in stored("*/*.md") if page not in SESSIONS], ids=named
 )
+@pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_examples_of_a_page_run_and_print_what_it_shows(
     page,
     tmp_path,

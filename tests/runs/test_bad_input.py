@@ -160,8 +160,6 @@ REFUSED = [
     # More than the data have. 1,437 training images; 179 for each of 8 agents.
     (["--agents=1438"], "1438 agents", "1437"),
     (["--agents=1000000"], "1000000 agents", "1437"),
-    (["--batch_size=180"], "batch_size 180", "at most 179"),
-    (["--batch_size=100000"], "batch_size 100000", "at most 179"),
     (["--partition=classes", "--classes_per_agent=11"], "11", "10"),
     (["--model=lenet5"], "images of 8 x 8 x 1", "Use a model for this size (digits-cnn, "),
     # Files.

@@ -248,12 +248,22 @@ def test_epochs_of_hardly_a_step_are_said(tmp_path):
     assert run_data.load(few.replace(batch_size=32)).notes == ()
 
 
+@pytest.mark.parametrize("split", ["dirichlet", "dirichlet-clean"])
+def test_a_batch_may_be_larger_than_every_shard(split):
+    config = Config(agents=8, partition=split, batch_size=10**9)
+    data = run_data.load(config)
+    (indices,) = run_data.make_feed(data, config).epoch(1)
+    assert indices.shape == (8, data.partition.sizes.max())
+    assert sorted(indices[indices >= 0]) == list(range(1437))
+    assert "an epoch has only 1 step" in data.notes[0]
+
+
 def test_a_batch_size_of_0_fits_the_data():
     usual = run_data.load(Config(dataset="digits", partition="iid", batch_size=0))
     assert (usual.batch_size, usual.notes) == (32, ())
     few = run_data.load(Config(dataset="digits", partition="iid", batch_size=0, agents=100))
     assert few.batch_size == 2
-    assert few.notes == ("batch_size is 2, because the smallest agent has only 14 samples.",)
+    assert few.notes == ("batch_size is 2, because the largest agent has only 15 samples.",)
 
 
 @pytest.mark.parametrize(
@@ -269,7 +279,7 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
     argv = ["x", "--algorithm=dsgd", *own, f"--workdir={tmp_path}/run"]
     assert tiny_main.main([*argv, "--epochs=1"]) == 0
     assert (
-        "note: batch_size is 4, because the smallest agent has only 20 samples."
+        "note: batch_size is 4, because the largest agent has only 20 samples."
         in capsys.readouterr().err
     )
     assert read(tmp_path / "run" / "summary.json")["steps"] == 5
@@ -297,7 +307,6 @@ def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, caps
             ("--algorithm=dsgdm", "--hparam=ema_factor=0.1", "--hparam=ema_factor=0.2"),
             "ema_factor is given twice",
         ),
-        (("--batch_size=500",), "larger than the shard of agent"),
         (("--dataset=cifar10",), "--data_dir is not set"),
     ],
 )

@@ -18,7 +18,7 @@ from ccl_jax.sites._transport.rendezvous import Rendezvous
 from ccl_jax.sites._transport.site_file import Entry
 from experiments import predict, site
 from tests.support import real_sites
-from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
+from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
 from tests.support.real_sites import Processes, free_addresses
 
 ROOT = Path(__file__).parents[2]
@@ -135,7 +135,7 @@ def test_a_program_may_join_and_then_train(digits, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_all_sites_stop_together_and_resume_exactly(certificates, digits, tmp_path):
-    data, settings = digits("abc"), [*CCL, "--epochs=20"]
+    data, settings = digits("abc"), [*CCL, MANY_STEPS, "--epochs=20"]
     flags = flags_by_site("abc", data, tmp_path)
     with Processes(tmp_path) as sites:
 

@@ -12,7 +12,7 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.session import Session
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
-from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
+from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
 from tests.support.real_sites import Processes, flags_of
 
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
@@ -136,7 +136,14 @@ def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
     data = digits("abc")
     real_sites.write_site_file(tmp_path, "abc")
     flags = {
-        x: [*COMMON, *CCL, "--patience=0.5", "--epochs=16", *flags_of(x, data, tmp_path)]
+        x: [
+            *COMMON,
+            *CCL,
+            "--patience=0.5",
+            MANY_STEPS,
+            "--epochs=16",
+            *flags_of(x, data, tmp_path),
+        ]
         for x in "abc"
     }
     hold = tmp_path / "hold"
@@ -172,7 +179,7 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
     real_sites.write_site_file(tmp_path, "abcd")
     with Processes(tmp_path) as sites:
         for name in "abcd":
-            flags = [*COMMON, *CCL, "--patience=0.5", "--final_merge"]
+            flags = [*COMMON, *CCL, MANY_STEPS, "--patience=0.5", "--final_merge"]
             sites.start(name, [*flags, *flags_of(name, data, tmp_path)])
         sites.wait_until(lambda: sites.step("a") >= 50)
         sites.kill("a")
@@ -193,7 +200,7 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
     "flags", [CCL, (*COMPRESSED, "--patience=0"), ("--algorithm=dsgt", "--patience=0")], ids=str
 )
 def test_restarts_within_the_patience_or_of_waiting_methods_lose_nothing(flags, digits, tmp_path):
-    data, flags = digits("abc"), [*flags, "--epochs=24", "--checkpoint_every=3"]
+    data, flags = digits("abc"), [*flags, MANY_STEPS, "--epochs=24", "--checkpoint_every=3"]
     real_sites.write_site_file(tmp_path, "abc")
     with Processes(tmp_path) as sites:
 

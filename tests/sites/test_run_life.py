@@ -146,7 +146,6 @@ LOCAL_PROBLEMS = {
     "site.json is missing": (lambda folder: (folder / "c/site.json").unlink(), []),
     "checkpoints but no config.json": (lambda folder: (folder / "c/config.json").unlink(), []),
     "not a writable directory": (str, ["--workdir=sites.toml/c"]),
-    "exceeds the 20 training images": (str, ["--workdir=new", "--batch_size=21"]),
     "cannot read images": (str, ["--workdir=new", "--model=vgg11"]),
 }
 

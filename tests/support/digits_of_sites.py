@@ -33,6 +33,8 @@ SITES = {
 TESTS = 10
 
 COMMON = ("--dataset=npz", "--model=mlp", "--noprogress", "--nofigures", "--checkpoint_every=1")
+# 25 steps per epoch, for tests that interrupt a run at a certain step.
+MANY_STEPS = "--batch_size=4"
 
 
 def write(folder: Path, names: str = "abc") -> None:
@@ -76,7 +78,7 @@ def assert_same_run(simulated: Path, real: Path, names: str) -> None:
         own = Checkpoints(real / name / "checkpoints").arrays(step)
         assert own.keys() == arrays.keys()
         for key, value in arrays.items():
-            if value.ndim and key != ".key":
+            if value.ndim and key != ".key" and ".shared" not in key:
                 value = np.array_split(value, len(names))[number]
             np.testing.assert_array_equal(own[key], value, err_msg=key, strict=True)
         for found, wanted in zip(RunDirectory(real / name).read_metrics(), rows, strict=True):

@@ -32,6 +32,7 @@ FAMILIES = {
     "adam": "ring",
     "all-reduce": "ring",
     "tree-all-reduce": "ring",
+    "diloco": "ring",
     "isolated": "ring",
     "fedavg": "star",
     "relaysgd": "chain",

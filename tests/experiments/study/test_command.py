@@ -23,8 +23,8 @@ from tests.support.studies import SMALL, fake_record
 def test_orthogonality_has_every_method_of_the_registry_that_sends_something():
     plan = catalogue.load("orthogonality")
     used = {job.config.algorithm for job in plan.jobs()}
-    # With tree-all-reduce, all agents have the same model, so the model-variant loss is 0.
-    assert used == set(algorithms.REGISTRY) - {"isolated", "tree-all-reduce"}
+    # After an exact average, all agents have the same model, so the model-variant loss is 0.
+    assert used == set(algorithms.REGISTRY) - {"isolated", "tree-all-reduce", "diloco"}
 
 
 def test_a_method_is_stronger_than_the_cell_and_the_cell_than_the_data(write):

@@ -75,6 +75,14 @@ def test_one_command_adds_a_method_and_prints_the_table(write, made, tmp_path, c
     assert added in printed.out and "plain" in printed.out
     assert f"--add={added}" in printed.err  # In the command that writes the report.
 
+    (folder,) = (file.parent for file in tmp_path.glob("*/runs.jsonl"))
+    for name in ("finding.md", "results.md"):
+        (folder / name).write_text("The old headline.")
+    assert report.main([*flags, f"--add={added}", "--only=choco"]) == 0
+    assert (folder / "results.md").read_text() == "The old headline."
+    page = (folder / "added/results.md").read_text()
+    assert "choco-sgd" in page and "The old headline." not in page
+
 
 @pytest.mark.parametrize(
     ("text", "message"),
