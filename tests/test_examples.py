@@ -256,13 +256,14 @@ def mean_and_std(runs: list[dict], metric: str) -> str:
 )
 def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     """Uses SciPy's paired test instead of the statistics of the reports."""
+    chosen_lambda_d = 0.01 if folder.endswith("weights") else 0.1
     plain, ccl = (
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]
             for run in committed(folder)
-            if ("lambda_m" in run["settings"]) == with_ccl and "validation" not in run["settings"]
+            if run["settings"].get("lambda_d") == lambda_d and "validation" not in run["settings"]
         }
-        for with_ccl in (False, True)
+        for lambda_d in (None, chosen_lambda_d)
     )
     after, before = np.array([(ccl[seed], plain[seed]) for seed in ccl.keys() & plain.keys()]).T
     low, high = stats.ttest_rel(after, before).confidence_interval()

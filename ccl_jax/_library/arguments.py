@@ -114,7 +114,7 @@ def stacked_examples(
     if mask.shape[:2] != shape:
         raise ValueError(
             f"mask has shape {list(mask.shape)}. Pass one value per example, {list(shape)}, or one "
-            "per token, with further axes."
+            "per token, [agents, batch, tokens]."
         )
     return inputs, targets, mask
 

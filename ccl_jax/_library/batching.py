@@ -57,8 +57,8 @@ def batches(
 
     In each epoch, every agent sees each of its samples once. If the agents need different numbers of
     batches, each spreads its samples evenly over the epoch, so that every step represents all the
-    data. All batches have the same shape: they are padded with other samples of the same agent, whose
-    mask is False. These samples enter batch statistics, but their losses are ignored.
+    data. All batches have the same shape: they are padded with samples of the same agent, repeated if
+    necessary. Their mask is False: they enter batch statistics, but their losses are ignored.
 
     Args:
       inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`, of any dtype.

@@ -127,7 +127,8 @@ def from_nnx(module: "nnx.Module", trainable: Any = None) -> tuple[FunctionalMod
         )
     module = nnx.clone(module)
     filters: Any = (nnx.Param, nnx.RngKey, nnx.RngCount, ...)
-    _, params, rng_keys, rng_counts, model_state = nnx.split(module, *filters)
+    _, *states = nnx.split(module, *filters)
+    params, rng_keys, rng_counts, model_state = states
     in_evaluation = nnx.clone(module)
     in_evaluation.eval()
     eval_graph = nnx.graphdef(in_evaluation)

@@ -1,10 +1,9 @@
-"""Checks a user's `loss_fn`, and warns if it compares examples that privacy must keep apart."""
+"""Checks a user's `loss_fn`, and warns if it compares examples where that gives a wrong result."""
 
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from ccl_jax import _messages, ranges, signatures
 from ccl_jax.training import _custom_loss
@@ -28,34 +27,53 @@ def check_task(loss_fn: LossFn | None, num_classes: int | None) -> None:
             )
 
 
-def warn_if_not_per_example(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
-    """Compares the losses of a random batch with those of its single examples.
+def warn_about_privacy(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
+    """Warns if a private step would split a loss over the batch. Only shapes are used."""
+    if _compares_examples(loss_fn, (outputs, targets), _TRIAL_EXAMPLES):
+        _messages.warn(
+            "loss_fn compares the examples of a batch, but differential privacy needs a loss per "
+            "example and calls loss_fn with one example at a time. Use a loss that treats each example "
+            "independently, or train without privacy."
+        )
 
-    Only the shapes of one agent's outputs and targets are used, so this reveals nothing about the data.
-    """
-    rng = np.random.default_rng(0)
 
-    def draw(like: Any) -> np.ndarray:
-        values = rng.uniform(0.1, 0.9, (_TRIAL_EXAMPLES, *like.shape[1:]))
+def warn_about_padding(loss_fn: LossFn, outputs: PyTree, targets: PyTree, batch_size: int) -> None:
+    """Warns if padding would enter a loss over the batch. Only shapes are used."""
+    if _custom_loss.takes_mask(loss_fn):
+        return
+    if _compares_examples(loss_fn, (outputs, targets), batch_size):
+        _messages.warn(
+            "loss_fn compares the examples of a batch, so any padding affects the losses of the other "
+            "examples. Define loss_fn(outputs, targets, mask), without a default for mask, and exclude "
+            "the examples whose mask is False."
+        )
+
+
+def _compares_examples(loss_fn: LossFn, shapes: tuple[PyTree, PyTree], size: int) -> bool:
+    """Whether the losses of half of a random batch change if the other half is replaced."""
+    leaves, structure = jax.tree.flatten(shapes)
+    half = size // 2
+
+    def draw(position: int, like: Any, is_replaced: bool) -> jax.Array:
+        shape = (size, *like.shape[1:]) if like.shape[:1] == leaves[0].shape[:1] else like.shape
+        values = jax.random.uniform(jax.random.key(position), shape, minval=0.1, maxval=0.9)
+        if is_replaced and shape[:1] == (size,):
+            values = values.at[half:].set(1 - values[half:])
         is_float = jnp.issubdtype(like.dtype, jnp.inexact)
         return (values if is_float else values.round()).astype(like.dtype)
 
-    def losses_of(examples: PyTree) -> jax.Array:
-        return _custom_loss.call(loss_fn, *examples)[0].astype(jnp.float32).ravel()
+    def losses_of(is_replaced: bool) -> jax.Array:
+        arrays = [draw(position, like, is_replaced) for position, like in enumerate(leaves)]
+        outputs, targets = jax.tree.unflatten(structure, arrays)
+        return _custom_loss.call(loss_fn, outputs, targets, jnp.ones(size, bool))[0][:half]
 
-    def is_per_example(examples: PyTree) -> jax.Array:
-        alone = jax.vmap(losses_of)(jax.tree.map(lambda x: x[:, None], examples)).ravel()
-        return jnp.allclose(losses_of(examples), alone, rtol=1e-2, atol=1e-4, equal_nan=True)
+    def is_unchanged() -> jax.Array:
+        return jnp.allclose(losses_of(False), losses_of(True), rtol=1e-4, atol=1e-6, equal_nan=True)
 
-    examples = (*jax.tree.map(draw, (outputs, targets)), np.ones(_TRIAL_EXAMPLES, bool))
     try:
-        with jax.ensure_compile_time_eval():
-            if jax.jit(is_per_example)(examples):
-                return
-    except (TypeError, ValueError):  # The loss closes over traced values, or needs a batch of one.
-        return
-    _messages.warn(
-        "loss_fn compares the examples of a batch, but differential privacy needs a loss per example "
-        "and calls loss_fn with one example at a time. Use a loss that treats each example "
-        "independently, or train without privacy."
-    )
+        with jax.core.eval_context():
+            return not jax.jit(is_unchanged)()
+    except (
+        Exception
+    ):  # The trial must not stop a loss that works, such as one with traced constants.
+        return False

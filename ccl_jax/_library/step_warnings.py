@@ -67,13 +67,12 @@ def of_model(
         _messages.warn(problem)
 
 
-def of_weights(choices: Choices) -> None:
-    """Issues the warning for a batch with weights, if an exact average is not the pooled mean."""
+def of_mask(choices: Choices) -> None:
+    """Issues the warning for batches that may differ in their size or weight."""
     if choices.algorithm == "all-reduce":
         _messages.warn(
-            "all-reduce weights all agents equally, so the weights in the "
-            "mask apply only within each agent's batch. For the weighted mean over the data of all "
-            'agents, use "tree-all-reduce".'
+            "all-reduce weights all agents equally, so it differs from training on pooled data if their "
+            'batches differ in size or weight. To weight all samples equally, use "tree-all-reduce".'
         )
 
 

@@ -120,7 +120,8 @@ def make_train_step(
       measure_heterogeneity: Whether to report both CCL losses even if their weights are 0.
       class_weights: One weight per class for the cross-entropy.
       label_smoothing: The fraction of each label that is spread over all classes.
-      clip_norm: The largest l2 norm of an agent's gradient, or with exact averages of the mean gradient.
+      clip_norm: The largest l2 norm of the gradient. "tree-all-reduce" and "all-reduce" clip the mean
+        gradient; other algorithms clip each agent's gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
       sam_adaptive: Whether to use its adaptive form, ASAM.
       compression: "sign", "int8" or "top-k:FRACTION". Strong compression needs a small `gossip_rate`.
@@ -257,6 +258,23 @@ def make_train_step(
         classes = num_classes or _count_classes(outputs, objective)
         return dataclasses.replace(objective, num_classes=classes)
 
+    checked_shapes = set()
+
+    def check_batch(batch: Any, stacked: Any, variables: tuple[PyTree, PyTree]) -> None:
+        has_mask = len(batch) > 2 and batch[2] is not None
+        if not has_mask or stacked.mask.shape in checked_shapes:  # The step may run without jit.
+            return
+        checked_shapes.add(stacked.mask.shape)
+        if privacy is None:
+            step_warnings.of_mask(choices)
+        if loss_fn is not None and microbatch_size is None:
+            inputs, targets = trees.shapes_of_one((stacked.images, stacked.labels))
+            outputs = jax.eval_shape(source.forward, variables, inputs)
+            if privacy is None:
+                loss_checks.warn_about_padding(loss_fn, outputs, targets, stacked.mask.shape[1])
+            else:
+                loss_checks.warn_about_privacy(loss_fn, outputs, targets)
+
     @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def init(
         params: PyTree, inputs: PyTree, model_state: PyTree = None, *, key: jax.Array | None = None
@@ -283,8 +301,6 @@ def make_train_step(
         stacked = _stacked_batch(batch, graph.agents, objective)
         arguments.check_stacked(state.params, graph.agents)
         shapes, inputs = trees.shapes_of_one(((state.params, state.model_state), stacked.images))
-        if stacked.mask.dtype != bool:
-            step_warnings.of_weights(choices)
         layout, full_objective = Layout(shapes[0], trainable), objective_for(shapes, inputs)
         # The number of classes and of devices are known only now, when the step is traced.
         step_of_trainer = make_step(
@@ -298,11 +314,7 @@ def make_train_step(
             gossip_batch_stats=gossip_batch_stats,
         )
         new_state, metrics = step_of_trainer(layout.for_algorithm(state), stacked)
-        if privacy is not None and loss_fn is not None:
-            outputs = jax.eval_shape(source.forward, shapes, inputs)
-            loss_checks.warn_if_not_per_example(
-                loss_fn, outputs, trees.shapes_of_one(stacked.labels)
-            )
+        check_batch(batch, stacked, shapes)
         if privacy is not None:
             old_state = layout.for_algorithm(state)
             new_state, metrics = budget.enforce(privacy, old_state, new_state, metrics)

@@ -39,17 +39,22 @@ class MatrixOptions:
         if isinstance(rate, (str, int, float)):
             ranges.check_option("the optimizer", "adam_learning_rate", rate, None)
 
-    def ignores_model(self, comm: Round) -> bool:
-        """Whether the parameters are flattened, by choice or because the step has no model."""
-        is_unknown = self.matrix_axes is None and comm.matrix_axes is None
-        return is_unknown or self.matrix_axes == FLATTEN
+    def ignores_model(self, params: PyTree, comm: Round) -> bool:
+        """Whether the parameters are flattened, by choice or because their roles are unknown."""
+        if self.matrix_axes is not None:
+            return self.matrix_axes == FLATTEN
+        if comm.matrix_axes is None:
+            return True
+        # A user's algorithm may apply the optimizer to a part of the parameters, under other paths.
+        names = {trees.name_of(path) for path, _ in jax.tree.leaves_with_path(params)}
+        return not names <= comm.matrix_axes().keys()
 
     def axes(self, params: PyTree, comm: Round) -> MatrixAxes:
         """Returns the roles of the stacked parameters."""
         if isinstance(self.matrix_axes, MatrixAxes):
             return self.matrix_axes
         flattened = _matrix_axes.flattened(trees.shapes_of_one(params))
-        if self.ignores_model(comm):
+        if self.ignores_model(params, comm):
             return flattened
         return (comm.matrix_axes() if comm.matrix_axes else flattened).override(self.matrix_axes)
 

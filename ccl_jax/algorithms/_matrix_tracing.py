@@ -51,13 +51,13 @@ def trace(
 
     with _plain_layers.plain_layers():
         program = jax.make_jaxpr(forward)(params, model_state, inputs)
-    shapes = {trees.name_of(path): x.shape for path, x in jax.tree.leaves_with_path(params)}
-    arguments = [_weight(name, len(shape)) for name, shape in shapes.items()]
+    shapes = [(trees.name_of(path), x.shape) for path, x in jax.tree.leaves_with_path(params)]
+    arguments = [_weight(name, len(shape)) for name, shape in shapes]
     arguments += [_weight(_FROZEN, x.ndim) for x in jax.tree.leaves(model_state)]
     arguments += [_Value(is_activation=True)] * len(jax.tree.leaves(inputs))
     uses = _Uses()
     uses.follow(program, arguments)
-    return MatrixAxes({name: uses.role(name, shape) for name, shape in shapes.items()})
+    return MatrixAxes({name: uses.role(name, shape) for name, shape in shapes})
 
 
 class _Uses:
@@ -136,6 +136,9 @@ class _Uses:
             for value, outer, inner in zip(operands, equation.invars, body.in_avals, strict=True)
         ]
         results = self.follow(body, arguments)
+        for outer, inner in zip(operands, arguments, strict=True):
+            if outer.views != inner.views:  # In a stack of layers, each one feeds the next.
+                self._hidden.update(outer.views)
         is_activation = _merge(operands).is_activation
         return [_Value({}, result.layers, is_activation) for result in results]
 

@@ -8,10 +8,10 @@ For a parameter that is a matrix with gradient G:
 
 M and V have Adam's bias corrections. Without A and B this is Adam, which all other parameters get.
 
-Exact averages can afford only few steps, so these details differ from Algorithm 3 of the paper:
+This implementation is designed for short runs, and differs from Algorithm 3 of the paper as follows:
 
 - L and R include the current gradient, so the first step is already preconditioned.
-- The eigenvectors come from `eigh` instead of one power iteration, and are renewed in each of the
+- The eigenvectors come from `eigh` instead of one power iteration, and are recomputed in each of the
   first 20 steps.
 - V moves to a new basis as (A_new^T A)^2 V (B^T B_new)^2, with elementwise squares.
 - For a matrix, eps grows by 1e-5 max(sqrt(V)). Otherwise the rounding errors in the null space of a

@@ -133,7 +133,7 @@ def muon(
         return jax.vmap(lambda x: direction("newton-schulz", x, newton_schulz_steps))(d), state
 
     def local_optimizer(params, talk, lr):
-        if matrices.ignores_model(talk):
+        if matrices.ignores_model(params, talk):
             return optax.GradientTransformation(sgd.init, flattened)
         return _by_role(
             matrices.axes(params, talk),
@@ -203,7 +203,7 @@ def demuon(
         return jax.vmap(lambda x: direction(step, x, newton_schulz_steps))(y), state
 
     def local_optimizer(params, talk, lr):
-        if step in ("normalized", "plain") or matrices.ignores_model(talk):
+        if step in ("normalized", "plain") or matrices.ignores_model(params, talk):
             return optax.GradientTransformation(lambda _: (), flattened)
         return _by_role(
             matrices.axes(params, talk),

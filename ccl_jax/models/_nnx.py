@@ -115,12 +115,14 @@ def in_training_mode(module: Any, is_frozen: IsFrozen = nothing_frozen) -> Any:
 
     module = nnx.clone(module)
     modes = [(path, layer, name, getattr(layer, name)) for path, layer, name in _switches(module)]
+    # Without a mode argument, a mode that the module passes to a layer is the user's own choice.
+    passes_mode = bool(mode_arguments(type(module).__call__, train=True))
     module.train()
     for path, layer, name, in_evaluation in modes:
         has_frozen_statistics = name == "use_running_average" and is_frozen(path)
         if in_evaluation or has_frozen_statistics:
             setattr(layer, name, True)
-        if has_frozen_statistics and type(layer) is nnx.BatchNorm:
+        if has_frozen_statistics and passes_mode and type(layer) is nnx.BatchNorm:
             object.__setattr__(layer, "__class__", _frozen_batch_norm())
     return module
 

@@ -1,5 +1,6 @@
 """Rules that differ between releases. A stored run keeps those it was started with."""
 
+from pathlib import Path
 from typing import Any
 
 from ccl_jax.data.sets import _annotations
@@ -67,7 +68,9 @@ def traces_matrix_axes(config: Config) -> bool:
 
 
 def _format(config: Config) -> int:
-    stored = _first_stored_settings(config)
+    # A new run must not follow the older runs that may lie below its directory.
+    is_stored = config.resume or Path(config.workdir or "", "config.json").exists()
+    stored = _first_stored_settings(config) if is_stored else {}
     return formats.of(stored) if stored else formats.FORMAT
 
 

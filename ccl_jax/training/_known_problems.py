@@ -129,7 +129,7 @@ def batch_statistics(choices: Choices, agents: int) -> Iterator[str]:
         yield (
             "Batch norm uses the statistics of each agent's own batch, which harms training if the "
             "agents' data differ, even with exact averages. Use LayerNorm or GroupNorm instead, or "
-            "freeze pretrained batch norm layers."
+            "keep pretrained batch norm layers in evaluation mode."
         )
 
 
@@ -144,8 +144,8 @@ def _before_the_average(choices: Choices, algorithm: Algorithm) -> Iterator[str]
         )
     if choices.clip_norm is not None and not isinstance(algorithm.update, _exact.ExactUpdate):
         yield (
-            "With a custom update function, --clip_norm clips each agent's gradient before the average, "
-            "which biases it. Clip the mean gradient inside the update instead."
+            "This algorithm has its own update, so --clip_norm acts before the average, "
+            "which biases the gradient. Add optax.clip_by_global_norm to its optimizer instead."
         )
 
 

@@ -10,6 +10,9 @@ from ccl_jax.training._model import FunctionalModel
 
 PyTree = Any
 
+# Unsigned integers are usually random keys.
+_AVERAGED = (jnp.floating, jnp.signedinteger, jnp.bool_)
+
 
 def updated_leaves(
     model: FunctionalModel, params: PyTree, model_state: PyTree, inputs: PyTree
@@ -45,7 +48,7 @@ def select(model_state: PyTree, is_updated: list[bool]) -> dict[int, jax.Array]:
     return {
         position: leaf.astype(trees.sum_type(leaf))
         for position, leaf in enumerate(jax.tree.leaves(model_state))
-        if is_updated[position] and trees.is_number(leaf) and not jnp.iscomplexobj(leaf)
+        if is_updated[position] and any(jnp.issubdtype(leaf.dtype, kind) for kind in _AVERAGED)
     }
 
 
@@ -53,9 +56,12 @@ def insert(model_state: PyTree, selected: dict[int, jax.Array]) -> PyTree:
     """The inverse of `select`. Counters and flags, such as those of Equinox, are rounded."""
     leaves, structure = jax.tree.flatten(model_state)
     for position, value in selected.items():
-        dtype = leaves[position].dtype
-        is_float = jnp.issubdtype(dtype, jnp.floating)
-        leaves[position] = (value if is_float else jnp.round(value)).astype(dtype)
+        own = leaves[position]
+        if not jnp.issubdtype(own.dtype, jnp.floating):
+            # Float32 cannot hold a large counter, so an agent that agrees with the mean keeps its own.
+            agrees = jnp.isclose(own.astype(value.dtype), value, rtol=1e-6)
+            value = jnp.where(agrees, own, jnp.round(value).astype(own.dtype))
+        leaves[position] = value.astype(own.dtype)
     return jax.tree.unflatten(structure, leaves)
 
 

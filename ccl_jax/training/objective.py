@@ -35,7 +35,7 @@ class LossSettings:
     distance: str = setting("mse", f"distance of features: {listed(losses.DISTANCES)}")
     clip_norm: float | None = setting(
         None,
-        "largest l2 norm of an agent's gradient, or with exact averages of the mean gradient; "
+        "largest l2 norm of each agent's gradient; tree-all-reduce and all-reduce clip the mean; "
         "default: no clipping",
         ranges.POSITIVE,
     )

@@ -72,6 +72,15 @@ def test_algorithms_without_a_registry_entry_are_judged_by_their_behaviour():
         trace(algorithms.Algorithm(*algorithms.create("gut")), graphs.make("torus", 16))
 
 
+def test_all_reduce_warns_that_it_does_not_weight_the_batches():
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: (x, x @ w), RING, "all-reduce", learning_rate=0.1
+    )
+    batch = jnp.ones((4, 4, 2)), jnp.zeros((4, 4), int), jnp.tri(4, dtype=bool)
+    with pytest.warns(UserWarning, match="weights all agents equally"):
+        jax.eval_shape(lambda: step(init(jnp.eye(2), batch[0][0]), batch))
+
+
 def test_a_wrapped_update_cannot_be_clipped_after_the_average():
     exact = algorithms.create("tree-all-reduce")
     with pytest.warns(UserWarning, match="before the average"):

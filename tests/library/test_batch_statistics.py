@@ -36,6 +36,7 @@ def one_step(converted, algorithm="tree-all-reduce", **options):
     ("algorithm", "weights", "rounds"),
     [("tree-all-reduce", [3, 1, 0], 2), ("all-reduce", [1, 1, 0], 4)],
 )
+@pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 def test_exact_averages_share_the_statistics_without_further_rounds(algorithm, weights, rounds):
     converted = ccl_jax.from_nnx(nnx.BatchNorm(2, momentum=0.0, rngs=nnx.Rngs(0)))
     with pytest.warns(UserWarning, match="Batch norm .* Use LayerNorm"):
@@ -43,6 +44,18 @@ def test_exact_averages_share_the_statistics_without_further_rounds(algorithm, w
     expected = np.average(INPUTS.mean(axis=1), axis=0, weights=weights)
     np.testing.assert_allclose(state.model_state["mean"][...], [expected] * 3, rtol=1e-6)
     assert metrics.traffic.rounds[0] == rounds
+
+
+def test_large_counters_and_random_keys_stay_exact():
+    def train(w, state, x, key):
+        return w * x, jax.tree.map(lambda count: count + 1, state)
+
+    model = ccl_jax.FunctionalModel(train, lambda w, _, x: w * x)
+    _, state, _ = one_step(
+        (model, jnp.ones(2), [jnp.int32(2**24), jnp.uint32(2**30), jnp.int32(5)])
+    )
+    assert [int(x[0]) for x in state.model_state] == [2**24 + 1, 2**30 + 1, 6]
+    assert state.model_state[2].tolist() == [6, 6, 6]
 
 
 class NnxNet(nnx.Module):

@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("default_promotion"),
     pytest.mark.filterwarnings("ignore:Batch norm uses the statistics"),
+    pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally"),
 ]
 
 DIGITS = load_digits()

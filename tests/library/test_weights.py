@@ -77,6 +77,15 @@ def test_a_loss_sees_the_whole_batch_and_can_exclude_the_padding(monkeypatch):
         assert metrics.loss[agent] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.parametrize("wrap", [jax.make_jaxpr, ccl_jax.shard_step])
+def test_a_loss_over_the_batch_that_cannot_see_the_padding_gets_a_warning(wrap):
+    def without_mask(risks, times):
+        return survival(risks, times, np.ones(6, bool))
+
+    with pytest.warns(UserWarning, match="any padding affects"):
+        one_step(without_mask, (RISKS, TIMES, RISKS > 0.3), wrap=wrap)
+
+
 def test_microbatches_are_the_choice_of_the_user():
     _, metrics = one_step(lambda x, _: 0 * x + len(x), (RISKS, TIMES), microbatch_size=3)
     assert metrics.loss.tolist() == [3, 3]
