@@ -22,6 +22,7 @@ def test_the_numbers_of_the_purposes_stay():
         "NOISE": 9,
         "DROPOUT": 10,
         "CENTRE": 11,
+        "RESENDING": 12,
     }
 
 

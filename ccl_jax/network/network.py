@@ -36,6 +36,8 @@ class Network(Setup):
       mixing: "dense" (an einsum), "sparse" (neighbour by neighbour) or "auto".
       devices: The number of devices. With more than one, call `round` inside `shard_step`.
       sites: Whether data must stay on their device, and messages may reach only neighbours.
+      along_tree: Whether all messages use `Round.tree_sum`, which sends a dropped message again.
+        Compression can then be combined with dropped messages.
 
     Raises:
       ValueError: If a value is out of range, or if compression is combined with dropped messages or a
