@@ -67,6 +67,7 @@ from ccl_jax.runs import (
     train,
     train_seeds,
 )
+from ccl_jax.sites.arrays import SiteResult, load_site_model, train_at_site
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
@@ -79,6 +80,7 @@ __all__ = [
     "FunctionalModel",
     "LoadedRun",
     "Run",
+    "SiteResult",
     "StepMetrics",
     "Topology",
     "TrainResult",
@@ -98,6 +100,7 @@ __all__ = [
     "gossip",
     "graphs",
     "load_run",
+    "load_site_model",
     "losses",
     "make_train_step",
     "matrix_axes",
@@ -110,6 +113,7 @@ __all__ = [
     "runs",
     "shard_step",
     "train",
+    "train_at_site",
     "train_seeds",
     "training",
     "vmap_agents",

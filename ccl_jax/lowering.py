@@ -17,7 +17,6 @@ evaluation shows together (`ccl_jax.training.evaluation`).
 """
 
 import contextlib
-import contextvars
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -30,7 +29,8 @@ from jax.interpreters import ad, batching, mlir
 
 from ccl_jax import _plain_layers
 
-_PLATFORM: contextvars.ContextVar[str | None] = contextvars.ContextVar("platform", default=None)
+# Part of the cache key of `jax.jit`, so that no trace is reused for another platform.
+_PLATFORM = jax.make_user_context(default_value=None)
 
 # A TPU works on so many channels at once.
 LANES = 128
@@ -42,17 +42,14 @@ _COLOURS = 4
 
 def platform() -> str:
     """What is compiled for: "cpu", "gpu" or "tpu"; the platform of the devices that JAX has found."""
-    return _PLATFORM.get() or jax.default_backend()
+    return _PLATFORM.value or jax.default_backend()
 
 
 @contextlib.contextmanager
 def compiled_for(name: str) -> Iterator[None]:
     """What is traced inside is lowered for "cpu", "gpu" or "tpu", whatever devices are here."""
-    token = _PLATFORM.set(name)
-    try:
+    with _PLATFORM(name):
         yield
-    finally:
-        _PLATFORM.reset(token)
 
 
 def uses_cpu_kernels() -> bool:

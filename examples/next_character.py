@@ -18,7 +18,7 @@ from flax import linen as nn
 import ccl_jax
 
 SYMBOLS, LENGTH, WIDTH = 128, 32, 48
-TRAIN_ROWS, TEST_ROWS, EPOCHS = 960, 120, 6
+AGENTS, TRAIN_ROWS, TEST_ROWS, EPOCHS = 4, 960, 120, 6
 
 
 class Transformer(nn.Module):
@@ -48,45 +48,57 @@ def as_rows(text: str) -> np.ndarray:
     return symbols[: count * (LENGTH + 1)].reshape(count, -1).astype(np.int32)
 
 
-descriptions = sorted(resources.files("sklearn.datasets.descr").iterdir(), key=str)
-texts = [
-    inspect.getsource(argparse),
-    "".join(topics.values()),
-    "".join(file.read_text("utf-8") for file in descriptions if file.name.endswith(".rst")),
-    (resources.files("sklearn.datasets.data") / "breast_cancer.csv").read_text(),
-]
-train = np.concatenate([as_rows(text)[:TRAIN_ROWS] for text in texts])
-test = np.concatenate([as_rows(text)[TRAIN_ROWS:] for text in texts])
-shards = list(np.arange(len(train)).reshape(len(texts), TRAIN_ROWS))
-model, ring = Transformer(), ccl_jax.graphs.make("ring", len(texts))
-initial_params = jax.jit(model.init)(jax.random.key(0), train[:1, :-1])
+def load_rows() -> tuple[np.ndarray, np.ndarray]:
+    """Returns the training rows and the test rows, both `[texts, rows, LENGTH + 1]`."""
+    descriptions = sorted(resources.files("sklearn.datasets.descr").iterdir(), key=str)
+    texts = [
+        inspect.getsource(argparse),
+        "".join(topics.values()),
+        "".join(file.read_text("utf-8") for file in descriptions if file.name.endswith(".rst")),
+        (resources.files("sklearn.datasets.data") / "breast_cancer.csv").read_text(),
+    ]
+    rows = np.stack([as_rows(text) for text in texts])
+    return rows[:, :TRAIN_ROWS], rows[:, TRAIN_ROWS:]
 
 
-@jax.jit
-@jax.vmap
-def test_accuracy(params: dict) -> jax.Array:
-    """The accuracy of every agent's own model on the test rows of all four texts."""
-    _, metrics = next_character_loss(model.apply(params, test[:, :-1]), test[:, 1:])
-    return metrics["accuracy"].mean()
+def main() -> None:
+    train, test = map(np.concatenate, load_rows())
+    shards = list(np.arange(len(train)).reshape(AGENTS, TRAIN_ROWS))
+    model, ring = Transformer(), ccl_jax.graphs.make("ring", AGENTS)
+    initial_params = jax.jit(model.init)(jax.random.key(0), train[:1, :-1])
+
+    @jax.jit
+    @jax.vmap
+    def test_accuracy(params: dict) -> jax.Array:
+        """The accuracy of every agent's own model on the test rows of all four texts."""
+        _, metrics = next_character_loss(model.apply(params, test[:, :-1]), test[:, 1:])
+        return metrics["accuracy"].mean()
+
+    # A step of tree-all-reduce takes four rounds on this ring, so its batches are four times as large.
+    for name, batch_size in (("alone", 8), ("gossip", 8), ("tree-all-reduce", 32)):
+        adam = optax.adam(optax.cosine_decay_schedule(0.02, EPOCHS * TRAIN_ROWS // batch_size))
+        if name == "tree-all-reduce":
+            init, step = ccl_jax.make_train_step(
+                model.apply,
+                ring,
+                name,
+                hyperparameters={"optimizer": adam},
+                loss_fn=next_character_loss,
+            )
+        else:
+            graph = ring if name == "gossip" else np.eye(AGENTS)
+            init, step = ccl_jax.make_train_step(
+                model.apply, graph, adam, loss_fn=next_character_loss
+            )
+        state = init(initial_params, train[:1, :-1])
+        step, rounds = jax.jit(step), 0
+        for batch in ccl_jax.batches(
+            train[:, :-1], train[:, 1:], shards, batch_size, epochs=EPOCHS
+        ):
+            state, metrics = step(state, batch)
+            rounds += int(metrics.traffic.rounds[0])
+        print(f"{name:<16} test accuracy {test_accuracy(state.params).mean():.0%}, {rounds} rounds")
 
 
-# A step of tree-all-reduce takes four rounds on this ring, so its batches are four times as large.
-for name, batch_size in (("alone", 8), ("gossip", 8), ("tree-all-reduce", 32)):
-    adam = optax.adam(optax.cosine_decay_schedule(0.02, EPOCHS * TRAIN_ROWS // batch_size))
-    if name == "tree-all-reduce":
-        init, step = ccl_jax.make_train_step(
-            model.apply,
-            ring,
-            name,
-            hyperparameters={"optimizer": adam},
-            loss_fn=next_character_loss,
-        )
-    else:
-        graph = ring if name == "gossip" else np.eye(len(texts))
-        init, step = ccl_jax.make_train_step(model.apply, graph, adam, loss_fn=next_character_loss)
-    state = init(initial_params, train[:1, :-1])
-    step, rounds = jax.jit(step), 0
-    for batch in ccl_jax.batches(train[:, :-1], train[:, 1:], shards, batch_size, epochs=EPOCHS):
-        state, metrics = step(state, batch)
-        rounds += int(metrics.traffic.rounds[0])
-    print(f"{name:<16} test accuracy {test_accuracy(state.params).mean():.0%}, {rounds} rounds")
+if __name__ == "__main__":
+    main()

@@ -34,25 +34,31 @@ x_train, x_test = ((part - x_train.mean(0)) / x_train.std(0) for part in (x_trai
 y_train, y_test = ((part - y_train.mean()) / y_train.std() for part in (y_train, y_test))
 clinics = np.array_split(np.argsort(x_train[:, 2], kind="stable"), AGENTS)  # Column 2 is the BMI.
 
-model, ring = MLP(), ccl_jax.graphs.make("ring", AGENTS)
-steps = EPOCHS * len(clinics[0]) // BATCH_SIZE
 
-for algorithm in ("isolated", "dsgdm-n", "tree-all-reduce"):
-    init, step = ccl_jax.make_train_step(
-        model.apply,
-        ring,
-        algorithm,
-        learning_rate=optax.cosine_decay_schedule(0.01, steps),
-        hyperparameters={"weight_decay": 0.03},
-        loss_fn=squared_error,
-    )
-    state = init(model.init(jax.random.key(0), x_train[:1]), x_train[:1])
-    step, rounds = jax.jit(step), 0
-    for batch in ccl_jax.batches(x_train, y_train, clinics, BATCH_SIZE, epochs=EPOCHS):
-        state, metrics = step(state, batch)
-        rounds += int(metrics.traffic.rounds[0])
+def main() -> None:
+    model, ring = MLP(), ccl_jax.graphs.make("ring", AGENTS)
+    steps = EPOCHS * len(clinics[0]) // BATCH_SIZE
 
-    # Every clinic's own model is tested on the test patients of all clinics.
-    predictions: Any = jax.vmap(model.apply, in_axes=(0, None))(state.params, x_test)
-    explained = 1 - np.mean((np.asarray(predictions) - y_test) ** 2) / y_test.var()
-    print(f"{algorithm:<16} explained test variance {explained:.0%}, {rounds} rounds")
+    for algorithm in ("isolated", "dsgdm-n", "tree-all-reduce"):
+        init, step = ccl_jax.make_train_step(
+            model.apply,
+            ring,
+            algorithm,
+            learning_rate=optax.cosine_decay_schedule(0.01, steps),
+            hyperparameters={"weight_decay": 0.03},
+            loss_fn=squared_error,
+        )
+        state = init(model.init(jax.random.key(0), x_train[:1]), x_train[:1])
+        step, rounds = jax.jit(step), 0
+        for batch in ccl_jax.batches(x_train, y_train, clinics, BATCH_SIZE, epochs=EPOCHS):
+            state, metrics = step(state, batch)
+            rounds += int(metrics.traffic.rounds[0])
+
+        # Every clinic's own model is tested on the test patients of all clinics.
+        predictions: Any = jax.vmap(model.apply, in_axes=(0, None))(state.params, x_test)
+        explained = 1 - np.mean((np.asarray(predictions) - y_test) ** 2) / y_test.var()
+        print(f"{algorithm:<16} explained test variance {explained:.0%}, {rounds} rounds")
+
+
+if __name__ == "__main__":
+    main()

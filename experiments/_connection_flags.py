@@ -9,10 +9,16 @@ from typing import Any
 from absl import flags
 
 from ccl_jax.runs.config import Config
-from ccl_jax.sites import _connection, _joining
-from ccl_jax.sites._connection import Connection
-from ccl_jax.sites._transport import site_file
-from ccl_jax.sites._transport.site_file import SiteFile
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites import site_file
+from ccl_jax.sites.driver import run_identity
+from ccl_jax.sites.driver.connection import (
+    PATIENCE_SECONDS,
+    Connection,
+    check_options,
+    default_key_path,
+    from_site_file,
+)
 
 _TEXTS = {
     "sites": "site file with the names, addresses and certificates of all sites, and the graph",
@@ -40,7 +46,12 @@ def define(values: flags.FlagValues) -> None:
         "seconds to wait for a disconnected neighbour before continuing without it, if the method "
         "allows that; inf waits forever; also the timeout of --check"
     )
-    flags.DEFINE_float("patience", _connection.PATIENCE_SECONDS, text, flag_values=values)
+    flags.DEFINE_float("patience", PATIENCE_SECONDS, text, flag_values=values)
+    text = (
+        "with exact averages: the number of connected sites that continue after --patience; must be a "
+        "majority; default: wait for all sites"
+    )
+    flags.DEFINE_integer("min_sites", None, text, flag_values=values)
     text = "with --coordinator: allow a public address without --certificates; TLS stays on"
     flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
 
@@ -55,14 +66,11 @@ def explain_coordinator(values: flags.FlagValues) -> None:
 
 def given(values: flags.FlagValues) -> dict[str, Any]:
     """Returns the flags that were passed."""
-    names = (*_TEXTS, "check", "serve", "patience", "unencrypted")
+    names = (*_TEXTS, "check", "serve", "patience", "min_sites", "unencrypted")
     passed: dict[str, Any] = {name: values[name].value for name in names if values[name].present}
-    if math.isnan(patience := passed.get("patience", 0)) or patience < 0:
-        raise ValueError(f"--patience must be at least 0 seconds, got {patience:g}.")
+    check_options(passed.get("patience", PATIENCE_SECONDS), passed.get("listen"))
     if passed.get("check") and passed.get("serve"):
         raise ValueError("--check cannot be combined with --serve. Remove one of them.")
-    if "listen" in passed:
-        site_file.split_address(passed["listen"])
     return passed
 
 
@@ -79,7 +87,7 @@ def with_saved(
     workdir: Path, settings: Mapping[str, Any], connecting: Mapping[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Adds the saved flags of a resumed site, unless it is now connected in the other way."""
-    saved = _joining.saved_flags(workdir)
+    saved = run_identity.saved_flags(RunDirectory(workdir))
     has_switched = "coordinator" in settings if "sites" in saved else "sites" in connecting
     if has_switched:
         saved = {}
@@ -89,10 +97,14 @@ def with_saved(
     return saved_settings | dict(settings), saved | dict(connecting)
 
 
-def read_site_file(settings: Mapping[str, Any], connecting: Mapping[str, Any]) -> SiteFile | None:
+def read_site_file(
+    settings: Mapping[str, Any], connecting: Mapping[str, Any]
+) -> site_file.SiteFile | None:
     """Reads the file of --sites, if there is one, and checks that the other flags fit."""
     if "sites" not in connecting:
-        for name in sorted(connecting.keys() & {"name", "key", "listen", "check", "serve"}):
+        for name in sorted(
+            connecting.keys() & {"name", "key", "listen", "check", "serve", "min_sites"}
+        ):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
     for name in sorted({*settings, *connecting} & {*_COORDINATOR, "certificates", "unencrypted"}):
@@ -112,30 +124,32 @@ def read_site_file(settings: Mapping[str, Any], connecting: Mapping[str, Any]) -
     return file
 
 
-def connection(file: SiteFile, config: Config, connecting: Mapping[str, Any]) -> Connection:
+def connection(
+    file: site_file.SiteFile, config: Config, connecting: Mapping[str, Any]
+) -> Connection:
     """Returns the connection of the site that --name selects."""
     if "name" not in connecting:
         names = ", ".join(entry.name for entry in file.entries)
         raise ValueError(f"--name is required with --sites. Pass this site's name, one of {names}.")
-    default = Path(f"{connecting['name']}.key")
-    if (beside := Path(connecting["sites"]).parent / default).exists():
-        default = beside
+    default = default_key_path(Path(connecting["sites"]), connecting["name"])
     connecting = {"key": str(default), **connecting}
-    found = _connection.from_site_file(
-        file, connecting["name"], Path(connecting["key"]), config.agents
-    )
+    found = from_site_file(file, connecting["name"], Path(connecting["key"]), config.agents)
     return with_options(found, config, connecting)
 
 
 def with_options(found: Connection, config: Config, connecting: Mapping[str, Any]) -> Connection:
-    """Adds --listen and --patience to a connection, and the flags to save for --resume."""
+    """Adds --listen, --patience and --min_sites to a connection, and the flags to save for --resume."""
     saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if config.coordinator:
         saved |= {name: getattr(config, name) for name in _COORDINATOR}
-    patience = connecting.get("patience", _connection.PATIENCE_SECONDS)
+    patience = connecting.get("patience", PATIENCE_SECONDS)
     return dataclasses.replace(
-        found, flags=saved, listen=connecting.get("listen"), patience_seconds=patience
+        found,
+        flags=saved,
+        listen=connecting.get("listen"),
+        patience_seconds=patience,
+        min_sites=connecting.get("min_sites"),
     )
 
 

@@ -5,14 +5,14 @@ from collections.abc import Collection
 from absl import flags
 
 from ccl_jax.settings import listed
-from ccl_jax.sites import _site_runs
+from ccl_jax.sites.images import site_runs
 from ccl_jax.training import schedules
 from experiments import cli
 
-# The help of the settings that `_site_runs` chooses.
+# The help of the settings that `site_runs` chooses.
 _HELP = {
     "model": "hub:NAME or hub:FOLDER for a pretrained backbone, or a model to train from scratch, such "
-    f"as resnet8; default: {_site_runs.BACKBONE}, or resnet8 if a feature loss is set without --train",
+    f"as resnet8; default: {site_runs.BACKBONE}, or resnet8 if a feature loss is set without --train",
     "train": "part of a pretrained model to train: head (a linear classifier), last:N (blocks), "
     "lora:RANK or all; default: head, or all if a feature loss is set",
     "image_size": "image side in pixels; default: 112 for the default backbone, the checkpoint's size "
@@ -36,7 +36,7 @@ _HELP = {
 
 def define_settings(values: flags.FlagValues, names: Collection[str]) -> None:
     """Adds flags for these fields of a Config."""
-    cli.define_settings(values, _site_runs.DEFAULTS, names)
+    cli.define_settings(values, site_runs.DEFAULTS, names)
     for name, text in _HELP.items():
         values[name].help = text
         values.set_default(name, None)

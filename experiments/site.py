@@ -39,21 +39,14 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import seeds_table
-from ccl_jax.sites import (
-    _absences,
-    _check,
-    _connection,
-    _joining,
-    _site_images,
-    _site_runs,
-    _training,
-)
-from ccl_jax.sites._connection import Connection
-from ccl_jax.sites._transport import authority, identity
+from ccl_jax.sites import authority, identity
+from ccl_jax.sites.driver import absences
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
 from experiments import _connection_flags, _saved_flags, _site_flags, cli, commands
 
 # Settings where no flag is given.
-USUAL = _site_runs.DEFAULTS
+USUAL = site_runs.DEFAULTS
 
 # Settings of simulated heterogeneity and of several runs or devices, which sites do not have.
 _WITHOUT = (
@@ -153,7 +146,7 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
 
 def _with_defaults(config: Config, given: Collection[str], may_fall_back: bool = True) -> Config:
     """Chooses the defaults; without the default backbone, trains from scratch if `may_fall_back`."""
-    chosen = _site_runs.with_defaults(config, given)
+    chosen = site_runs.with_defaults(config, given)
     if config.resume or chosen.model == config.model or "train" in given:
         return chosen
     try:
@@ -200,9 +193,9 @@ def _simulate_seed(
     suggest_commands: bool = True,
 ) -> dict[str, Any]:
     # Choosing the defaults may download the backbone, so a mistyped path is reported first.
-    _site_images.check_not_empty(config)
+    site_images.check_not_empty(config)
     config = _with_defaults(config, given)
-    images = _site_images.read_several(config)
+    images = site_images.read_several(config)
     found = [name if config.dataset == "folder" else Path(name).stem for name in images]
     if expected_names is not None and found != list(expected_names):
         raise ValueError(
@@ -223,8 +216,8 @@ def _train_here(
 ) -> dict[str, Any]:
     """Simulates sites whose images have been read, prints the results, and returns the summary."""
     known = sites.agree(config, own, names)
-    run = _site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
-    return _execute(run, own, lambda: _training.simulate(run), suggest_commands)
+    run = site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
+    return _execute(run, own, lambda: simulation.simulate(run), suggest_commands)
 
 
 def _train_with_site_file(config: Config, connection: Connection, choose_epochs: bool) -> None:
@@ -235,14 +228,14 @@ def _train_with_site_file(config: Config, connection: Connection, choose_epochs:
 def _train_connected(
     config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
 ) -> None:
-    with _joining.prepared(config, dataset, connection, choose_epochs) as (run, execute):
+    with real_site.prepared(config, dataset, connection, choose_epochs) as (run, execute):
         _execute(run, [dataset], execute)
 
 
 def _serve(config: Config, given: Collection[str], connection: Connection) -> None:
     if config.resume:
-        config = _site_runs.with_defaults(config, given)
-    names = _joining.serve(config, connection)
+        config = site_runs.with_defaults(config, given)
+    names = real_site.serve(config, connection)
     hosts.tell(f"Neighbours that have confirmed a saved result: {', '.join(names) or 'none'}.")
 
 
@@ -255,7 +248,7 @@ def _execute(
     """Calls `execute`, and prints the sites' classes before and their results after it."""
     known = run.data.sites
     assert isinstance(known, sites.Sites)
-    for note in _site_images.overlap_notes(own, [known.all[site].name for site in known.here]):
+    for note in site_images.overlap_notes(own, [known.all[site].name for site in known.here]):
         hosts.note(f"warning: {note}")
     if not run.config.quiet:
         hosts.note(sites.classes(known))
@@ -264,7 +257,7 @@ def _execute(
     hosts.tell(sites.results(summary, known))
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
-        hosts.tell(_absences.describe(summary))
+        hosts.tell(absences.describe(summary))
     if suggest_commands:
         sweep.tell_next(run.config, run.directory)
     return summary
@@ -281,7 +274,7 @@ def _describe_traffic(measured: Mapping[str, Mapping[str, int]]) -> str:
 def _print_check(config: Config, connection: Connection, choose_epochs: bool) -> None:
     """Prints the state of each connection; raises ValueError if there is a problem."""
     dataset = sites.read(config, [Path(config.data_dir)])[0] if config.data_dir else None
-    problems, unknown = _check.check(config, dataset, connection, choose_epochs)
+    problems, unknown = rehearsal.check(config, dataset, connection, choose_epochs)
     for entry in connection.entries:
         if entry.name in problems:
             state = "FAILED" if problems[entry.name] else "ok"
@@ -349,7 +342,7 @@ def _join(
             "this machine's network address as --coordinator at every site."
         )
     config = _as_begun(config, free)
-    connection, dataset = _connection.from_coordinator(config, certificates)
+    connection, dataset = real_site.from_coordinator(config, certificates)
     if certificates is None:
         hosts.note(
             "warning: The connections are encrypted, but the other sites have not proved their "

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from absl import flags
 
-from ccl_jax.sites._transport import identity, site_file
+from ccl_jax.sites import identity, site_file
 from experiments import commands
 
 

@@ -137,6 +137,25 @@ def test_the_sharded_example_learns_with_shard_map_and_pmap():
     assert_same_output(result.stdout, PROGRAMS["sharded"])
 
 
+@pytest.mark.slow
+def test_three_sites_print_the_result_of_the_simulation(tmp_path):
+    command = [sys.executable, str(ROOT / "examples/three_sites.py")]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
+    assert result.returncode == 0, result.stderr
+    losses = {
+        name: float(x) for name, x in re.findall(r"(\w+) +test .*? loss ([\d.]+)", result.stdout)
+    }
+    assert losses["berlin"] == losses["lyon"] == losses["oslo"] < 3
+    assert losses["berlin"] == pytest.approx(losses["simulation"], abs=0.005)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_page_of_sites_shows_lines_of_the_example():
+    source = "".join(code_of("three_sites").split())
+    for code, _ in BLOCK.findall((ROOT / "docs/sites.md").read_text()):
+        assert all("".join(line.split()) in source for line in code.splitlines())
+
+
 def test_the_library_page_prints_what_it_shows(capsys, default_promotion):
     blocks = BLOCK.findall((ROOT / "docs/library.md").read_text())
     assert blocks[0] == (code_of("nnx_digits"), PROGRAMS["nnx_digits"])
@@ -153,9 +172,11 @@ def test_the_library_page_reports_the_results_of_the_examples(name):
 
 
 def test_all_examples_are_run():
-    assert sorted(path.stem for path in ROOT.glob("examples/*.py")) == sorted(PROGRAMS)
+    assert sorted(path.stem for path in ROOT.glob("examples/*.py")) == sorted(
+        [*PROGRAMS, "three_sites"]
+    )
     with_blocks = [page.stem for page in PAGES if "```python" in page.read_text()]
-    assert with_blocks == list(EXAMPLES)
+    assert with_blocks == [*EXAMPLES, "sites"]
     for page in PAGES:
         text = page.read_text()
         assert len(BLOCK.findall(text)) == text.count("```python")

@@ -50,6 +50,24 @@ def test_they_go_the_way_that_the_docs_say():
     assert [(a, b) for a, b in across if depth[room(a)] >= depth[room(b)]] == []
 
 
+def test_each_layer_of_sites_imports_only_the_layers_below_it():
+    def imported_by(layer):
+        prefix = f"ccl_jax.sites.{layer}"
+        found = set().union(*(IMPORTS[module] for module in FILES if module.startswith(prefix)))
+        return {
+            module.removeprefix("ccl_jax.") for module in found if not module.startswith(prefix)
+        }
+
+    assert imported_by("_transport") == set()
+    storage = ("runs.checkpoints", "runs.directory", "runs.formats", "runs.signals")
+    higher = {
+        x for x in imported_by("driver") if x.startswith(("sites", "runs", "data", "fine_tuning"))
+    }
+    assert higher and all(x.startswith(("sites._transport", *storage)) for x in higher), higher
+    assert not [x for x in imported_by("arrays") if x.startswith(("sites.images", "runs.config"))]
+    assert not [x for x in imported_by("images") if x.startswith("sites.arrays")]
+
+
 def test_none_goes_in_a_circle():
     at_run_time = {module: set(imports(tree, with_types=False)) for module, tree in TREES.items()}
     graphlib.TopologicalSorter(at_run_time).prepare()

@@ -86,7 +86,7 @@ def batches(
       (2, 2, 2) [[True, False], [True, True]]
       (2, 2, 2) [[True, False], [True, True]]
     """
-    inputs, labels, samples = _as_arrays(inputs, labels)
+    inputs, labels, samples = as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     ranges.check_range("epochs", epochs, ranges.at_least(0))
     ranges.check_range("start_epoch", start_epoch, ranges.at_least(0))
@@ -94,17 +94,13 @@ def batches(
     feeds.steps_per_epoch(shards, batch_size)  # Checks the batch size before the first iteration.
     shuffler = feeds.Shuffler(shards, batch_size, seed)
     if weights is not None:
-        weights = _as_weights(weights, samples)
+        weights = as_weights(weights, samples)
 
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
             for rows, mask in zip(*shuffler.rows_and_mask(epoch), strict=True):
-                batch = _select(inputs, labels, rows, mask)
-                if weights is not None:
-                    batch = batch._replace(mask=weights[rows])
-                    batch.mask[~mask] = 0
-                yield batch
+                yield select(inputs, labels, rows, mask, weights)
 
     return iterate()
 
@@ -158,7 +154,7 @@ def private_batches(
             "A seed would reveal the noise of a secret mechanism. Remove the seed, or calibrate with "
             "secret=False for a simulation that is not private."
         )
-    inputs, labels, samples = _as_arrays(inputs, labels)
+    inputs, labels, samples = as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     check_seed(seed or 0)
     if groups is not None:
@@ -174,7 +170,7 @@ def private_batches(
     return itertools.islice(iterate(), mechanism.steps)
 
 
-def _as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
+def as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
     """Returns both pytrees with NumPy leaves, and the number of samples."""
     is_tuple_of_numbers = isinstance(labels, tuple) and all(map(np.isscalar, labels))
     if isinstance(labels, list) or is_tuple_of_numbers:
@@ -207,7 +203,8 @@ def _as_groups(groups: Any, shards: Partition, samples: int) -> np.ndarray:
     return groups
 
 
-def _as_weights(weights: Any, samples: int) -> np.ndarray:
+def as_weights(weights: Any, samples: int) -> np.ndarray:
+    """Returns the checked weights of the losses."""
     weights = np.asarray(weights)
     check_leading_axes("weights", weights, (samples,), "Pass one row of weights per label.")
     if weights.dtype.kind in "OSU" or not 0 <= weights.min() <= weights.max() < np.inf:
@@ -224,12 +221,18 @@ def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarra
     first_samples = np.array([shard[0] for shard in shards.indices])
     rows = np.where(mask, indices, first_samples[:, None])
     feeds.fill_gaps(rows, mask)
-    return _select(inputs, labels, rows, mask)
+    return select(inputs, labels, rows, mask)
 
 
-def _select(inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray) -> Batch:
-    inputs, labels = jax.tree.map(operator.itemgetter(rows), (inputs, labels))
-    return Batch(inputs, labels, mask)
+def select(
+    inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray, weights: Any = None
+) -> Batch:
+    """Returns the batch of the samples `rows [agents, batch]`, of which `mask` marks the real ones."""
+    inputs, labels, weights = jax.tree.map(operator.itemgetter(rows), (inputs, labels, weights))
+    if weights is None:
+        return Batch(inputs, labels, mask)
+    weights[~mask] = 0
+    return Batch(inputs, labels, weights)
 
 
 def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:

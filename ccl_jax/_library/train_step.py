@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import _messages, algorithms, ranges, trees
-from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_warnings
+from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_parts, step_warnings
 from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.parameters import Layout
@@ -19,7 +19,7 @@ from ccl_jax.algorithms import Algorithm, Method, _optax, capabilities, contract
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
-from ccl_jax.network import Faults
+from ccl_jax.network import Faults, Network
 from ccl_jax.privacy import Mechanism, PrivateBatch
 from ccl_jax.training import _custom_loss, _known_problems, _private, _weights
 from ccl_jax.training._assembly import assemble
@@ -91,8 +91,8 @@ def make_train_step(
 
     `step(state, batch) -> (state, metrics)` takes one step of all agents on a `Batch`, or on a tuple
     `(inputs, labels)`. It returns a `TrainState` and `StepMetrics`. Pass it to `jax.jit`,
-    `jax.lax.scan` or `shard_step`. The cross-entropy ignores samples with a negative label. A label that
-    is not below the number of logits makes the agent's loss and parameters NaN.
+    `jax.lax.scan`, `shard_step` or `train_at_site`. The cross-entropy ignores samples with a negative
+    label. A label that is not below the number of logits makes the agent's loss and parameters NaN.
 
     Most registered algorithms apply a weight decay of 1e-4 by default. Parameters in bfloat16 or float16
     keep their dtype, but are updated and sent in float32.
@@ -298,17 +298,23 @@ def make_train_step(
 
     @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def step(state: TrainState, batch: Batch | PrivateBatch) -> tuple[TrainState, StepMetrics]:
-        stacked = _stacked_batch(batch, graph.agents, objective)
-        arguments.check_stacked(state.params, graph.agents)
+        # The number of devices is known only now, when the step is traced.
+        network, _ = assemble_for(devices=arguments.count_shards(), checking=_already_checked)
+        return step_on(network, graph.agents, state, batch)
+
+    def step_on(
+        network: Network, agents: int, state: TrainState, batch: Batch | PrivateBatch
+    ) -> tuple[TrainState, StepMetrics]:
+        stacked = _stacked_batch(batch, agents, objective)
+        arguments.check_stacked(state.params, agents)
         shapes, inputs = trees.shapes_of_one(((state.params, state.model_state), stacked.images))
         layout, full_objective = Layout(shapes[0], trainable), objective_for(shapes, inputs)
-        # The number of classes and of devices are known only now, when the step is traced.
         step_of_trainer = make_step(
             layout.bind(
                 for_step(layout.freeze(source)), jax.tree.map(lambda x: x[0], state.params)
             ),
             built_algorithm,
-            assemble_for(devices=arguments.count_shards(), checking=_already_checked)[0],
+            network,
             full_objective,
             schedule,
             gossip_batch_stats=gossip_batch_stats,
@@ -323,6 +329,28 @@ def make_train_step(
         metrics = metrics._replace(lr=None) if learning_rate is None else metrics
         return layout.for_user(new_state, state.params), metrics
 
+    step_parts.attach(
+        step_parts.StepParts(
+            init,
+            step,
+            step_on,
+            lambda: assemble_for(devices=1, sites=True, checking=_already_checked)[0],
+            source,
+            trainable,
+            algorithms.get("optax") if is_optax else method,
+            options,
+            built_algorithm,
+            objective,
+            schedule,
+            arguments={
+                "the algorithm": choices.algorithm,
+                "compression": choices.compression,
+                "local_steps": local_steps,
+                "lambda_m": lambda_m,
+                "lambda_d": lambda_d,
+            },
+        )
+    )
     return init, step
 
 

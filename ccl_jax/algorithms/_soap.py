@@ -104,12 +104,12 @@ def soap(
       ValueError: If `precondition_frequency` or `max_precond_dim` is below 1.
 
     Example:
-      >>> optimizer, params = ccl_jax.algorithms.soap(0.1), jnp.zeros((2, 2))
+      >>> optimizer, params = ccl_jax.algorithms.soap(1.0), jnp.zeros((2, 2))
       >>> grads = jnp.array([[0.0, 3.0], [0.5, 0.0]])
       >>> updates, state = optimizer.update(grads, optimizer.init(params), params)
       >>> print(abs(updates).round(2))
-      [[0.  0.1]
-       [0.1 0. ]]
+      [[0. 1.]
+       [1. 0.]]
     """
     ranges.check_range("precondition_frequency", precondition_frequency, ranges.COUNT)
     ranges.check_range("max_precond_dim", max_precond_dim, ranges.COUNT)

@@ -46,6 +46,25 @@ def smaller_batch(partition: Partition, *, spread: bool = True) -> int:
     return quarter_of(partition.sizes.max())
 
 
+def order_of_agent(
+    sizes: Any, agent: int, batch_size: int, epoch: int, seed: int, *, spread: bool = True
+) -> tuple[np.ndarray, np.ndarray]:
+    """Returns one agent's part of `Shuffler.rows_and_mask`, as positions in its own samples.
+
+    Of the other agents, only the numbers of samples in `sizes` are needed.
+    """
+    size, batches = int(sizes[agent]), -(-np.asarray(sizes) // batch_size)
+    steps, rng = int(batches.max()), generator(Stream.BATCHES, seed, epoch, agent)
+    shuffled = rng.permutation(size)
+    if not spread or batches.min() == steps:
+        bounds = np.minimum(np.arange(steps + 1) * batch_size, size)
+    else:
+        # Without the random offset, all very small agents would train in the same steps.
+        bounds = (np.arange(steps + 1) * size + rng.integers(steps)) // steps
+    positions = bounds[:-1, None] + np.arange(batch_size)
+    return shuffled[positions % size], positions < bounds[1:, None]
+
+
 @dataclasses.dataclass(frozen=True)
 class Shuffler:
     """A `feeds.Sampler` that uses every sample once per epoch.
@@ -78,21 +97,14 @@ class Shuffler:
         Where the mask is False, the positions continue with the agent's next samples. Batch statistics
         therefore come from a full batch, even if only one sample enters the loss.
         """
-        steps, slots = self.steps, np.arange(self.batch_size)
-        takes_full_batches = self._takes_full_batches
-        rows = np.empty((steps, self.partition.agents, self.batch_size), np.int32)
+        sizes = self.partition.sizes
+        rows = np.empty((self.steps, self.partition.agents, self.batch_size), np.int32)
         mask = np.empty(rows.shape, bool)
         for agent, shard in enumerate(self.partition.indices):
-            rng = generator(Stream.BATCHES, self.seed, epoch, agent)
-            shuffled = rng.permutation(shard)
-            if takes_full_batches:
-                bounds = np.minimum(np.arange(steps + 1) * self.batch_size, len(shard))
-            else:
-                # Without the random offset, all very small agents would train in the same steps.
-                bounds = (np.arange(steps + 1) * len(shard) + rng.integers(steps)) // steps
-            positions = bounds[:-1, None] + slots
-            rows[:, agent] = shuffled[positions % len(shard)]
-            mask[:, agent] = positions < bounds[1:, None]
+            positions, mask[:, agent] = order_of_agent(
+                sizes, agent, self.batch_size, epoch, self.seed, spread=self.spread
+            )
+            rows[:, agent] = shard[positions]
         return rows, mask
 
     def indices(self, epoch: int, agents: slice | Sequence[int]) -> np.ndarray:

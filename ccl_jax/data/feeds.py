@@ -24,6 +24,7 @@ from ccl_jax.data._order import (  # noqa: F401 (public names of this module)
     Shuffler,
     as_filler,
     epoch_indices,
+    order_of_agent,
     smaller_batch,
     steps_per_epoch,
 )

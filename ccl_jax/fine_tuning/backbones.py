@@ -180,7 +180,8 @@ def start_bytes(config: Config, model: nn.Module | FineTuned, data: Data) -> int
 def _fits_classifier(config: Config, model: Model, dataset: Dataset | StreamedDataset) -> bool:
     """Whether the classifier starts from `ridge`, which reads the images without noise."""
     trains_layers = isinstance(model, FineTuned) and model.train != finetuning.HEAD
-    return trains_layers and config.dp_epsilon is None and not isinstance(dataset, StreamedDataset)
+    needs_start = trains_layers and not config.init_from
+    return needs_start and config.dp_epsilon is None and not isinstance(dataset, StreamedDataset)
 
 
 def see(config: Config, model: nn.Module | FineTuned, data: Data) -> Seen:

@@ -26,6 +26,9 @@ from ccl_jax.runs.config import IN_MEMORY, OWN, Config
 
 _FORMS = "Pass (x, y), (x_train, y_train, x_test, y_test) or a ccl_jax.data.dataset.Dataset."
 
+# Inputs are stored as float32, which represents all integers below this one.
+_MAX_TOKEN = 2**24
+
 
 class FloatDataset(Dataset):
     """A dataset of float32 inputs, which the model receives unchanged."""
@@ -36,9 +39,10 @@ class FloatDataset(Dataset):
 
 @dataclasses.dataclass(frozen=True)
 class VectorModel:
-    """Passes inputs `[batch, 1, 1, D]` to a model as `[batch, D]`."""
+    """Passes inputs `[batch, 1, 1, D]` to a model as `[batch, D]`, and tokens as integers."""
 
     model: Any
+    reads_tokens: bool = False
 
     @property
     def display_name(self) -> str:
@@ -47,12 +51,15 @@ class VectorModel:
 
     def init(self, key: jax.Array, inputs: jax.Array, train: bool = False) -> Any:
         """Like the model's `init`."""
-        return self.model.init(key, inputs[:, 0, 0], **models._train(self.model, train))
+        return self.model.init(key, self._vectors(inputs), **models._train(self.model, train))
 
     def apply(self, variables: Any, inputs: jax.Array, train: bool = False, **options: Any) -> Any:
         """Like the model's `apply`."""
         options |= models._train(self.model, train)
-        return self.model.apply(variables, inputs[:, 0, 0], **options)
+        return self.model.apply(variables, self._vectors(inputs), **options)
+
+    def _vectors(self, inputs: jax.Array) -> jax.Array:
+        return inputs[:, 0, 0].astype(np.int32) if self.reads_tokens else inputs[:, 0, 0]
 
 
 def as_dataset(data: Any) -> Dataset | StreamedDataset:
@@ -149,7 +156,27 @@ def fit_model(model: Any, config: Config, dataset: Dataset | StreamedDataset | D
             f"{config.model} reads images, but the inputs are vectors [n, {dataset.image_shape[2]}]. "
             "Reshape them to [n, H, W, C], or pass your own module as `model`."
         )
-    return VectorModel(model)
+    floats, tokens = VectorModel(model), VectorModel(model, reads_tokens=True)
+    if _accepts(floats, dataset.image_shape) or not _accepts(tokens, dataset.image_shape):
+        return floats
+    arrays = (dataset.train_images, dataset.test_images) if isinstance(dataset, Dataset) else ()
+    if any((x != x.round()).any() or np.abs(x).max() >= _MAX_TOKEN for x in arrays):
+        raise ValueError(
+            f"{tokens.display_name} accepts only integer inputs. Pass whole numbers below "
+            f"{_MAX_TOKEN:,}, or use make_train_step, which keeps the dtype of the inputs."
+        )
+    return tokens
+
+
+def _accepts(model: VectorModel, shape: tuple[int, ...]) -> bool:
+    def forward(inputs: jax.Array) -> Any:
+        return model.apply(model.init(jax.random.key(0), inputs), inputs)
+
+    try:
+        jax.eval_shape(forward, jax.ShapeDtypeStruct((1, *shape), np.float32))
+    except Exception:  # If neither dtype works, building the run reports the model's error.
+        return False
+    return True
 
 
 def check_settings(config: Config, dataset: Dataset | StreamedDataset) -> None:

@@ -4,6 +4,7 @@ Nothing here reads or writes the run directory. `trainer` exports these names.
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +16,7 @@ from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Step
 from ccl_jax.losses import Batch
-from ccl_jax.runs import run_data
+from ccl_jax.runs import _warm_start, run_data
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import evaluation, loop, programs
@@ -37,16 +38,22 @@ ModelsOf = Callable[[training.TrainState], tuple[Any, Any]]
 def first_state(run: Run) -> training.TrainState:
     """The state of a run before its first step."""
     model, dataset = run.seen
-    state = training.step.init_state(
+    init_state = functools.partial(
+        training.step.init_state,
         model,
         run.algorithm,
         run.network,
         run.objective,
         dataset.image_shape,
         jax.random.key(run.config.seed),
-        params=run.kind.initial_params(run.config, run.seen, run.data),
         gossip_batch_stats=run.config.gossip_batch_stats,
     )
+    state = init_state(params=run.kind.initial_params(run.config, run.seen, run.data))
+    if run.config.init_from:
+        drawn = jax.tree.map(lambda x: x[0], {"params": state.params, **state.model_state})
+        variables = _warm_start.load(run.config.init_from, drawn, dataset.class_names)
+        state = init_state(params=variables.pop("params"))
+        state = state._replace(model_state=trees.stack(variables, run.config.agents))
     kept = run.kind.initial_kept(run.config, run.seen, run.data)
     return state._replace(kept=state.kept | trees.stack(kept, run.config.agents))
 

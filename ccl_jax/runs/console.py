@@ -202,7 +202,8 @@ class Reporter:
 
     def skip_to(self, progress: Progress) -> None:
         """Continues at a later step, as a site does when it rejoins."""
-        self._start, self._began = progress, time.monotonic()
+        self._start = progress
+        self._began = self._stepped = time.monotonic()
         self._bar.update(progress.step - self._bar.n)
 
     def _seconds_left(self, step: int, step_seconds: float) -> float:

@@ -219,6 +219,21 @@ class RunDirectory:
             partial.replace(self.path / name)
 
 
+@contextlib.contextmanager
+def writing_to(path: Path) -> Iterator[None]:
+    """Names the run directory, and what to do, where the system says only that a disk is full."""
+    try:
+        yield
+    except OSError as error:
+        # An error of a write, unlike one of opening a file, has no path; those of checkpoints say all.
+        if error.errno is None or error.filename is not None or isinstance(error, BrokenPipeError):
+            raise
+        raise OSError(
+            f"{path} could not be written to ({error.strerror}). Free some space, then add "
+            "--resume to continue from the last checkpoint."
+        ) from error
+
+
 def write_through(path: Path, text: str) -> None:
     """Writes a file that is on the disk when this returns, whatever then happens to the power."""
     with path.open("w") as file:

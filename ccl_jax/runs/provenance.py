@@ -184,6 +184,7 @@ def shared_settings(config: Config) -> dict[str, Any]:
     another path. `shared_model` describes its content.
     """
     shared = {name: value for name, value in vars(config).items() if name not in _OF_A_PROCESS}
+    shared["init_from"] = config.init_from and "an earlier model"  # Its path may differ too.
     return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 

@@ -3,8 +3,7 @@
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -19,6 +18,7 @@ from ccl_jax.runs import (
     _arrays,
     _objects,
     _unsaved,
+    _warm_start,
     console,
     known_problems,
     loading,
@@ -46,7 +46,7 @@ from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.console import Reporter
-from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.runs.preparation import Run, more_epochs, precision
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
 from ccl_jax.runs.summary import Trained, write_data, write_results
@@ -83,7 +83,8 @@ def train(
       data: `(x_train, y_train, x_test, y_test)`; or `(x, y)`, of which 20% are held out for testing;
         or a `Dataset`. Inputs are images `[n, H, W, C]` or `[n, H, W]`, or vectors `[n, D]`. Integer
         pixels from 0 to 255 are standardized per channel; other inputs reach the model unchanged, as
-        float32. Labels are `[n]` class indices or strings. The default is `config.dataset`.
+        float32, or as int32 tokens `[n, D]` if the model accepts only integers. Labels are `[n]` class
+        indices or strings. The default is `config.dataset`.
       model: A Linen or NNX module that maps inputs `[batch, H, W, C]` or `[batch, D]` to
         `(features [batch, F], logits [batch, classes])`. A Linen module is initialized from
         `config.seed`. An NNX module starts from its own parameters, and is not modified.
@@ -274,21 +275,6 @@ def read_result(config: Config) -> dict[str, Any] | None:
     return summary
 
 
-@contextlib.contextmanager
-def writing_to(path: Path) -> Iterator[None]:
-    """Names the run directory, and what to do, where the system says only that a disk is full."""
-    try:
-        yield
-    except OSError as error:
-        # An error of a write, unlike one of opening a file, has no path; those of checkpoints say all.
-        if error.errno is None or error.filename is not None or isinstance(error, BrokenPipeError):
-            raise
-        raise OSError(
-            f"{path} could not be written to ({error.strerror}). Free some space, then add "
-            "--resume to continue from the last checkpoint."
-        ) from error
-
-
 def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
     config, fitter = run.config, fitter or Fitter(run)
@@ -328,6 +314,8 @@ def notes(run: Run) -> list[str]:
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
     problems += known_problems.of_agents(run)
+    if run.config.init_from:
+        problems.append(_warm_start.describe(run.config.init_from, run.dataset.class_names))
     return [*run.data.notes, *problems, *run.data.privacy_notes]
 
 

@@ -1,414 +1,60 @@
-"""Sites: hospitals, plants or farms that train together, each on images that nobody else reads.
+"""Sites: hospitals, plants or farms that train together, each on data that nobody else reads.
 
-Each site is a process with one agent or more; a simulation has all sites in one process. Both go
-through this file: what sites have to know of each other is one value, `Sites`, and the training step
-sees batches of its agents alone.
+The package has three layers, and each imports only those below it:
 
-`_training` trains the sites in a process, with the step of `_step`. A real site is connected by
-`_joining`, over the links of `_transport`. `_start` and `_ending` begin and end its run, and
-`_neighbors` handles failures in between.
+  arrays, images   the tasks: `train_at_site` for any step, and the command for image classifiers
+  driver           the life of a run, which knows neither images nor `Config`
+  _transport       encrypted links between neighbours, which know nothing about training
+
+The names below describe sites that have images. `identity`, `site_file` and `authority` handle keys.
 """
 
-import dataclasses
-import hashlib
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
-
-import jax
-import numpy as np
-
-from ccl_jax import randomness
-from ccl_jax.data import feeds, partition
-from ccl_jax.data._class_weights import BALANCED
-from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
-from ccl_jax.devices import hosts
-from ccl_jax.devices.parallel import Plan
-from ccl_jax.models.finetuning import Model
-from ccl_jax.network import Network
-from ccl_jax.privacy import _patients
-from ccl_jax.privacy._settings import PATIENT
-from ccl_jax.runs import provenance, run_data
-from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs._stored_rules import spreads_samples
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import Run
-from ccl_jax.runs.summary import text_table
-from ccl_jax.sites import _disclosure, _site_classes, _site_images
-from ccl_jax.sites._evaluation import Evaluator
-from ccl_jax.sites._exchange import Exchange
-from ccl_jax.sites._transport.frames import has_fields, printable
-from ccl_jax.training import evaluation, ridge
-from ccl_jax.version import __version__
-
-# Every site allocates an index for each image of every other site.
-_MAX_IMAGES = 1 << 25
-
-# Settings that describe how a site stores its own images.
-_OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
-
-PyTree = Any
-
-
-class Site(NamedTuple):
-    """What all sites know of one: names, and numbers of training images, test images and agents."""
-
-    name: str
-    classes: tuple[str, ...]
-    images: int
-    tests: int
-    agents: int
-
-
-@dataclasses.dataclass(frozen=True)
-class Sites(DataLocation):
-    """What a process knows of all sites. The trainer knows it only as a `DataLocation`.
-
-    Attributes:
-      all: Each of them.
-      here: The numbers of those whose images this process has.
-      class_totals: `[classes]` training images of all sites. None unless balanced class weights need
-        them, because sites otherwise keep these numbers to themselves.
-      patients: `[sites]` numbers of patients in the training images. None unless they are protected.
-      exchange: Moves messages between the sites while they train. Without it, sums and means are over
-        the sites in this process.
-      keeps_scores: Whether a real site keeps its test scores to itself.
-      repeats_start: Whether an earlier process of a real site may have sent its private sums already.
-    """
-
-    all: tuple[Site, ...]
-    here: tuple[int, ...]
-    class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
-    exchange: Exchange | None = dataclasses.field(default=None, compare=False)
-    patients: np.ndarray | None = dataclasses.field(default=None, compare=False)
-    keeps_scores: bool = False
-    repeats_start: bool = False
-
-    shares_models: ClassVar[bool] = False
-
-    @property
-    def class_names(self) -> tuple[str, ...]:
-        """The classes of all sites, in one order: numbers by value, then texts."""
-        order = lambda name: (not name.isdecimal(), int(name) if name.isdecimal() else 0, name)
-        return tuple(sorted({name for site in self.all for name in site.classes}, key=order))
-
-    @property
-    def of_agents(self) -> np.ndarray:
-        """`[agents]` the site of each agent."""
-        return np.repeat(np.arange(len(self.all)), [site.agents for site in self.all])
-
-    @property
-    def agents_here(self) -> np.ndarray:
-        """The agents of the sites in this process."""
-        return np.flatnonzero(np.isin(self.of_agents, self.here))
-
-    def by_site(self, tree: PyTree) -> dict[int, PyTree]:
-        """Splits leaves `[agents here, ...]` into NumPy leaves for each site in this process."""
-        tree, site_of_row = jax.device_get(tree), self.of_agents[self.agents_here]
-        return {k: jax.tree.map(lambda x, k=k: x[site_of_row == k], tree) for k in self.here}
-
-    def fit_classifier(
-        self, features: np.ndarray, labels: np.ndarray, num_classes: int
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Each site computes sums over its own samples, and only their totals are shared."""
-        if (exchange := self.exchange) is None:
-            return super().fit_classifier(features, labels, num_classes)
-        images = np.array([self.all[site].images for site in self.here])
-        ends = np.cumsum(images)[:-1] * (len(labels) // images.sum())  # There may be several views.
-        shards = list(zip(np.split(features, ends), np.split(labels, ends), strict=True))
-
-        def total(parts: Sequence[np.ndarray]) -> np.ndarray:
-            by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
-            return exchange.total("initial classifier", by_site)[0]
-
-        return ridge.fit_shards(shards, num_classes, total)
-
-    def add_private_sums(self, by_agent: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
-        """A site that repeats the start adds zeros, because new noise would spend its budget twice."""
-        add = super().add_private_sums
-        if self.exchange is None:
-            return add(by_agent)
-        by_site = {}
-        for site in self.here:
-            own = add(
-                {agent: by_agent[agent] for agent in by_agent if self.of_agents[agent] == site}
-            )
-            by_site[site] = [np.zeros_like(x) for x in own] if self.repeats_start else own
-        return self.exchange.total("feature mean", by_site)
-
-    def make_evaluator(
-        self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
-    ) -> Evaluator:
-        """Each model is evaluated at its own site."""
-        assert isinstance(dataset, Dataset)
-        return Evaluator(model, dataset, self, plan)
-
-    def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
-        """Sites keep their models, so the result is empty."""
-        return {}
-
-    def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str:
-        """Lists everything that a site sends."""
-        return _disclosure.describe_exchange(config, network, start_bytes)
-
-
-def read(config: Config, found_at: Sequence[Path]) -> list[Dataset]:
-    """Reads the images of sites, each by itself, from their folders or files."""
-    return [_site_images.read_site(config, place) for place in found_at]
-
-
-places = _site_images.places
-
-
-def agents_in(directory: Path) -> list[int] | None:
-    """The agents whose models a run directory has, if the run is of sites; else None."""
-    return RunDirectory(directory).own_agents()
-
-
-def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
-    """The images of which a run directory of sites tells, with the classes of all sites."""
-    if config.process_id is not None:
-        own = read(config, [Path(config.data_dir or "")])
-    elif config.agents == 1:  # The report on images without sites.
-        own = list(_site_images.read_folder(config).values())
-    else:
-        own = list(_site_images.read_several(config).values())
-    if other := sorted({name for each in own for name in each.class_names} - {*class_names}):
-        raise ValueError(
-            f"{config.data_dir} has the class {other[0]!r}, which the run was not trained on. Pass "
-            "the run's original dataset as --data_dir."
-        )
-    return _join(own, class_names)
-
-
-def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites:
-    """Checks that the sites of a simulation are about to train the same model, and describes them.
-
-    The sites have these images and names, and each has `config.agents` agents.
-    """
-    pairs = zip(names, own, strict=True)
-    hosts.check_equal({name: must_agree(config, dataset) for name, dataset in pairs})
-    facts = [facts_of(config, dataset) for dataset in own]
-    return from_facts(config, names, facts, here=range(len(own)))
-
-
-def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
-    """Returns everything that a site tells all other sites about its images."""
-    counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
-    facts = {
-        "classes": list(dataset.class_names),
-        "images": len(dataset.train_labels),
-        "tests": len(dataset.test_labels),
-        "agents": config.agents,
-        "class_counts": counts.tolist() if config.class_weights == BALANCED else [],
-    }
-    if config.dp_unit == PATIENT:
-        if config.agents > 1:
-            raise ValueError(
-                "With --dp_unit=patient, a site must have one agent, so that each patient's images "
-                "stay together. Remove --agents."
-            )
-        groups = _patients.require(run_data.groups_of(dataset), "one of the sites")
-        facts["patients"] = len(np.unique(groups))
-    return facts
-
-
-def is_valid_facts(facts: Any) -> bool:
-    """Whether a value from another site could be a result of `facts_of`."""
-    types = {"classes": list, "images": int, "tests": int, "agents": int, "class_counts": list}
-    return (
-        (has_fields(facts, types) or has_fields(facts, types | {"patients": int}))
-        and 0 < facts.get("patients", 1) <= facts["images"]
-        and all(type(name) is str for name in facts["classes"])
-        and 0 < facts["agents"] <= facts["images"] <= _MAX_IMAGES
-        and 0 <= facts["tests"] < 2**31
-        and len(facts["class_counts"]) in (0, len(facts["classes"]))
-        and all(type(count) is int and 0 <= count < 2**31 for count in facts["class_counts"])
-    )
-
-
-def from_facts(
-    config: Config, names: Sequence[str], facts: Sequence[Mapping[str, Any]], here: Sequence[int]
-) -> Sites:
-    """Returns the sites with these names and `facts_of`, after checking that their classes fit."""
-    every = tuple(
-        Site(name, tuple(own["classes"]), own["images"], own["tests"], own["agents"])
-        for name, own in zip(names, facts, strict=True)
-    )
-    _site_classes.check_spellings({site.name: site.classes for site in every})
-    is_per_patient = config.dp_unit == PATIENT
-    patients = np.array([own.get("patients", 1) for own in facts]) if is_per_patient else None
-    known = Sites(every, tuple(here), patients=patients)
-    if len(known.class_names) < 2:
-        raise ValueError(
-            f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
-            "classes: put the images of each class into a folder of their own."
-        )
-    if config.class_weights != BALANCED:
-        return known
-    totals = dict.fromkeys(known.class_names, 0)
-    for own in facts:
-        for name, count in zip(own["classes"], own["class_counts"], strict=False):
-            totals[name] += count
-    return dataclasses.replace(known, class_totals=np.array(list(totals.values())))
-
-
-class _PlanOfSites(Plan):
-    """One device, which computes the agents of the sites in this process, one site at a time."""
-
-    def __init__(self, agents: np.ndarray) -> None:
-        super().__init__()
-        self._agents = agents
-
-    def agents_here(self, agents: int) -> np.ndarray:
-        return self._agents
-
-
-def make_plan(sites: Sites) -> Plan:
-    """Returns the placement of the agents of the sites in this process."""
-    return _PlanOfSites(sites.agents_here)
-
-
-def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
-    """What must be equal at all sites, by what messages call it; of images only if they are given."""
-    package = Path(__file__).parents[1]
-    code = b"".join(file.read_bytes() for file in sorted(package.rglob("*.py")))
-    settings = provenance.shared_settings(config)
-    shared = {
-        name: value for name, value in settings.items() if name not in ("agents", *_OF_A_SITE)
-    }
-    if dataset is not None:
-        height, width, channels = dataset.image_shape
-        shared["image size"] = f"{height} x {width} with {channels} channels"
-        shared["normalisation"] = [list(dataset.mean), list(dataset.std), dataset.scale]
-    return shared | {
-        "code": f"ccl_jax {__version__} ({hashlib.sha256(code).hexdigest()[:8]})",
-        "JAX": jax.__version__,
-        **provenance.shared_model(config, 2 if dataset is None else dataset.num_classes),
-        **provenance.extension_checksums(config),
-    }
-
-
-def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data:
-    """The data of a run as this process knows them; the images of a site are shared by its agents.
-
-    Agents elsewhere hold as many images, of which nothing is known: positions behind those of `own`. The
-    agents of `config` are those of all sites.
-    """
-    order = sorted(range(len(sites.all)), key=lambda number: number not in sites.here)
-    ends = np.cumsum([sites.all[number].images for number in order])
-    starts = dict(zip(order, [0, *ends[:-1]], strict=True))
-    held = []
-    for number, site in enumerate(sites.all):
-        parts = divide_site(site.images, site.agents, config.seed, number)
-        held += [part + starts[number] for part in parts]
-    every = partition.Partition("sites", tuple(held))
-    batch_size, notes = run_data.choose_batch_size(
-        config.batch_size, every, spreads_samples(config)
-    )
-    dataset = _join(own, sites.class_names)
-    agents = sites.agents_here
-    known = partition.Partition("sites", tuple(held[agent] for agent in agents))
-    domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
-    report = run_data.describe(known, dataset, domains, np.zeros(len(domains), bool))
-    report |= {"agents": agents, "domains": [site.name for site in sites.all]}
-    notes = [
-        *(note for each in own for note in each.notes),
-        *_site_classes.notes({site.name: site.classes for site in sites.all}),
-        *notes,
-    ]
-    groups = run_data.groups_of(dataset)
-    return run_data.Data(
-        dataset, every, (), (), report, tuple(notes), batch_size, sites, None, groups
-    )
-
-
-def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndarray, ...]:
-    """Returns the positions of the training images of each agent of the site with this number."""
-    return partition.iid(np.zeros(images, np.int32), agents, randomness.seed_of(seed, site)).indices
-
-
-def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
-    """One dataset of those of some sites, one after another, with the classes of all."""
-    parts = []
-    for each in own:
-        number = np.array([names.index(name) for name in each.class_names], np.int32)
-        labels = number[each.train_labels], number[each.test_labels]
-        parts.append((each.train_images, labels[0], each.test_images, labels[1]))
-    train_images, train_labels, test_images, test_labels = map(
-        np.concatenate, zip(*parts, strict=True)
-    )
-    return dataclasses.replace(
-        own[0],
-        train_images=train_images,
-        train_labels=train_labels,
-        test_images=test_images,
-        test_labels=test_labels,
-        num_classes=len(names),
-        class_names=names,
-        users=None,
-        test_users=None,
-        train_origins=_join_origins([each.train_origins for each in own]),
-        test_origins=_join_origins([each.test_origins for each in own]),
-    )
-
-
-def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
-    """The origins of several sites. At a site without groups, each file is a group of its own."""
-    known = [each for each in origins if each is not None]
-    if len(known) < len(origins):
-        return None
-    files = np.concatenate([each.files for each in known])
-    drawn = all(each.drawn for each in known)
-    if all(each.groups is None for each in known):
-        return Origins(files, None, drawn)
-    groups = [each.files if each.groups is None else each.groups for each in known]
-    return Origins(files, np.concatenate(groups), drawn)
-
-
-def epochs_between_evaluations(data: run_data.Data) -> int:
-    """As often as evaluations take under a tenth of the time, wherever that is longest."""
-    assert isinstance(data.sites, Sites)
-    most = max((site.agents + 1) * site.tests / site.agents for site in data.sites.all)
-    steps = feeds.steps_per_epoch(data.partition, data.batch_size)
-    return evaluation.interval(3 * steps * data.batch_size, most)
-
-
-def exchanged(run: Run) -> str:
-    """What sites send each other, in one line, once the step of a run is compiled."""
-    return _disclosure.describe_exchange(run.config, run.network, run.start_bytes)
-
-
-def results(summary: Mapping[str, Any], sites: Sites) -> str:
-    """A table of accuracies at each site, for a terminal."""
-
-    def percentages(ending: str, consensus: str) -> list[str]:
-        names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
-        # Earlier releases have no balanced accuracy, and an absent or private site has no result.
-        return [
-            "" if summary.get(name) is None else f"{100 * summary[name]:.2f}%" for name in names
-        ]
-
-    rows = [
-        (site.name, f"{site.tests:,}", *percentages(f"site_{k}", f"consensus_accuracy_site_{k}"))
-        for k, site in enumerate(sites.all)
-    ]
-    if not sites.keeps_scores:
-        rows += [("mean", "", *percentages("mean", "consensus_accuracy"))]
-    header = (
-        "accuracy on the site's own test images",
-        "images",
-        "own model",
-        "own model, balanced",
-    )
-    table = text_table((*header, "consensus model"), rows)
-    if sites.keeps_scores:
-        table += "\nTest scores stay at each site, unless all sites pass --dp_share_scores."
-    return table
-
-
-def classes(sites: Sites) -> str:
-    """A table of the classes that each site has, for a terminal."""
-    rows = [(site.name, ", ".join(map(printable, site.classes))) for site in sites.all]
-    return text_table(("site", "classes"), rows, texts=2)
+from ccl_jax.sites._transport import authority, identity, site_file
+from ccl_jax.sites.images.description import (
+    PyTree,
+    Site,
+    Sites,
+    agents_in,
+    agree,
+    classes,
+    divide_site,
+    epochs_between_evaluations,
+    exchanged,
+    facts_of,
+    from_facts,
+    is_valid_facts,
+    load,
+    make_plan,
+    must_agree,
+    places,
+    read,
+    results,
+    share,
+)
+from ccl_jax.sites.images.scoring import Evaluator
+
+__all__ = [
+    "Evaluator",
+    "PyTree",
+    "Site",
+    "Sites",
+    "agents_in",
+    "agree",
+    "authority",
+    "classes",
+    "divide_site",
+    "epochs_between_evaluations",
+    "exchanged",
+    "facts_of",
+    "from_facts",
+    "identity",
+    "is_valid_facts",
+    "load",
+    "make_plan",
+    "must_agree",
+    "places",
+    "read",
+    "results",
+    "share",
+    "site_file",
+]

@@ -8,7 +8,8 @@ import numpy as np
 
 from ccl_jax.data import _splits
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.sites import Sites, _site_images
+from ccl_jax.sites import Sites
+from ccl_jax.sites.images import site_images
 
 FOLDS = 5
 NEVER_TESTED = -1
@@ -132,7 +133,7 @@ class Images:
     def duplicates(self) -> list[Duplicate]:
         """Finds the test images that also occur in training data, within a site or across sites."""
         copies = collections.defaultdict(list)
-        for index, fingerprint in enumerate(_site_images.fingerprints(self.pixels)):
+        for index, fingerprint in enumerate(site_images.fingerprints(self.pixels)):
             if fingerprint is not None:
                 copies[fingerprint].append(index)
         duplicates = []

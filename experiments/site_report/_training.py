@@ -20,7 +20,7 @@ from ccl_jax.runs import preparation, run_data, trainer
 from ccl_jax.runs._stored_rules import spreads_samples
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
-from ccl_jax.sites import _site_runs
+from ccl_jax.sites.images import site_runs
 from ccl_jax.training import TrainState, evaluation
 from ccl_jax.training.divergence import Diverged
 from experiments.site_report._images import Images
@@ -149,7 +149,7 @@ class SubsetTrainer:
     ) -> tuple[Config, run_data.Data]:
         config = self._run.config.replace(agents=len(shards), seed=seed)
         if plain:
-            config = _site_runs.without_privacy(config, self._given)
+            config = site_runs.without_privacy(config, self._given)
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [
@@ -175,7 +175,7 @@ class SubsetTrainer:
             sites=dataclasses.replace(self._sites, class_totals=None, patients=None),
         )
         if "epochs" not in self._given:
-            config = config.replace(epochs=_site_runs.default_epochs(config, data))
+            config = config.replace(epochs=site_runs.default_epochs(config, data))
         return config, data
 
     def _prepare(self, config: Config, data: run_data.Data) -> Run:

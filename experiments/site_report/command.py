@@ -33,7 +33,8 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
-from ccl_jax.sites import Sites, _site_images, _site_runs
+from ccl_jax.sites import Sites
+from ccl_jax.sites.images import site_images, site_runs
 from experiments import _saved_flags, _site_flags, cli, commands, site_models
 from experiments.site_report import _csv, _figure, _final, _leakage, _predictions, _results, _text
 from experiments.site_report._images import Images
@@ -62,7 +63,7 @@ SETTINGS = (
 """The fields of `Config` that this command has flags for."""
 
 # The steps are too short to spread over devices, and the report needs no learning curves.
-_DEFAULTS = _site_runs.DEFAULTS.replace(eval_every=10**6, devices=1)
+_DEFAULTS = site_runs.DEFAULTS.replace(eval_every=10**6, devices=1)
 
 # With fewer images, the result depends more on the folds, so the report averages over more draws.
 _FEW_IMAGES, _DRAWS_FOR_FEW, _DRAWS = 1000, 5, 3
@@ -185,11 +186,11 @@ def _is_frozen(config: Config) -> bool:
 
 def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ...]]:
     """Prepares the run that `experiments.site --simulate` would train; also returns the site names."""
-    config = _site_runs.with_defaults(config, given)
+    config = site_runs.with_defaults(config, given)
     if _shows_progress(config):
         print(f"Reading the images in {config.data_dir}", file=sys.stderr)
-    own = _site_images.read_folder(config)
-    run = _site_runs.build(config, list(own.values()), list(own), "epochs" not in given)
+    own = site_images.read_folder(config)
+    run = site_runs.build(config, list(own.values()), list(own), "epochs" not in given)
     return run, tuple(own)
 
 

@@ -18,7 +18,7 @@ from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
 from ccl_jax.runs import _progress, run_data
 from ccl_jax.runs.loading import load_run
-from ccl_jax.sites import _site_images, _site_runs
+from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.training import ridge
 from experiments import cli, export, predict, site, site_models, solar, trained
 from experiments.privacy_checks import _study
@@ -299,8 +299,8 @@ def test_the_site_command_warns_of_copies_at_other_sites(root, tmp_path):
     for name in ("a", "b"):
         shutil.copytree(root / "data/north", tmp_path / name)
     (tmp_path / "b/red/000.png").unlink()  # So that the two sites hold out different images.
-    own = _site_images.read_several(site.USUAL.replace(data_dir=str(tmp_path)))
-    notes = _site_images.overlap_notes(list(own.values()), list(own))
+    own = site_images.read_several(site.USUAL.replace(data_dir=str(tmp_path)))
+    notes = site_images.overlap_notes(list(own.values()), list(own))
     assert len(notes) == 2
     assert_mentions(notes[0], "test images of a", "training images of b")
 
@@ -317,8 +317,8 @@ def test_verdicts_follow_the_interval():
 
 
 DEFAULTS = {
-    "no flags": ({}, (_site_runs.BACKBONE, "head", 112, 0.002, 0.1)),
-    "last block": ({"train": "last:1"}, (_site_runs.BACKBONE, "last:1", 112, 0.0001, None)),
+    "no flags": ({}, (site_runs.BACKBONE, "head", 112, 0.002, 0.1)),
+    "last block": ({"train": "last:1"}, (site_runs.BACKBONE, "last:1", 112, 0.0001, None)),
     "other backbone": ({"model": "hub:a/b"}, ("hub:a/b", "head", None, 0.002, 0.1)),
     "ccl": ({"lambda_m": 0.1}, ("resnet8", "all", None, 0.05, None)),
     "small images": ({"image_size": 32}, ("resnet8", "all", 32, 0.05, None)),
@@ -328,7 +328,7 @@ DEFAULTS = {
 
 @pytest.mark.parametrize("given, expected", DEFAULTS.values(), ids=DEFAULTS)
 def test_defaults(given, expected):
-    config = _site_runs.with_defaults(site.USUAL.replace(**given), given)
+    config = site_runs.with_defaults(site.USUAL.replace(**given), given)
     assert (
         config.model,
         config.train,
@@ -342,10 +342,10 @@ def test_private_defaults():
     pytest.importorskip("dp_accounting")
 
     def chosen(sizes, **given):
-        config = _site_runs.with_defaults(site.USUAL.replace(**given), given)
+        config = site_runs.with_defaults(site.USUAL.replace(**given), given)
         shards = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
         data = types.SimpleNamespace(partition=Partition("sites", tuple(shards)), batch_size=20)
-        return config.dp_clip, config.dp_sample_rate, _site_runs.default_epochs(config, data)
+        return config.dp_clip, config.dp_sample_rate, site_runs.default_epochs(config, data)
 
     # One Gaussian mechanism with epsilon 3 has a noise multiplier of 1.391.
     steps = round(0.45 * 200 * np.sqrt(9) / 1.391)
@@ -358,10 +358,10 @@ def test_private_defaults():
 
 @pytest.mark.parametrize("given", [{}, {"lr": 0.5, "schedule": "cosine"}, {"algorithm": "dpa"}])
 def test_the_models_without_privacy_have_their_own_defaults(given):
-    plain = _site_runs.DEFAULTS.replace(**given)
-    private = _site_runs.with_defaults(plain.replace(dp_epsilon=3), {*given, "dp_epsilon"})
+    plain = site_runs.DEFAULTS.replace(**given)
+    private = site_runs.with_defaults(plain.replace(dp_epsilon=3), {*given, "dp_epsilon"})
     assert private.dp_centring == (0 if "algorithm" in given else 0.1)
-    assert _site_runs.without_privacy(private, given) == _site_runs.with_defaults(plain, given)
+    assert site_runs.without_privacy(private, given) == site_runs.with_defaults(plain, given)
 
 
 @pytest.fixture

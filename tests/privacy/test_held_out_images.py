@@ -7,10 +7,10 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.runs import formats, run_data
-from ccl_jax.sites import _disclosure, _site_images, _site_runs
+from ccl_jax.sites.images import disclosure, site_images, site_runs
 from tests.support import site_photos
 
-PRIVATE = _site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
+PRIVATE = site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
 
 
 def held_out(config):
@@ -46,8 +46,8 @@ def test_patients_stay_together_and_a_site_splits_as_its_simulation_does(tmp_pat
     colours = ("red", "green")
     counts = {f"{site}/{colours[k % 2]}/patient_{k}": 2 for site in "ab" for k in range(25)}
     root = site_photos.folders(tmp_path, counts)
-    simulated = _site_images.read_folder(PRIVATE.replace(data_dir=str(root)))["a"]
-    real = _site_images.read_site(PRIVATE, root / "a")
+    simulated = site_images.read_folder(PRIVATE.replace(data_dir=str(root)))["a"]
+    real = site_images.read_site(PRIVATE, root / "a")
     np.testing.assert_array_equal(real.train_images, simulated.train_images)
     assert not set(real.train_origins.groups) & set(real.test_origins.groups)
     assert real.test_origins.drawn and "each patient is held out" in real.notes[-1]
@@ -55,7 +55,7 @@ def test_patients_stay_together_and_a_site_splits_as_its_simulation_does(tmp_pat
 
 def test_a_given_test_split_is_kept(tmp_path):
     counts = {f"{part}/{colour}": 9 for part in ("train", "test") for colour in ("red", "green")}
-    dataset = _site_images.read_site(PRIVATE, site_photos.folders(tmp_path, counts))
+    dataset = site_images.read_site(PRIVATE, site_photos.folders(tmp_path, counts))
     assert all("/test/" in file for file in dataset.test_origins.files)
     assert len(dataset.test_labels) == 18
 
@@ -73,18 +73,18 @@ def test_a_private_run_of_an_earlier_release_keeps_its_split_and_shares_its_scor
         stored = {"dp_epsilon": 3, "group_column": None, "made_with": {"format": version}}
         (tmp_path / "config.json").write_text(json.dumps(stored))
         assert (held_out(config) == held_out(config.replace(dp_epsilon=None))) == is_old
-        assert _disclosure.keeps_scores(config) != is_old
+        assert disclosure.keeps_scores(config) != is_old
 
 
 def test_an_earlier_run_without_privacy_does_not_make_a_site_share_its_scores(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"made_with": {"format": 2}}))
-    assert _disclosure.keeps_scores(PRIVATE.replace(workdir=str(tmp_path)))
+    assert disclosure.keeps_scores(PRIVATE.replace(workdir=str(tmp_path)))
 
 
 def test_declared_classes_are_all_that_a_site_tells(tmp_path):
     root = site_photos.folders(tmp_path, {"red": 20, "green": 5})
     config = PRIVATE.replace(class_names="red, blue,green")
-    dataset = _site_images.read_site(config, root)
+    dataset = site_images.read_site(config, root)
     assert sites.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
     names = [dataset.class_names[label] for label in dataset.train_labels]
     assert names == [file.split("/")[-2] for file in dataset.train_origins.files]

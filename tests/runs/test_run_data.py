@@ -254,7 +254,7 @@ def test_a_batch_may_be_larger_than_every_shard(split):
     data = run_data.load(config)
     (indices,) = run_data.make_feed(data, config).epoch(1)
     assert indices.shape == (8, data.partition.sizes.max())
-    assert sorted(indices[indices >= 0]) == list(range(1437))
+    assert sorted(indices[indices >= 0]) == sorted(np.concatenate(data.partition.indices))
     assert "an epoch has only 1 step" in data.notes[0]
 
 

@@ -12,8 +12,6 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from ccl_jax.sites._neighbors import Behind, Neighbors, Rejoining
-from ccl_jax.sites._start import Start
 from ccl_jax.sites._transport import diagnosis, identity, session
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.link import Link
@@ -21,6 +19,8 @@ from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites._transport.site_file import Entry
+from ccl_jax.sites.driver.neighbors import Behind, Neighbors, Rejoining
+from ccl_jax.sites.driver.start import Start
 from tests.support.real_sites import Proxy, free_addresses
 
 

@@ -12,10 +12,11 @@ import pytest
 from ccl_jax.compat import joined_sites
 from ccl_jax.devices import hosts
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _connection, _run_identity
 from ccl_jax.sites._transport import authority
 from ccl_jax.sites._transport.rendezvous import Rendezvous
 from ccl_jax.sites._transport.site_file import Entry
+from ccl_jax.sites.driver import connection as _connection
+from ccl_jax.sites.driver import run_identity
 from experiments import predict, site
 from tests.support import real_sites
 from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
@@ -167,4 +168,4 @@ def test_a_changed_number_of_agents_is_reported_for_this_site(agents):
     entries = [Entry(name, None, None) for name in "ab"]
     connection = _connection.Connection(entries, agents, site=1, key=b"")
     with pytest.raises(ValueError, match=r"--agents=1 at b, but it is now 2. Pass --agents=1"):
-        _run_identity.check_agents([{"facts": {"agents": 1}}] * 2, connection)
+        run_identity.check_agents([{"facts": {"agents": 1}}] * 2, connection)

@@ -5,11 +5,11 @@ import types
 import numpy as np
 import pytest
 
-from ccl_jax.sites import _checkpoint_timer, _checkpoints
 from ccl_jax.sites._transport import frames, outages
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.frames import Key, Label, Message, Refused
 from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites.driver import checkpoints
 from tests.sites.test_connections import Sites, wait_until
 
 
@@ -17,7 +17,7 @@ from tests.sites.test_connections import Sites, wait_until
 def clock(monkeypatch):
     clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(outages, "time", clock)
-    monkeypatch.setattr(_checkpoint_timer, "time", clock)
+    monkeypatch.setattr(checkpoints, "time", clock)
     return clock
 
 
@@ -96,7 +96,7 @@ def test_a_site_with_a_full_inbox_notices_a_restart():
 
 @pytest.mark.parametrize("step_seconds", [1, 10, 200])
 def test_checkpoints_of_a_large_model_take_at_most_a_tenth_of_the_time(step_seconds, clock):
-    timer = _checkpoint_timer.CheckpointTimer(minutes=1, size_bytes=352_000_000)
+    timer = checkpoints.CheckpointTimer(minutes=1, size_bytes=352_000_000)
     timer._max_bytes, saving_seconds = 16e9, 0
     for step in range(1, 300):
         clock.now += step_seconds
@@ -112,10 +112,10 @@ def test_checkpoints_of_a_large_model_take_at_most_a_tenth_of_the_time(step_seco
 def test_only_the_last_exchange_of_a_long_log_is_written(megabytes, first_step):
     payload = bytes(megabytes << 20)
     messages = [Message(Key(step, 0), Label(0, 0), payload) for step in (0, 2, 4)]
-    start, kept = _checkpoints.shorten((Key(0, -1), messages), step=6)
+    start, kept = checkpoints.shorten((Key(0, -1), messages), step=6)
     assert (start.step, kept[0].key.step, kept[-1].key.step) == (first_step, first_step, 4)
 
 
 def test_a_checkpoint_is_not_put_off_until_the_memory_is_full(clock):
-    timer = _checkpoint_timer.CheckpointTimer(minutes=0, size_bytes=10**12)
+    timer = checkpoints.CheckpointTimer(minutes=0, size_bytes=10**12)
     assert not timer.is_due(200 << 20) and timer.is_due(1 << 50)

@@ -9,7 +9,7 @@ import pytest
 from ccl_jax.data import feeds
 from ccl_jax.runs import trainer
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _site_images, _site_runs
+from ccl_jax.sites.images import site_images, site_runs
 from experiments import export, site
 from experiments.site_report import command as site_report
 from tests.data import dicom_files
@@ -36,8 +36,8 @@ def data(tmp_path_factory):
 def simulation(data, tmp_path, **settings):
     settings |= {"model": "mlp", "image_size": 8, "dp_epsilon": 3, "dp_sample_rate": 1, "epochs": 4}
     config = site.USUAL.replace(data_dir=str(data), workdir=str(tmp_path / "run"), **settings)
-    own = _site_images.read_folder(config)
-    return _site_runs.build(config, list(own.values()), list(own), choose_epochs=False)
+    own = site_images.read_folder(config)
+    return site_runs.build(config, list(own.values()), list(own), choose_epochs=False)
 
 
 def test_a_guarantee_per_image_comes_with_the_epsilon_of_the_largest_patient(data, tmp_path):

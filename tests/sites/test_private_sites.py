@@ -8,10 +8,10 @@ import pytest
 from ccl_jax.privacy import _centring
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _ending
-from ccl_jax.sites._checkpoints import SiteCheckpoints
-from ccl_jax.sites._neighbors import Neighbors
-from ccl_jax.sites._step import SiteStep
+from ccl_jax.sites.driver import ending
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.step.site_step import SiteStep
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON
@@ -100,7 +100,7 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
     reports = [value for site, name, value in sent if (site, name) == (0, "final report")]
     assert reports and ("[[" in str(reports)) == shares  # A table of scores.
     assert ("test results" in {name for _, name, _ in sent}) == shares
-    result = _ending.read_result(SiteCheckpoints(tmp_path / "a/checkpoints"), 3)
+    result = ending.read_result(SiteCheckpoints(tmp_path / "a/checkpoints"), 3)
     assert (result.metrics.keys() == {"consensus_distance"}) != shares
     assert compare.main(["compare", str(tmp_path / "a"), f"--output={tmp_path / 'a.csv'}"]) == 0
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
@@ -169,8 +169,8 @@ def test_a_site_that_missed_the_end_sees_only_its_own_scores(digits, tmp_path, m
     real_sites.write_site_file(tmp_path, "ab")
     with monkeypatch.context() as patch, pytest.raises(OSError, match="No space left"):
         patch.setattr(SiteCheckpoints, "_write_state", fail_at_b)
-        patch.setattr("ccl_jax.sites._ending.Ending.stay.__defaults__", (True,))
-        patch.setattr("ccl_jax.sites._ending._FAREWELL_SECONDS", 0.2)
+        patch.setattr("ccl_jax.sites.driver.ending.Ending.stay.__defaults__", (True,))
+        patch.setattr("ccl_jax.sites.driver.ending._FAREWELL_SECONDS", 0.2)
         real_sites.run_in_threads(list(flags.values()))
     real_sites.run_in_threads([[f"--workdir={tmp_path / 'a'}", "--resume", "--serve"], flags["b"]])
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites._neighbors import Neighbors
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.session import Session
+from ccl_jax.sites.driver.neighbors import Neighbors
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
@@ -110,6 +110,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "feature mean",
         "distance to consensus",
     }
+    only_otherwise |= {"gradients", "outer gradients", "checksum", "state", "regroup"}
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
     entry = max(rosters, key=len)[0]
@@ -129,7 +130,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     (report, *_) = [x for x in sent if names.get(getattr(x, "label", [0])[0]) == "final report"]
     (content,) = frames.decode_json(bytes(report.data)).values()
     assert len(content.pop("consensus")) == 64
-    assert content == {"absences": {"missed": {}, "skipped": []}, "scores": {}}
+    assert content == {"absences": {"missed": {}, "skipped": [], "restorations": 0}, "scores": {}}
 
 
 def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):

@@ -13,9 +13,9 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _site_runs
-from ccl_jax.sites._checkpoints import SiteCheckpoints
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.images import site_runs
 from experiments import compare, export, predict, site
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
@@ -54,8 +54,8 @@ def original(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch, pytest.raises(OSError, match="No space left"):
         patch.setattr(SiteCheckpoints, "_write_state", fail_at_c)
         # A long patience, because a busy machine may connect slowly. The sites then leave at once.
-        patch.setattr("ccl_jax.sites._ending.Ending.stay.__defaults__", (True,))
-        patch.setattr("ccl_jax.sites._ending._FAREWELL_SECONDS", 0.2)
+        patch.setattr("ccl_jax.sites.driver.ending.Ending.stay.__defaults__", (True,))
+        patch.setattr("ccl_jax.sites.driver.ending._FAREWELL_SECONDS", 0.2)
         flags = [[*SHORT, "--patience=60", *flags_of(x, folder / "data", folder)] for x in "abc"]
         real_sites.run_in_threads(flags)
     return folder
@@ -187,10 +187,10 @@ def test_a_local_copy_of_the_default_backbone_gets_the_same_defaults(tmp_path):
     small = {"model_type": "dinov2", "hidden_size": 384, "num_hidden_layers": 12, "patch_size": 14}
     local = site.USUAL.replace(model=f"hub:{tmp_path}")
     (tmp_path / "config.json").write_text(json.dumps(small))
-    default = _site_runs.with_defaults(site.USUAL, given=())
-    assert _site_runs.with_defaults(local, given=["model"]) == default.replace(model=local.model)
+    default = site_runs.with_defaults(site.USUAL, given=())
+    assert site_runs.with_defaults(local, given=["model"]) == default.replace(model=local.model)
     (tmp_path / "config.json").write_text(json.dumps(small | {"hidden_size": 768}))
-    assert _site_runs.with_defaults(local, given=["model"]).image_size is None
+    assert site_runs.with_defaults(local, given=["model"]).image_size is None
 
 
 @pytest.fixture
@@ -250,3 +250,14 @@ def test_a_site_whose_last_checkpoint_fails_repeats_its_steps_exactly(digits, tm
     assert simulate(data, tmp_path / "simulated", *settings, f"--sites={tmp_path}/sites.toml") == 0
     assert_same_run(tmp_path / "simulated", tmp_path, "abc")
     assert summary_of(tmp_path / "c")["result_from"] is None
+
+
+@pytest.mark.slow
+def test_fewer_sites_start_a_new_run_from_the_earlier_model(folder):
+    real_sites.write_site_file(folder, "ab")
+    new = {
+        x: [f"--init_from={folder / x}", f"--workdir={folder}/new-{x}", "--lr=1e-9"] for x in "ab"
+    }
+    real_sites.run_in_threads([command(name, folder, *new[name]) for name in "ab"])
+    earlier, later = (ccl_jax.load_run(folder / name).consensus for name in ("a", "new-b"))
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), earlier, later)

@@ -8,8 +8,8 @@ import networkx as nx
 import pytest
 
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _absences
 from ccl_jax.sites._transport import identity, site_file
+from ccl_jax.sites.driver import absences
 from experiments import _connection_flags, site, site_key
 from tests.support import real_sites
 
@@ -148,20 +148,20 @@ def test_infinite_patience_is_saved(tmp_path):
     ids=["two sites", "sites behind a lost one", "two lost neighbours"],
 )
 def test_only_observed_absences_are_reported(graph, records, absent):
-    records = {site: _absences.Record(*fields) for site, fields in records.items()}
-    summary = _absences.report(records, graph, "abcde"[: len(graph)], steps=100)
+    records = {site: absences.Record(*fields) for site, fields in records.items()}
+    summary = absences.report(records, graph, "abcde"[: len(graph)], steps=100)
     assert summary["absent_sites"] == absent and not summary["broken_links"]
 
 
 def test_absences_are_told_apart_from_broken_links():
-    ring, record = nx.cycle_graph(5), _absences.Record
+    ring, record = nx.cycle_graph(5), absences.Record
     records = {
         0: record(skipped=[[1, 30]]),  # It rejoined with an empty directory.
         1: record(missed={"0": [[11, 30]], "2": [[40, 42]]}),
         2: record(missed={"3": [[90, 100]]}),
         4: record(missed={"0": [[12, 30]], "3": [[90, 100]]}),
     }
-    summary = _absences.report(records, ring, "abcde", steps=100)
+    summary = absences.report(records, ring, "abcde", steps=100)
     assert summary == {
         "complete": False,
         "absent_sites": {"a": [[12, 30]], "d": [[90, 100]]},
@@ -170,4 +170,4 @@ def test_absences_are_told_apart_from_broken_links():
         "sites_with_other_consensus": [],
         "sites_without_result": ["d"],
     }
-    assert "a was absent for 19 steps (12-30)." in _absences.describe(summary | {"steps": 100})
+    assert "a was absent for 19 steps (12-30)." in absences.describe(summary | {"steps": 100})

@@ -10,10 +10,12 @@ import pytest
 
 from ccl_jax import algorithms, sites
 from ccl_jax.runs import trainer
-from ccl_jax.sites import _site_runs, _stages
-from ccl_jax.sites._exchange import InMemory
-from ccl_jax.sites._routing import graph_of_sites
-from ccl_jax.sites._step import SiteStep
+from ccl_jax.sites.driver.step import stages
+from ccl_jax.sites.driver.step.exchange import InMemory
+from ccl_jax.sites.driver.step.routing import graph_of_sites
+from ccl_jax.sites.driver.step.site_step import SiteStep
+from ccl_jax.sites.images import site_runs
+from ccl_jax.sites.images.simulation import make_program
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
@@ -80,11 +82,11 @@ def prepare(data, **settings):
         settings["topology"] = "star"
     if method in ("d2", "edm"):  # They diverge on a ring of four.
         settings["topology"] = "full"
-    config = _site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
+    config = site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
     config = config.replace(epochs=1, lr=0.01, **settings)
     own = sites.read(config, sites.places(config))
     known = sites.agree(config, own, list("abcd"))
-    return _site_runs.build_for(config, own, known, False, sites.make_plan(known))
+    return site_runs.build_for(config, own, known, False, sites.make_plan(known))
 
 
 @pytest.mark.sweep
@@ -95,7 +97,7 @@ def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(s
     exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
     feed, found = trainer.make_feed(run), trainer.first_state(run)
     step, stacked_step = (
-        SiteStep(run, feed, site_of_agent, exchange, found),
+        SiteStep(make_program(run, feed), site_of_agent, exchange, found),
         jax.jit(trainer.make_data_step(run, feed)),
     )
     step.copies = step.zero_copies()
@@ -129,7 +131,7 @@ def test_a_neighbour_receives_only_its_own_class_sums(digits):
     site_of_agent = run.data.sites.of_agents
     exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
     feed, state = trainer.make_feed(run), trainer.first_state(run)
-    SiteStep(run, feed, site_of_agent, exchange, state)(state, next(feed.epoch(1)))
+    SiteStep(make_program(run, feed), site_of_agent, exchange, state)(state, next(feed.epoch(1)))
     # 8 directed edges; 418 parameters; 4 classes with 6 features and one count each.
     assert exchange.bytes == {
         "params": 8 * 418 * 4,
@@ -153,12 +155,12 @@ def test_collectives_reach_all_sites_along_the_edges(graph):
 
 def test_a_staged_function_pauses_at_each_call_to_the_host():
     def function(x):
-        (y,) = _stages.call_host("double", [x + 1], [x])
-        (z,) = _stages.call_host("negate", [y * x], [x])
-        (w,) = _stages.call_host("keep", [x * 10], [x])
+        (y,) = stages.call_host("double", [x + 1], [x])
+        (z,) = stages.call_host("negate", [y * x], [x])
+        (w,) = stages.call_host("keep", [x * 10], [x])
         return {"result": z + x + w, "constant": 3}
 
-    staged = _stages.Staged(function, jnp.zeros(2))
+    staged = stages.Staged(function, jnp.zeros(2))
     assert staged.requests == [["double", "keep"], ["negate"]]
     running = staged.run(jnp.array([1.0, 2.0]))
     (_, (first,)), (_, kept) = next(running)
@@ -171,9 +173,9 @@ def test_a_staged_function_pauses_at_each_call_to_the_host():
 
 @pytest.mark.parametrize("transform", [jax.jit, jax.vmap])
 def test_communication_inside_a_transformation_is_explained(transform):
-    inner = transform(lambda x: _stages.call_host("request", [x], [x])[0])
+    inner = transform(lambda x: stages.call_host("request", [x], [x])[0])
     with pytest.raises(ValueError, match=r"Sites cannot communicate inside jax.jit"):
-        _stages.Staged(lambda x: inner(x), jnp.zeros(2))
+        stages.Staged(lambda x: inner(x), jnp.zeros(2))
 
 
 def test_nested_communication_is_explained_although_it_leaks_a_tracer():
@@ -183,7 +185,7 @@ def test_nested_communication_is_explained_although_it_leaks_a_tracer():
     @jax.jit
     def inner(x):
         kept.append(x + 1)
-        return _stages.call_host("request", [x], [x])[0]
+        return stages.call_host("request", [x], [x])[0]
 
     with pytest.raises(ValueError, match=r"Sites cannot communicate inside jax.jit"):
-        _stages.Staged(lambda x: inner(x) + kept[0], jnp.zeros(2))
+        stages.Staged(lambda x: inner(x) + kept[0], jnp.zeros(2))

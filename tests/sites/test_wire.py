@@ -11,13 +11,15 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.network import compression
-from ccl_jax.sites import _absences, _final_report, _run_identity
+from ccl_jax.sites import is_valid_facts
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster, Status
 from ccl_jax.sites._transport.session import Process, Session
+from ccl_jax.sites.driver import absences, final_report, run_identity
+from ccl_jax.sites.images.scoring import is_valid_scores
 
 VALUES = np.random.default_rng(0).normal(size=1000).astype(np.float32)
 DENSE = Arrays((Spec.of(VALUES),))
@@ -185,7 +187,7 @@ def test_fuzzed_control_frames_never_raise():
         (Kind.HELLO, hello | {"roster": {"statuses": {}, "agreed": []}}),
         (Kind.ROSTER, {"statuses": {"1": [5, status]}, "agreed": []}),
         (Kind.ROSTER, {"statuses": {}, "agreed": [entry, entry]}),
-        (Kind.READY, position | {"run": {"epochs": 2}}),
+        (Kind.READY, position | {"view": 0, "run": {"epochs": 2}}),
         (Kind.CREDIT, {"size": 8}),
         (Kind.FINISHED, {"step": 3, "slot": 1, "has_heard": True}),
         (Kind.SAVED, {"step": 3}),
@@ -200,7 +202,10 @@ def test_fuzzed_control_frames_never_raise():
             sent[chosen] = mutate(sent[chosen], random)
         else:
             sent[chosen] = bytes([kind]) + frames.encode_json(mutate_json(fields, random))
-        link, roster = Link("peer"), Roster(2, _run_identity.is_valid_entry)
+        link, roster = (
+            Link("peer"),
+            Roster(2, lambda x: run_identity.is_valid_entry(x, is_valid_facts)),
+        )
         process = Process("own", {"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
         session = Session(process, link)
         for frame in sent:
@@ -217,14 +222,18 @@ def test_fuzzed_final_reports_are_refused_or_usable():
         "scores": {"10": [[0.5, 1.25, 0.5]]},
         "consensus": "digest",
     }
-    random, format, accepted = np.random.default_rng(3), Json(_final_report.is_valid), 0
+    random, format, accepted = (
+        np.random.default_rng(3),
+        Json(lambda x: final_report.is_valid(x, is_valid_scores)),
+        0,
+    )
     for _ in range(1000):
         try:
             value = format.decode(format.encode(mutate_json(report, random)))
         except Refused:
             continue
-        records = {0: _absences.Record(), 1: _absences.Record(**value["absences"])}
-        assert "complete" in _absences.report(records, nx.path_graph(2), "ab", 20)
+        records = {0: absences.Record(), 1: absences.Record(**value["absences"])}
+        assert "complete" in absences.report(records, nx.path_graph(2), "ab", 20)
         accepted += 1
     assert 0 < accepted < 500
 

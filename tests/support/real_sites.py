@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from unittest import mock
 
+from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites import _joining
 from ccl_jax.sites._transport import identity, site_file
 from experiments import _connection_flags, cli, commands, site
 
@@ -63,7 +63,7 @@ def serving(workdir):
     is_over = threading.Event()
     stop_signals = lambda: contextlib.nullcontext(is_over.is_set)
     with (
-        mock.patch.object(_joining.signals, "stop_signals", stop_signals),
+        mock.patch.object(signals, "stop_signals", stop_signals),
         concurrent.futures.ThreadPoolExecutor(1) as pool,
     ):
         served = pool.submit(run_in_threads, [[f"--workdir={workdir}", "--resume", "--serve"]])
@@ -85,9 +85,11 @@ class Processes(contextlib.AbstractContextManager):
             self.kill(name)
 
     def start(self, name, flags, prefix=()):
-        command = [*prefix, sys.executable, "-m", "tests.support.digits_of_sites", *flags]
+        self.run(name, [*prefix, sys.executable, "-m", "tests.support.digits_of_sites", *flags])
+
+    def run(self, name, command, cwd=ROOT):
         with (self._folder / f"{name}.log").open("a") as log:
-            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log, cwd=cwd)
 
     def kill(self, name):
         self.running[name].kill()

@@ -10,6 +10,7 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   link        the ordered messages between two sites, which survive lost connections
   outages     the time for which a neighbour has held up training
   roster      the facts about all sites, which are forwarded along the edges
+  comparison  the differences between the settings of two sites
   session     the protocol of one connection
   node        one site's gRPC server and clients
   diagnosis   the reason why a neighbour cannot be reached

@@ -9,8 +9,11 @@ If training continues without the neighbour, the link is dropped and its log is 
 starts it again at a later step with a message in the slot `REJOIN`, which tells the neighbour to
 continue from that step. A step after the end of the run means that the link is never used again.
 
+Messages belong to a numbered view, and flow only while both ends are in the same one. `change_view`
+abandons all messages so far, after which keys can be used again.
+
 A site that has finished also holds the run's result, as messages of the step `RESULT`. They are sent
-only to a neighbour that asks for them.
+only to a neighbour that asks for them, in any view.
 """
 
 import bisect
@@ -31,8 +34,11 @@ REJOIN = -1
 # A step after the end of any run.
 RESULT = 2**31
 
+# The step of the first messages of a new view.
+NEW_VIEW = -2
+
 # A key before all messages.
-NOTHING = Key(-2, 0)
+NOTHING = Key(-3, 0)
 
 # A sender pauses while this many bytes are unread. The receiver therefore never has to stop reading
 # the connection, which would hide control frames and the end of the connection from it.
@@ -54,7 +60,9 @@ class Link:
       changed: Notified whenever the link changes.
       connection: The current connection, or None.
       outages: The time that was lost since the neighbour last completed a step.
-      next_to_send: The key from which the log is sent; None until the neighbour is ready to train.
+      view: The view of this site.
+      peer_view: The view of the neighbour; None until it is ready to train on this connection.
+      next_to_send: The key from which the log is sent; None until the neighbour is ready in this view.
       next_to_receive: The key of the first message that this site still needs.
       last_step_received: The last step of which a message has arrived, read or not.
       last_step_delivered: The neighbour's `last_step_received` when it first connected to this process.
@@ -76,6 +84,8 @@ class Link:
         self.changed = threading.Condition()
         self.connection: Any = None
         self.outages = Outages()
+        self.view = 0
+        self.peer_view: int | None = None
         self.next_to_send: Key | None = None
         self.next_to_receive = Key(0, REJOIN)
         self.last_step_received = -1
@@ -101,14 +111,27 @@ class Link:
         # The key, length and CRC of the start of a message that was read here, and at the neighbour.
         self._read_part = self._peer_part = (NOTHING, 0, 0)
 
-    def start(self, step: int, log_start: Key, log: Iterable[Message] = ()) -> None:
-        """Sets the step at which this process starts, and the log that its checkpoint holds."""
+    def start(self, step: int, log_start: Key, log: Iterable[Message] = (), view: int = 0) -> None:
+        """Sets the step at which this process starts, and the log and view of its checkpoint."""
         with self.changed:
             self.first_step, self.next_to_receive = step, Key(step, REJOIN)
             self._log_start, self._log = log_start, list(log)
             self.last_step_received = max(-1, step - 1)
             self.outages.reset()
-            self.changed.notify_all()
+            self.view = view
+            self._follow_request()
+
+    def change_view(self, view: int, is_used: bool) -> None:
+        """Discards the messages in both directions, and starts again at the step `NEW_VIEW`."""
+        with self.changed:
+            self.view, self.is_dropped, self.first_step = view, not is_used, NEW_VIEW
+            self.next_to_receive = self._log_start = Key(NEW_VIEW, REJOIN)
+            self._log, self._sending, self._read_part = [], iter(()), (NOTHING, 0, 0)
+            while self._inbox:
+                self._grant_credit(self._inbox.popleft())
+            self._follow_request()
+            if self.connection is not None:
+                self.connection.send_ready(again=True)
 
     def logged(self) -> tuple[Key, list[Message]]:
         """Returns the key from which the log is complete, and its messages."""
@@ -118,6 +141,11 @@ class Link:
     def is_used(self, step: int) -> bool:
         """Whether messages are exchanged in this step."""
         return not self.is_dropped and step >= self.first_step
+
+    @property
+    def is_in_other_view(self) -> bool:
+        """Whether the neighbour is known to be in another view than this site."""
+        return self.peer_view not in (None, self.view)
 
     @property
     def has_gap(self) -> bool:
@@ -137,9 +165,14 @@ class Link:
             key, offset, crc = self._read_part
             if key < self.next_to_receive:
                 key, offset, crc = self.next_to_receive, 0, 0
-            step, slot = key
             heard = self.last_step_received
-            return {"step": step, "slot": slot, "offset": offset, "crc": crc, "heard": heard}
+            return {
+                "view": self.view,
+                **key._asdict(),
+                "offset": offset,
+                "crc": crc,
+                "heard": heard,
+            }
 
     def begin_step(self, step: int) -> None:
         """Records that messages of earlier steps are no longer needed."""
@@ -227,6 +260,7 @@ class Link:
         """Switches to a new connection, on which everything that is unread will be sent again."""
         with self.changed:
             self.connection, self.next_to_send, self.peer_last_key = connection, None, None
+            self.peer_view = None
             self.outages.connect(connection.peer_instance)
             self._inbox.clear()
             self._sending = iter(())
@@ -243,22 +277,23 @@ class Link:
             if self.connection is not connection:
                 return False
             self.connection, self.next_to_send, self.peer_last_key = None, None, None
+            self.peer_view = None
             self.outages.disconnect()
             return True
 
-    def resume_at(self, step: int, slot: int, offset: int, crc: int, heard: int) -> None:
+    def resume_at(self, view: int, step: int, slot: int, offset: int, crc: int, heard: int) -> None:
         """Starts sending at the neighbour's `position`."""
         with self.changed:
-            self.next_to_send = Key(step, slot)
-            self._peer_part = (self.next_to_send, offset, crc)
+            self.peer_view, self._peer_part = view, (Key(step, slot), offset, crc)
             if self.last_step_delivered is None:
                 self.last_step_delivered = heard
-            self.changed.notify_all()
+            self._follow_request()
 
     def acknowledge(self, step: int) -> None:
         """Discards the messages before the step of the neighbour's new checkpoint."""
         with self.changed:
-            self._discard_before(Key(step, REJOIN))
+            if not self.is_in_other_view:
+                self._discard_before(Key(step, REJOIN))
 
     def credit(self, size: int) -> None:
         """Lets this site send more, because the neighbour has read `size` bytes."""
@@ -293,13 +328,25 @@ class Link:
                 return
             if self._received_window >= _WINDOW_BYTES:
                 raise Refused("more data than this site has asked for")
-            self._inbox.append(chunk)
             self._received_window += len(chunk.data) + _CHUNK_OVERHEAD_BYTES
+            if self.is_in_other_view and chunk.key.step != RESULT:
+                self._grant_credit(chunk)
+                return
+            self._inbox.append(chunk)
             # Only a completed step is useful work. A site that fails in every step still begins one.
             if chunk.key.step > max(self.last_step_received, self.first_step):
                 self.outages.reset()
             self.last_step_received = max(self.last_step_received, chunk.key.step)
             self.changed.notify_all()
+
+    def _follow_request(self) -> None:
+        """Sends from the position that the neighbour has named, if that is valid in this view."""
+        key = self._peer_part[0]
+        is_valid = self.peer_view is not None and (
+            self.peer_view == self.view or key.step == RESULT
+        )
+        self.next_to_send = key if is_valid else None
+        self.changed.notify_all()
 
     def _next_message(self) -> Message | None:
         if self.next_to_send is None or self.has_gap:
@@ -335,16 +382,15 @@ class Link:
                     self.first_step, self._offered_by = chunk.key.step, self.outages.instance
                     self._discard_before(chunk.key)
                     return None
-                self._inbox.popleft()
-                self._grant_credit(len(chunk.data) + _CHUNK_OVERHEAD_BYTES)
+                self._grant_credit(self._inbox.popleft())
                 if chunk.key >= key:
                     crc = zlib.crc32(chunk.data, self._read_part[2] if chunk.offset else 0)
                     self._read_part = (chunk.key, chunk.offset + len(chunk.data), crc)
                     return chunk
             return None
 
-    def _grant_credit(self, size: int) -> None:
-        self._read_window += size
+    def _grant_credit(self, chunk: Chunk) -> None:
+        self._read_window += len(chunk.data) + _CHUNK_OVERHEAD_BYTES
         if self._read_window >= _CREDIT_BYTES and self.connection is not None:
             self.connection.send(Kind.CREDIT, size=self._read_window)
             self._received_window -= self._read_window

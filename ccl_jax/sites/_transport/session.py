@@ -3,7 +3,7 @@
 HELLO     comes first, with the settings and the roster. The connection ends if the settings differ,
           or if the two sites belong to different runs.
 ROSTER    follows, and is repeated whenever the sender's roster changes.
-READY     is sent once the sender can train. It names the first byte that is needed.
+READY     is sent once the sender can train. It names its view, and the first byte that is needed.
 DATA      frames carry the messages of the link from there on.
 CREDIT    reports that data frames were read, so that more may be sent.
 SAVED     announces a checkpoint, after which older messages can be discarded.
@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
@@ -157,11 +157,13 @@ class Session:
         link = self._link
         while True:
             with link.changed:
+                # The neighbour learns from READY to which view the data belong.
+                may_send = link.connection is self and self._is_ready
                 if self._control:
                     frame: bytes | None = self._control.popleft()
                 elif self._is_ending:
                     return
-                elif (frame := link.next_frame() if link.connection is self else None) is None:
+                elif (frame := link.next_frame() if may_send else None) is None:
                     link.changed.wait()
             if frame is not None:
                 link.bytes_sent += len(frame)
@@ -291,7 +293,7 @@ class Session:
         self.end()
 
     def _difference(self, own: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
-        return describe_difference(self._process.name, own, self._link.name, other)
+        return comparison.describe_difference(self._process.name, own, self._link.name, other)
 
     def _other_run(self, agreed: list[Any]) -> str | None:
         own = self._process.roster.run_id
@@ -310,23 +312,6 @@ class Session:
         else:
             self._process.warn(f"warning: {difference}")
         self.end()
-
-
-def describe_difference(
-    here: str, own: Mapping[str, Any], there: str, other: Mapping[str, Any]
-) -> str | None:
-    """Returns an error message on the values that two sites both have and that differ, or None."""
-    differences = [
-        f"{name} is {value!r} at {here} and {frames.printable(repr(other[name]), 200)} at {there}"
-        for name, value in own.items()
-        if other.get(name, value) != value
-    ]
-    if not differences:
-        return None
-    return (
-        f"The sites differ: {'; '.join(differences)}. Start all sites with the same settings, site "
-        "file and versions."
-    )
 
 
 def _known_signal(number: int) -> int:

@@ -10,7 +10,7 @@ from ccl_jax.data.dataset import hold_out
 from ccl_jax.data.sets._sites import Layout, find_sites
 from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
-from ccl_jax.sites import _site_classes
+from ccl_jax.sites.images import site_classes
 from tests.support import site_photos
 
 PATIENTS = [(f"P{k // 5}", ("red", "blue")[k // 5 % 2]) for k in range(60)]
@@ -158,11 +158,11 @@ def test_a_site_with_too_few_images_is_named(tmp_path):
 @pytest.mark.parametrize("other", ["Dark red", "dark_red", "dark red ", "dark-red"])
 def test_spellings_of_one_class_are_refused(other):
     with pytest.raises(ValueError, match=f"'dark red' at north and '{other}' at south"):
-        _site_classes.check_spellings({"north": ["dark red"], "south": [other, "blue"]})
+        site_classes.check_spellings({"north": ["dark red"], "south": [other, "blue"]})
 
 
 def test_similar_names_at_one_site_and_disjoint_sites_are_reported():
     classes = {"north": ["a", "A"], "south": ["a", "A"], "west": ["-1", "1"]}
-    _site_classes.check_spellings(classes)
-    similar, disjoint = _site_classes.notes(classes)
+    site_classes.check_spellings(classes)
+    similar, disjoint = site_classes.notes(classes)
     assert "'a' and 'A'" in similar and "north and west; south and west" in disjoint

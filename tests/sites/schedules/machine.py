@@ -1,7 +1,8 @@
-"""Runs the command of real sites in threads, with a network and disks that can fail.
+"""Runs real sites in threads, with a network and disks that can fail.
 
-All of experiments.site runs unchanged, except for three things. Frames cross between sessions in memory
-instead of over gRPC. Compiled programs are shared between restarts. Polls and timeouts are shorter.
+The command and `train_at_site` run unchanged, except for three things. Frames cross between sessions in
+memory instead of over gRPC. Compiled programs are shared between restarts.
+Polls and timeouts are shorter.
 """
 
 import ast
@@ -17,14 +18,19 @@ import jax
 from ccl_jax import models, training
 from ccl_jax.devices import environment
 from ccl_jax.runs import _components, directory, provenance, signals, summary, trainer
-from ccl_jax.sites import _connection, _ending, _evaluation, _preflight, _start, _step
-from ccl_jax.sites._checkpoints import SiteCheckpoints
-from ccl_jax.sites._neighbors import Neighbors
 from ccl_jax.sites._transport import diagnosis, frames, link, node
+from ccl_jax.sites.arrays import _function
+from ccl_jax.sites.driver import ending, fingerprints, group, start
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.step import site_step
+from ccl_jax.sites.images import preflight
+from ccl_jax.sites.images.task import ImageTask
 from ccl_jax.training import evaluation
 from tests.sites.schedules.plan import STEPS
 
 _FINAL_REPORT = frames.Label.of("final report", "").name
+_GRADIENTS = frames.Label.of("gradients", "").name
 
 # The schedule that is running, and the process that the calling thread belongs to.
 current = None
@@ -96,10 +102,17 @@ class MemoryNode(node.Node):
                 if not self._is_up(peer):
                     break
                 sink.handle(frame)
+                self._observe_release(frames.decode(frame))
         except Exception as error:
             self.schedule.crashes.append(error)
         finally:
             sink.close()
+
+    def _observe_release(self, frame):
+        if isinstance(frame, frames.Chunk):
+            sender = (self.life.name, frame.key.step)
+            if attempt := self.schedule.attempts.get((*sender, bytes(frame.data))):
+                self.schedule.truth_of(self.process.roster.run_id).releases[sender].add(attempt)
 
 
 def _events(frame, site):
@@ -124,13 +137,14 @@ def _write(path, event):
 
 def install(patch):
     """Applies all changes with a `pytest.MonkeyPatch`."""
-    patch.setattr(_connection, "Node", MemoryNode)
+    patch.setattr("ccl_jax.sites.driver.life.Node", MemoryNode)
     patch.setattr(diagnosis, "explain", lambda *_: "")
     patch.setattr(node, "_REDIAL_SECONDS", 0.03)
     patch.setattr(link, "_POLL_SECONDS", 0.03)
-    patch.setattr(_start, "_POLL_SECONDS", 0.02)
+    patch.setattr(start, "_POLL_SECONDS", 0.02)
+    patch.setattr(group, "_POLL_SECONDS", 0.02)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
-    patch.setattr(_ending, "_FAREWELL_SECONDS", 2.5)
+    patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
     _install_signals(patch)
     _install_disks(patch)
     _install_observers(patch)
@@ -183,7 +197,7 @@ def _install_disks(patch):
         _write(folder, "write last checkpoint" if is_last else "write checkpoint")
 
     patch.setattr(directory, "write_through", write_file)
-    patch.setattr(_preflight, "write_through", write_file)
+    patch.setattr(preflight, "write_through", write_file)
     patch.setattr("ccl_jax.runs.checkpoints._sync", lambda *_: None)
     _before(patch, directory.RunDirectory, "log", lambda run, _: _write(run.path, "write metrics"))
     _before(patch, SiteCheckpoints, "_write_state", write_checkpoint)
@@ -206,15 +220,31 @@ def _install_observers(patch):
         current.truth_of(self._process.roster.run_id).has_gaps = True
 
     def observe_models(exchange, name, own):
-        if isinstance(exchange, Neighbors):
+        if name in ("consensus model", "final merge"):
             truth = current.truth_of(exchange._process.roster.run_id)
             leaves = jax.tree.leaves(own[exchange.here[0]])
             truth.final_models[local.life.name].append([x[0] for x in leaves])
 
+    def observe_regrouping(self, *_):
+        current.truth_of(self._process.roster.run_id).has_regrouped = True
+
+    def observe_attempt(step, state, item):
+        has_data = any(x.dtype == bool and x.any() for x in jax.tree.leaves(item))
+        local.attempt = object() if has_data else None
+
+    def observe_gradient(_, message):
+        if message.label.name == _GRADIENTS:
+            content = (local.life.name, message.key.step, message.payload)
+            is_forwarded = any(other[1:] == content[1:] for other in list(current.attempts))
+            current.attempts.setdefault(content, None if is_forwarded else local.attempt)
+
     patch.setattr(Neighbors, "_receive_all", observe_messages)
     _before(patch, Neighbors, "skip_ahead", observe_skip)
     _before(patch, link.Link, "rejoin", lambda *_: _observe_rejoin())
-    _before(patch, _evaluation, "mean_model", observe_models)
+    _before(patch, Neighbors, "mean", observe_models)
+    _before(patch, group.Group, "form", observe_regrouping)
+    _before(patch, site_step.SiteStep, "__call__", observe_attempt)
+    _before(patch, link.Link, "send", observe_gradient)
 
 
 def _observe_rejoin():
@@ -233,17 +263,20 @@ def _once(key, compute):
 
 def _install_caches(patch):
     compile_step, init_state, shapes = (
-        _step.SiteStep._compile,
+        site_step.SiteStep._compile,
         training.step.init_state,
         models.shapes,
     )
     made_with, forward_bytes = provenance.made_with(), models.forward_bytes
 
     def kind_of_run():
-        return current.plan.method, current.plan.names, current.plan.topology
+        plan = current.plan
+        return plan.method, plan.names, plan.topology, plan.uses_function
 
     def cached_step(self, site, state):
-        sizes = tuple(x.shape for x in jax.tree.leaves(self._feed.constants))
+        sizes = tuple(
+            x.shape for x in jax.tree.leaves((self._program.constants, self._program.item))
+        )
         program, self._copy_shapes = _once(
             ("step", kind_of_run(), sizes),
             lambda: (compile_step(self, site, state), self._copy_shapes),
@@ -258,7 +291,17 @@ def _install_caches(patch):
             return _once(("state", kind_of_run()), lambda: build(None))
         return _once(("state from a model", kind_of_run()), lambda: jax.jit(build))(params)
 
-    patch.setattr(_step.SiteStep, "_compile", cached_step)
+    def cache(owner, name, key=lambda *_: None):
+        compute = getattr(owner, name)
+        patch.setattr(
+            owner, name, lambda *x: _once((name, kind_of_run(), key(*x)), lambda: compute(*x))
+        )
+
+    cache(ImageTask, "_fingerprints")
+    cache(_function, "_describe")
+    cache(_function, "UserProgram", key=lambda parts, state, site, batch: site)
+    patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
+    patch.setattr(site_step.SiteStep, "_compile", cached_step)
     patch.setattr(training.step, "_for_one_call", jax.jit)  # Its compiler options cannot be nested.
     patch.setattr(training.step, "init_state", cached_state)
     patch.setattr(models, "shapes", functools.cache(shapes))

@@ -10,7 +10,13 @@ PATIENCE_SECONDS = 0.25
 METHODS = {
     "continues": {"lambda_m": 0.1, "lambda_d": 0.1},
     "waits": {"algorithm": "choco-sgd", "compression": "top-k:0.3", "gossip_rate": 0.3},
+    "exact": {"algorithm": "tree-all-reduce"},
+    "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0},
 }
+EXACT_METHODS = ("exact", "private", "int8", "diloco")
+
+# The seeds from here on also have exact averages, permanent losses, split graphs and `train_at_site`.
+FIRST_GROUP_SEED = 500
 GRAPHS = (("ab", "chain"), ("abc", "ring"), ("abc", "chain"), ("abcd", "ring"))
 
 # These faults kill a site, and change its files before it is started again.
@@ -40,10 +46,14 @@ class Plan:
     checkpoint_every: int
     start_delays: list[float]
     faults: list[Fault]
+    uses_function: bool = False
+    min_sites: int | None = None
 
 
 def draw(seed: int) -> Plan:
     choice = random.Random(seed)
+    if seed >= FIRST_GROUP_SEED:
+        return _draw_for_groups(choice)
     names, topology = choice.choice(GRAPHS)
     faults = [_draw_fault(choice, names) for _ in range(choice.choice([1, 2, 2, 3, 4]))]
     # Two damaged directories can outvote the real run, after which no remedy is the right one.
@@ -60,6 +70,53 @@ def draw(seed: int) -> Plan:
         checkpoint_every=choice.choice([0, 2, 3]),
         start_delays=[choice.choice([0, 0, 0.2]) for _ in names],
         faults=faults,
+    )
+
+
+def _draw_for_groups(choice: random.Random) -> Plan:
+    names, topology = choice.choice([*GRAPHS, ("abc", "ring"), ("abcde", "ring")])
+    uses_function = choice.random() < 0.75
+    others = ["exact", "int8", "diloco", "continues"] * uses_function
+    method = choice.choice(["exact", "exact", "private", *others])
+    faults = [_draw_fault(choice, names) for _ in range(choice.choice([1, 2, 2, 3]))]
+    for fault in faults:
+        if fault.kind == "directory of another run" or choice.random() < 0.15:
+            fault.kind = "split"
+    # A run whose directories are all damaged is lost. A private site relies on its neighbours' memory.
+    for fault in [x for x in faults if x.kind in DAMAGES][1:]:
+        fault.kind = "kill"
+    if choice.random() < 0.3:  # A failure during the recovery from another one.
+        faults.append(
+            Fault(
+                choice.choice(["kill", "cut"]),
+                choice.choice(names),
+                "step -2",
+                choice.randint(1, 5),
+                0.4,
+                1,
+            )
+        )
+    can_shrink = len(names) > 2 and method != "continues"
+    if can_shrink and choice.random() < 0.5:
+        # On a ring, "a" is the root. A chain falls apart unless it loses an end.
+        lost = choice.choice(["a", "a", "c"])
+        step = 3 * choice.randint(2, STEPS // 3) - 1  # DiLoCo sends only in these steps.
+        count = choice.randint(1, 2 if step < STEPS - 1 else 30)
+        faults = [x for x in faults if x.kind not in DAMAGES or method != "private"]
+        faults.append(Fault("permanent loss", lost, f"step {step}", count, 0, 0))
+    min_sites = len(names) // 2 + 1 if can_shrink and choice.random() < 0.7 else None
+    delays, every = [0.0] * len(names), choice.choice([0, 1, 2])
+    return Plan(
+        names,
+        topology,
+        method,
+        False,
+        PATIENCE_SECONDS,
+        every,
+        delays,
+        faults,
+        uses_function,
+        min_sites,
     )
 
 

@@ -6,6 +6,7 @@ no injected fault explains fails the schedule, and so does a site that hangs aft
 
 import collections
 import dataclasses
+import itertools
 import shutil
 import signal
 import threading
@@ -17,21 +18,29 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from experiments import site
-from tests.sites.schedules import machine
+from tests.sites.schedules import machine, regression
 from tests.sites.schedules.machine import Killed, Life
-from tests.sites.schedules.plan import DAMAGES, EPOCHS, METHODS, Fault, Plan
+from tests.sites.schedules.plan import DAMAGES, EPOCHS, EXACT_METHODS, METHODS, Fault, Plan
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
 
 # Generous, because compiling on a busy machine counts too.
-_HANG_SECONDS = 120
+_HANG_SECONDS = int(__import__("os").environ.get("HANG", 120))
 
 # For a part of an error message, the faults that can cause it.
 _CAUSES = {
     "No space left on device": {"full disk"},
-    "images or labels have changed": {"changed data"},
+    "examples or labels have changed": {"changed data"},
     "belong to different runs": {"directory of another run"},
     "has lost its last checkpoint": set(DAMAGES),
-    "was lost while it sent the result": {"kill", "interrupt", "restart loop", "cut", *DAMAGES},
+    "was lost while it sent the result": {
+        "kill",
+        "interrupt",
+        "restart loop",
+        "cut",
+        "split",
+        "permanent loss",
+        *DAMAGES,
+    },
 }
 
 
@@ -43,6 +52,9 @@ class Truth:
     final_models: dict = dataclasses.field(default_factory=lambda: collections.defaultdict(list))
     heard: set = dataclasses.field(default_factory=set)  # Site, neighbour and step.
     has_gaps: bool = False
+    has_regrouped: bool = False
+    # By site and step, the attempts with real data whose gradients have reached a neighbour.
+    releases: dict = dataclasses.field(default_factory=lambda: collections.defaultdict(set))
 
 
 def write_data(path: Path, name: str, version: int) -> None:
@@ -73,6 +85,9 @@ class Schedule:
         self.errors: list[str] = []
         self.crashes: list[Exception] = []
         self.finished: set[str] = set()
+        self.lost: set[str] = set()
+        self.attempts: dict[tuple, object] = {}  # By sender, step and content of a gradient.
+        self._min_sites = plan.min_sites
         self._lock = threading.Lock()
         self._counts: collections.Counter = collections.Counter()
         self._start_at = dict(zip(plan.names, plan.start_delays, strict=True))
@@ -88,12 +103,12 @@ class Schedule:
             return self.truths[run_id]
 
     def run(self) -> None:
-        """Returns when every site has ended with a result."""
+        """Returns when every site that is not lost has ended with a result."""
         machine.current = self
         addresses = [f"127.0.0.1:{k + 1}" for k in range(len(self.plan.names))]  # Never opened.
         real_sites.write_site_file(self.folder, self.plan.names, addresses)
         try:
-            while self.finished != set(self.plan.names):
+            while self.finished | self.lost != set(self.plan.names):
                 assert not self.crashes, self.crashes
                 assert self._now() < _HANG_SECONDS, "A site hangs."
                 for name in self.plan.names:
@@ -146,6 +161,15 @@ class Schedule:
         if fault.kind == "cut":
             other = self.plan.names[fault.variant % len(self.plan.names)]
             self._ends["cut", *sorted({life.name, other})] = end  # One name cuts all of its links.
+        elif fault.kind == "split":
+            names = self.plan.names
+            part = {life.name, names[names.index(life.name) - 1]}
+            for pair in itertools.product(part, set(names) - part):
+                self._ends["cut", *sorted(pair)] = end + 2 * self.plan.patience
+        elif fault.kind == "permanent loss":
+            life.is_dead = True
+            self.lost.add(life.name)
+            self._ends["waiting for the lost site",] = end + 0.4
         elif fault.kind == "full disk":
             self._ends[fault.kind, life.name] = end
         elif fault.kind == "restart loop":
@@ -157,6 +181,10 @@ class Schedule:
             life.is_dead, self._pending[life.name] = True, fault
 
     def _operate(self, name: str) -> None:
+        if name in self.lost:
+            if self._min_sites is None and not self._lasts("waiting for the lost site"):
+                self._restart_with_min_sites()
+            return
         life = self.lives.get(name)
         if life is not None and life.thread.is_alive():
             if self._has_aside(name) and self._has("directory of another run"):
@@ -171,6 +199,11 @@ class Schedule:
         elif self._now() >= self._start_at[name]:
             del self._start_at[name]
             self._start(name)
+
+    def _restart_with_min_sites(self) -> None:
+        self._min_sites = len(self.plan.names) // 2 + 1
+        for name in self.lives.keys() - self.finished:
+            self.lives[name].signal = signal.SIGTERM
 
     def _has(self, *kinds: str) -> bool:
         return any(fault.kind in kinds for fault in self.injected)
@@ -205,6 +238,7 @@ class Schedule:
         is_explained = any(part in message and self._has(*x) for part, x in _CAUSES.items())
         if not is_explained or not isinstance(error, ValueError | OSError):
             raise AssertionError(f"{name} has failed without a cause: {message}") from error
+        assert self.plan.method not in EXACT_METHODS or "lost its last checkpoint" not in message
         if "have changed" in message:
             agreed = [x.node.process.roster.run_id for x in self.lives.values() if x.node]
             known = [self.truths[x].data_versions[name] for x in agreed if x in self.truths]
@@ -242,18 +276,20 @@ class Schedule:
     def _start(self, name: str, is_serving: bool = False) -> None:
         data = self.folder / f"{name}.npz"
         write_data(data, name, self.versions[name])
-        given = settings_of(self.plan) | {
-            "data_dir": str(data),
-            "workdir": str(self.directory(name)),
-        }
+        workdir = str(self.directory(name))
         connecting = {"sites": str(self.folder / "sites.toml"), "name": name, "serve": is_serving}
         connecting |= {"key": str(self.folder / f"{name}.key"), "patience": self.plan.patience}
+        connecting |= {"min_sites": self._min_sites} if self._min_sites else {}
         life = self.lives[name] = Life(name, self.versions[name], is_serving)
 
         def run() -> None:
             machine.local.life = life
             try:
-                site._run(given, connecting, None)
+                if self.plan.uses_function:
+                    regression.train(self.plan, life.data_version, workdir=workdir, **connecting)
+                else:
+                    given = settings_of(self.plan) | {"data_dir": str(data), "workdir": workdir}
+                    site._run(given, connecting, None)
             except (Exception, Killed, KeyboardInterrupt) as error:
                 life.error = error
 

@@ -1,7 +1,7 @@
 """Seeded schedules of faults over the whole life of a run.
 
 The seed fixes the faults and the events that trigger them, but not the timing of the threads.
-`pytest -m "" tests/sites/schedules` runs all 500.
+`pytest -m "" tests/sites/schedules` runs all 850.
 """
 
 import pytest
@@ -13,7 +13,7 @@ BY_DEFAULT = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
 
 SEEDS = [
     seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
-    for seed in range(500)
+    for seed in range(850)
 ]
 
 

@@ -9,8 +9,9 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from experiments import site
+from tests.sites.schedules import regression
 from tests.sites.schedules import schedule as schedules
-from tests.sites.schedules.plan import STEPS
+from tests.sites.schedules.plan import EXACT_METHODS, STEPS
 from tests.sites.schedules.schedule import Schedule, Truth
 
 _simulations: dict[tuple, dict[str, np.ndarray]] = {}
@@ -20,6 +21,8 @@ def check(schedule: Schedule) -> None:
     """Raises AssertionError if a site has a wrong model, or reports more than happened."""
     names = schedule.plan.names
     for number, name in enumerate(names):
+        if name in schedule.lost:
+            continue
         summary = RunDirectory(schedule.directory(name)).summary()
         saved = Checkpoints(schedule.directory(name) / "checkpoints")
         truth = schedule.truths[summary["run_id"]]
@@ -27,17 +30,57 @@ def check(schedule: Schedule) -> None:
             "Different data were combined."
         )
         assert all(len(versions) <= 1 for versions in truth.data_versions.values())
+        if schedule.plan.method in EXACT_METHODS:
+            _check_exact(schedule, number, summary, saved, truth)
+            continue
         _check_report(schedule, summary, truth)
         consensus = saved.consensus(saved.choose(STEPS))
         if not summary["sites_with_other_consensus"]:
-            _check_consensus(names, summary, consensus, truth)
+            _check_consensus(schedule, summary, consensus, truth)
         if schedule.plan.method == "waits" or not truth.has_gaps:
             assert summary["complete"] or summary["unrecorded_links"], summary
-            _check_against_simulation(schedule, number, summary, saved, truth)
+            if not schedule.plan.uses_function:
+                _check_against_simulation(schedule, number, summary, saved, truth)
 
 
-def _label(names: str, number: int) -> str:
-    return f"site {number} ({names[number]})"
+def _check_exact(
+    schedule: Schedule, number: int, summary: dict, saved: Checkpoints, truth: Truth
+) -> None:
+    """All survivors have one model, which follows from the sites that the report lists as present."""
+    plan, absent = schedule.plan, summary["absent_sites"]
+    # The command's consensus model, which a site may have fetched, is a rounded mean of equal models.
+    atol = 0 if plan.uses_function else 1e-6
+    for other in set(plan.names) - schedule.lost:
+        theirs = Checkpoints(schedule.directory(other) / "checkpoints")
+        np.testing.assert_allclose(_params(theirs), _params(saved), rtol=0, atol=atol)
+    np.testing.assert_allclose(_flat(saved.consensus(STEPS)), _params(saved), rtol=0, atol=atol)
+    for step in range(1, STEPS + 1):
+        missing = sum(first <= step <= last for ranges in absent.values() for first, last in ranges)
+        assert missing < len(plan.names) / 2, "A minority has continued."
+    assert summary["complete"] or plan.min_sites or schedule.lost, summary
+    if plan.method == "private":
+        assert truth.releases and max(map(len, truth.releases.values())) == 1, (
+            "A budget was spent twice."
+        )
+        return
+    assert truth.has_regrouped or not summary["restored_models"], "A step was not repeated exactly."
+    if plan.uses_function and plan.method != "diloco":
+        versions = {
+            x: min(truth.data_versions[x], default=schedule.versions[x]) for x in plan.names
+        }
+        atol = 0.01 if plan.method == "int8" else 1e-5
+        np.testing.assert_allclose(_params(saved), regression.expected(versions, absent), atol=atol)
+    elif not plan.uses_function and summary["complete"]:
+        _check_against_simulation(schedule, number, summary, saved, truth)
+
+
+def _params(saved: Checkpoints) -> np.ndarray:
+    return _flat([x for name, x in saved.arrays(STEPS).items() if name.startswith(".params")])
+
+
+def _label(schedule: Schedule, number: int) -> str:
+    name = schedule.plan.names[number]
+    return name if schedule.plan.uses_function else f"site {number} ({name})"
 
 
 def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
@@ -45,7 +88,7 @@ def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
     names = schedule.plan.names
     make_graph = nx.cycle_graph if schedule.plan.topology == "ring" else nx.path_graph
     for one, other in map(sorted, make_graph(len(names)).edges):
-        ends = [_label(names, one), _label(names, other)]
+        ends = [_label(schedule, one), _label(schedule, other)]
         ranges = [x for end in ends for x in summary["absent_sites"].get(end, [])]
         for key in ("broken_links", "unrecorded_links"):
             ranges += summary[key].get(" - ".join(ends), [])
@@ -56,11 +99,11 @@ def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
                 assert not summary["complete"]
 
 
-def _check_consensus(names: str, summary: dict, consensus: list, truth: Truth) -> None:
+def _check_consensus(schedule: Schedule, summary: dict, consensus: list, truth: Truth) -> None:
     """The consensus model is a mean that includes the final model of every site with a result."""
     candidates = []
-    for number, name in enumerate(names):
-        may_be_omitted = _label(names, number) in summary["sites_without_result"]
+    for number, name in enumerate(schedule.plan.names):
+        may_be_omitted = _label(schedule, number) in summary["sites_without_result"]
         candidates.append([*map(_flat, truth.final_models[name]), *[None] * may_be_omitted])
     chosen = ([x for x in models if x is not None] for models in itertools.product(*candidates))
     # The order of a float32 sum of up to four values below 10 changes it by less than this.

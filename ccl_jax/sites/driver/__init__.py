@@ -1,0 +1,15 @@
+"""The life of a run at a real site, for any model and any data.
+
+A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
+
+  connection, site_log   how a site reaches the others, and its log file
+  life                   the phases of a run: `start`, `training` and `ending`
+  run_identity           ties a directory and its data to one run
+  fingerprints           shows that all sites train the same model in the same way
+  step/                  one training step
+  checkpoints            the state, and the messages that neighbours may need again
+  recovery               which methods can continue without a site
+  neighbors              failures during gossip
+  group, replicas        failures during exact averages, and keeping the models identical
+  final_report, absences who took part in which steps
+"""

@@ -1,0 +1,411 @@
+"""The exchange of a real site, and what it does when a neighbour fails.
+
+A site waits for a neighbour as long as the two are connected, however slow the neighbour is. If the
+neighbour has been away for longer than the patience since it last completed a step, there are
+three cases:
+
+  * A method that tolerates dropped messages continues without the neighbour, and readmits it when it
+    returns. A site that has lost all of its neighbours waits instead, because it has probably been cut
+    off itself, and would otherwise run ahead of the others. Of two sites, either continues alone.
+  * Any other method waits, unless all sites hold the same state; see `group`.
+  * In a run with --coordinator, a restarted site cannot be found again, so all sites save and exit.
+
+If a neighbour has already finished the run, the site repeats its missing steps with the logged messages
+if it can, and otherwise fetches the result.
+"""
+
+import functools
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import networkx as nx
+import numpy as np
+
+from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.sites._transport import diagnosis
+from ccl_jax.sites._transport.formats import Arrays, Format, Spec
+from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
+from ccl_jax.sites._transport.link import REJOIN, RESULT, Link
+from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver.absences import Record
+from ccl_jax.sites.driver.step.exchange import Edge, Exchange, Outgoing, Receive
+
+START = -1
+"""The step of the messages that precede training, which compute the initial model."""
+
+_MODEL = "rejoin"
+
+_INVALID_MESSAGE_ADVICE = (
+    "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
+    "--compression, a lower --gossip_rate). Otherwise check that all sites use the same version, and "
+    "start the stopped sites again. If the error recurs, start all sites with a new --workdir."
+)
+
+# A site that fails at the start has no run directory to resume.
+_RESTART_ADVICE = "all sites with --resume, or with a new --workdir if the run had not begun yet"
+
+# A wait is reported after this long, and then again at this interval.
+_FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
+
+
+class Behind(Exception):
+    """A neighbour is far ahead, and has offered its model. This site should skip to its step."""
+
+    def __init__(self, neighbor: int) -> None:
+        super().__init__(neighbor)
+        self.neighbor = neighbor
+
+
+class MissedEnd(Exception):
+    """A neighbour has finished, and this site cannot catch up. It should fetch the result."""
+
+    def __init__(self, neighbor: int) -> None:
+        super().__init__(neighbor)
+        self.neighbor = neighbor
+
+
+class Rejoining(NamedTuple):
+    """The information with which a site continues without a neighbour, and readmits it.
+
+    Attributes:
+      steps: The number of steps of the run.
+      catch_up_steps: A site that is at most this far behind catches up instead of skipping steps.
+      get_model: Returns this site's model and optimizer state after its last completed step.
+    """
+
+    steps: int
+    catch_up_steps: int
+    get_model: Callable[[], list[np.ndarray]]
+
+
+class Neighbors(Exchange):
+    """Exchanges messages over the links of a node.
+
+    Args:
+      node: The open node of this site.
+      graph: All sites and their links.
+      patience_seconds: How long to wait for a disconnected neighbour.
+      stops_together: Whether all sites exit if one is lost.
+      note: Shows a line to the user.
+
+    Attributes:
+      stop: Returns the number of a signal that asks this site to stop, or 0.
+      record: The steps in which neighbours were absent.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        graph: nx.Graph,
+        patience_seconds: float,
+        stops_together: bool,
+        note: Callable[[str], None],
+    ) -> None:
+        super().__init__(graph, [node.site])
+        self._node, self._process, self._note = node, node.process, note
+        self._patience_seconds, self.stops_together = patience_seconds, stops_together
+        self._next = self._awaited = Key(START, 0)
+        self._next_note = 0.0
+        self.links = node.process.links
+        self.stop: Callable[[], int] = lambda: 0
+        self._rejoining: Rejoining | None = None
+        self.record = Record()
+
+    def begin_waiting(self) -> None:
+        """Starts the time after which `is_time_for_note` is true."""
+        self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
+
+    def is_time_for_note(self) -> bool:
+        """Whether a wait has lasted long enough to be reported, or to be reported again."""
+        if time.monotonic() < self._next_note:
+            return False
+        self._next_note = time.monotonic() + _NOTE_INTERVAL_SECONDS
+        return True
+
+    def check_before_start(self) -> None:
+        """Raises the error, if any, that ends the wait for the other sites."""
+        self._raise_if_ended()
+        for link in self.links.values():
+            if self.stops_together and self._is_overdue(link):
+                raise ConnectionError(self._explain_loss(link))
+
+    def start(self, run: Mapping[str, Any], rejoining: Rejoining | None = None) -> None:
+        """Asks the neighbours for messages.
+
+        Args:
+          run: Values that must be equal at all sites.
+          rejoining: None if training must not continue without a neighbour.
+        """
+        self._rejoining = rejoining
+        for link in self.links.values():
+            link.last_rejoin_step = rejoining.steps if rejoining else -1
+        self._process.run = run
+        for session in self._process.connections():
+            session.send_ready()
+
+    def last_step_heard(self) -> int:
+        """Returns the last step of which a neighbour has messages from an earlier process, or -1.
+
+        This waits for each neighbour that is not given up.
+        """
+        for neighbor, link in self.links.items():
+            self.begin_waiting()
+            while link.last_step_delivered is None and not link.is_dropped:
+                self._wait_for(neighbor)
+                time.sleep(0.05)
+        steps = [link.last_step_delivered for link in self.links.values()]
+        return max((step for step in steps if step is not None), default=-1)
+
+    def begin_step(self, step: int) -> None:
+        """Starts a training step; `step` is the number of steps done."""
+        self._raise_if_ended()
+        self._next = Key(step, 0)
+        for neighbor, link in self.links.items():
+            link.begin_step(step)
+            self._review(neighbor)
+            self._readmit(link, step)
+            if not link.is_used(step):
+                self._record_absence(neighbor)
+        self._check_for_end(step)
+
+    def is_connected(self, edge: Edge) -> bool:
+        return self.links[edge[1]].is_used(self._next.step)
+
+    def send(self, name: str, outgoing: Outgoing) -> Receive:
+        key = self._next
+        self._next = Key(key.step, key.slot + 1)
+        for edge, (format, value) in outgoing.items():
+            if self.is_connected(edge):
+                self.links[edge[1]].send(make_message(key, name, format, value))
+        return functools.partial(self._receive_all, key, name)
+
+    def _receive_all(self, key: Key, name: str, incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
+        received = {}
+        for edge, format in incoming.items():
+            neighbor, link = edge[1], self.links[edge[1]]
+            value = self._receive(neighbor, key, name, format)
+            if link.is_used(key.step):
+                received[edge] = value
+                continue
+            if self._is_far_ahead(link, key.step):
+                raise Behind(neighbor)
+            self._record_absence(neighbor)
+        return received
+
+    def skip_ahead(self, neighbor: int, model: list[np.ndarray]) -> tuple[int, list[np.ndarray]]:
+        """Returns the step and model of a neighbour that is far ahead, and continues from that step.
+
+        If the neighbour is lost before its model has arrived, the result has this site's `model`.
+        """
+        link, format = self.links[neighbor], Arrays(tuple(map(Spec.of, model)))
+        done, step, received = max(0, self._next.step), link.first_step, None
+        # After a reconnection, the neighbour may offer a later step instead.
+        while received is None and self._is_far_ahead(link, self._next.step):
+            step = link.first_step
+            link.begin_step(step)
+            received = self._receive(neighbor, Key(step, REJOIN), _MODEL, format)
+        source = f"the model of {link.name}" if received else "this site's own model"
+        self._note(f"Rejoining at step {step + 1} with {source}.")
+        if step > done:
+            self.record.skipped.append([done + 1, step])
+        for other in self.links.values():
+            if not other.is_dropped:
+                _offer_model(other, step, received or model)
+        return step, received or model
+
+    def announce_checkpoint(self, step: int) -> None:
+        """Tells the neighbours that they can discard the messages before this step."""
+        self._process.saved_step = step
+        self._process.announce(Kind.SAVED, step=step)
+
+    def fetch(self, neighbor: int, formats: Mapping[str, Format]) -> list[Any]:
+        """Receives the messages of the result, by name, from a neighbour that has finished."""
+        link = self.links[neighbor]
+        instance = link.outages.instance
+        self._note(f"{link.name} has finished the run without this site. Fetching the result.")
+
+        def wait() -> None:
+            self._raise_if_ended()
+            if self._is_overdue(link) or link.outages.instance != instance:
+                raise ConnectionError(
+                    f"{link.name} was lost while it sent the result. Run the command of a finished "
+                    "neighbour with --serve, and repeat this command."
+                )
+
+        link.ask_for_result()
+        try:
+            return [
+                link.receive(Key(RESULT, slot), name, format, wait)
+                for slot, (name, format) in enumerate(formats.items())
+            ]
+        except Refused as refused:
+            raise ConnectionError(
+                f"{link.name} sent {refused}. Use the same version at all sites."
+            ) from None
+
+    def _receive(self, neighbor: int, key: Key, name: str, format: Format) -> Any:
+        link, self._awaited = self.links[neighbor], key
+        self.begin_waiting()
+        try:
+            return link.receive(key, name, format, functools.partial(self._wait_for, neighbor))
+        except Refused as refused:
+            if link.peer_last_key is not None:
+                raise MissedEnd(neighbor) from None
+            # After several failures at the end, sites may disagree on whether to repeat a sum.
+            if (session := link.connection) is not None and not self._may_drop_at_end():
+                session.refuse(f"{link.name} sent {refused}. {_INVALID_MESSAGE_ADVICE}")
+            self._after_invalid_message(link, f"{link.name} sent {refused}")
+            return None
+
+    def _after_invalid_message(self, link: Link, problem: str) -> None:
+        if self._rejoining is None:
+            raise ConnectionError(f"{problem}. {_INVALID_MESSAGE_ADVICE}") from None
+        self._note(f"warning: {problem}. Continuing without it.")
+        link.drop()
+
+    def _may_drop_at_end(self) -> bool:
+        """Whether this is the last step of a method that can continue without a neighbour."""
+        return self._rejoining is not None and self._next.step == self._rejoining.steps - 1
+
+    def _raise_if_neighbor_finished(self) -> None:
+        for neighbor, link in self.links.items():
+            if link.peer_last_key is not None:
+                raise MissedEnd(neighbor)
+
+    def _check_for_end(self, step: int) -> None:
+        """Keeps a site that the others have left out of the end from training on alone."""
+        for neighbor, link in self.links.items():
+            if link.peer_last_key is not None and not link.is_used(step):
+                raise MissedEnd(neighbor)
+        if self._rejoining is None or step >= self._rejoining.steps - 1:
+            return
+        # A neighbour that is in its last step readmits nobody, but it will soon have a result.
+        self.begin_waiting()
+        while True:
+            used = {site: link for site, link in self.links.items() if not link.is_dropped}
+            connected = [site for site, link in used.items() if link.connection is not None]
+            if not connected or min(x.first_step for x in used.values()) < self._rejoining.steps:
+                return
+            self._raise_if_neighbor_finished()
+            self._wait_for(connected[0])
+            time.sleep(0.05)
+
+    def _wait_for(self, neighbor: int) -> None:
+        self._raise_if_ended()
+        last_key = self.links[neighbor].peer_last_key
+        if last_key is not None and last_key < self._awaited:
+            raise MissedEnd(neighbor)
+        # A returning site must get an answer from every neighbour, even from one that waits in the
+        # middle of a step. That wait may depend, through other sites, on the returning site itself.
+        for other, link in self.links.items():
+            self._review(other)
+            if self._next.step != START:
+                self._readmit(link, self._next.step + 1)
+        if not self.links[neighbor].is_dropped:
+            self._report_wait(neighbor)
+
+    def _report_wait(self, neighbor: int) -> None:
+        if not self.is_time_for_note():
+            return
+        link, step = self.links[neighbor], self._next.step
+        where = f"at step {step + 1}" if step >= 0 else "before the next step"
+        if link.connection is not None:
+            self._note(
+                f"Waiting for {link.name} {where}. It is connected, but is computing or waiting itself."
+            )
+        else:
+            self._note(
+                f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)} If it has "
+                "already finished the run, start its command there with --serve."
+                + self._advice_on_loss()
+            )
+
+    def _advice_on_loss(self) -> str:
+        """Returns further sentences for the note on a neighbour that is away."""
+        return ""
+
+    def _review(self, neighbor: int) -> None:
+        """Decides whether to give up on a neighbour."""
+        link = self.links[neighbor]
+        if link.is_dropped:
+            return
+        if (link.has_gap or self._is_overdue(link)) and not self._may_drop_at_end():
+            self._raise_if_neighbor_finished()
+        if link.has_gap and self._rejoining:
+            link.drop()  # It is readmitted for the next step.
+        elif link.has_gap and (session := link.connection) is not None:
+            problem = (
+                f"{link.name} has lost its last checkpoint, without which this method cannot continue. "
+                "Restore its run directory, or start a new run with a new --workdir at every site."
+            )
+            self._process.warn(f"warning: {problem}")
+            session.refuse(problem)
+        elif self._is_overdue(link) and self.stops_together:
+            raise ConnectionError(self._explain_loss(link))
+        elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
+            link.drop()
+            self._note(
+                f"warning: {link.name} has been away for more than {self._patience_seconds:g} seconds "
+                "since it last completed a step. "
+                f"Continuing without it from step {max(0, self._next.step) + 1}."
+            )
+
+    def _explain_loss(self, link: Link) -> str:
+        """Returns the error that ends a run with --coordinator when a neighbour is overdue."""
+        if link.bytes_received:
+            return (
+                f"{link.name} has disconnected, and a run with --coordinator requires all sites. "
+                f"Restart {_RESTART_ADVICE}. With --sites, training can survive a lost site."
+            )
+        return (
+            f"No connection to {link.name} was made within {self._patience_seconds:g} seconds "
+            "(--patience). If it has stopped, see its error message. Otherwise allow all TCP ports "
+            "between the sites, because --coordinator uses random ports, or use --sites, which needs "
+            "only one."
+        )
+
+    def _readmit(self, link: Link, step: int) -> None:
+        """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
+        if self._rejoining and link.is_dropped and link.next_to_send is not None and step != START:
+            if step < self._rejoining.steps:
+                self._note(f"{link.name} is connected again at step {step + 1}.")
+            _offer_model(link, step, self._rejoining.get_model())
+
+    def _is_far_ahead(self, link: Link, step: int) -> bool:
+        """Whether the neighbour has offered a step that this site cannot reach by catching up."""
+        if self._rejoining is None or link.is_dropped or link.first_step >= self._rejoining.steps:
+            return False
+        # The initial model cannot be computed without the neighbours.
+        return link.first_step > step + (0 if step == START else self._rejoining.catch_up_steps)
+
+    def _is_overdue(self, link: Link) -> bool:
+        return link.outages.exceed(self._patience_seconds)
+
+    def _is_cut_off(self) -> bool:
+        return len(self.graph) > 2 and not self._process.connections()
+
+    def _raise_if_ended(self) -> None:
+        if signal := self.stop():
+            raise Stopped(signal)
+        if self._process.failure is not None:
+            raise self._process.failure
+        for name, signal in list(self._process.farewells.items()) if self.stops_together else ():
+            if signal:
+                raise Stopped(signal)
+            raise ConnectionError(
+                f"{name} has stopped; see its error message for the cause. Then restart "
+                f"{_RESTART_ADVICE}."
+            )
+
+    def _record_absence(self, neighbor: int) -> None:
+        self.record.miss(neighbor, max(0, self._next.step) + 1)
+
+
+def make_message(key: Key, name: str, format: Format, value: Any) -> Message:
+    """Encodes a value as the message with this key and name."""
+    return Message(key, Label.of(name, format.layout), format.encode(value))
+
+
+def _offer_model(link: Link, step: int, model: list[np.ndarray]) -> None:
+    link.rejoin(make_message(Key(step, REJOIN), _MODEL, Arrays(tuple(map(Spec.of, model))), model))

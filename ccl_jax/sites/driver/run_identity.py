@@ -1,0 +1,207 @@
+"""Ties a real site's directory and data to one run.
+
+Each site contributes a random salt to the roster, whose checksum identifies the run. A site also records
+a digest of its examples and labels twice:
+
+  * The plain digest stays in its run directory, and is compared when the site resumes.
+  * The roster, which all sites store, has an HMAC of it under the site's private key. Other sites can
+    neither test a guess of the data nor see whether they differ between runs. The site itself can
+    compute it again if it rejoins with an empty directory.
+"""
+
+import hmac
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ccl_jax.runs import formats
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.connection import Connection
+
+SITE_FILE = "site.json"
+
+_NEW_RUN = "start a new run with a new --workdir at every site"
+
+_ENTRY_TYPES: dict[str, type] = {
+    "facts": dict,
+    "old_checkpoints": list,
+    "salt": str,
+    "keyed_digest": str,
+    "certificate": str,
+}
+
+Entries = Sequence[Mapping[str, Any]]
+IsValid = Callable[[Any], bool]
+
+
+class SiteRecord(NamedTuple):
+    """The content of site.json in the run directory of a real site.
+
+    Attributes:
+      flags: The flags that connect the site.
+      roster: The agreed entries of all sites.
+      data_digest: The plain digest of the site's data; "" if an earlier release began
+        the run.
+    """
+
+    flags: dict[str, Any]
+    roster: list[dict[str, Any]]
+    data_digest: str
+
+
+def _read_record(directory: RunDirectory, is_valid_facts: IsValid) -> SiteRecord | None:
+    """Returns the record of a directory, or None if it is missing or damaged."""
+    try:
+        record = SiteRecord(**formats.site_record(directory.read_json(SITE_FILE)))
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+    is_valid = all(is_valid_entry(entry, is_valid_facts) for entry in record.roster)
+    return record if record.roster and is_valid else None
+
+
+def resumed_record(
+    directory: RunDirectory, connection: Connection, is_valid_facts: IsValid
+) -> SiteRecord | None:
+    """Returns the record of a directory that is resumed, after checking that its files are of one run.
+
+    The result is None for the directories of releases that stored no roster.
+    """
+    record = _read_record(directory, is_valid_facts)
+    saved = SiteCheckpoints(directory.checkpoints)
+    step = saved.choose("last") if saved.steps() else None
+    remedy = "or move the directory away so that this site rejoins without it"
+    if record is None:
+        if step is not None and not saved.steps_without_logs():
+            raise ValueError(
+                f"{directory.path / SITE_FILE} is missing or damaged, so the run of these checkpoints "
+                f"is unknown. Restore the file, {remedy}."
+            )
+        return None
+    if len(record.roster) != len(connection.entries):
+        raise ValueError(
+            f"{directory.path} holds a run of {len(record.roster)} sites, but there are now "
+            f"{len(connection.entries)}. Restore the site file, or {_NEW_RUN}. With exact averages, "
+            "--min_sites lets a run continue without a site that stays in the site file."
+        )
+    if step is not None and saved.read_notes(step).run_id not in (
+        None,
+        frames.checksum(record.roster),
+    ):
+        raise ValueError(
+            f"The checkpoint {saved.path / str(step)} belongs to another run than {directory.path}. "
+            f"Restore the checkpoints of this run, {remedy}."
+        )
+    return record
+
+
+def is_valid_entry(entry: Any, is_valid_facts: IsValid) -> bool:
+    """Whether a value from another site could be the `entry` of an `OwnData`."""
+    return (
+        frames.has_fields(entry, _ENTRY_TYPES)
+        and is_valid_facts(entry["facts"])
+        and all(type(step) is int for step in entry["old_checkpoints"])
+    )
+
+
+class OwnData:
+    """A site's data, as a run records them.
+
+    Args:
+      digest: The SHA-256 of the data.
+      facts: Everything that the other sites learn about the data, and the number of "agents".
+      fact_names: The phrases by which messages refer to the facts.
+      connection: The site's connection, with its private key.
+      old_checkpoints: The steps of the site's checkpoints that have no logs.
+
+    Attributes:
+      digest: The plain digest, which never leaves the site.
+      entry: The site's entry for the roster of a new run.
+    """
+
+    def __init__(
+        self,
+        digest: str,
+        facts: dict[str, Any],
+        fact_names: Mapping[str, str],
+        connection: Connection,
+        old_checkpoints: Sequence[int] = (),
+    ) -> None:
+        self.digest, self._fact_names, self._connection = digest, fact_names, connection
+        salt = secrets.token_hex(16)
+        self.entry: dict[str, Any] = {
+            "facts": facts,
+            "old_checkpoints": list(old_checkpoints),
+            "salt": salt,
+            "keyed_digest": self._keyed_digest(salt),
+            "certificate": identity.fingerprint(connection.entries[connection.site].certificate),
+        }
+
+    def check_resumed(self, record: SiteRecord) -> None:
+        """Raises ValueError unless these are the data with which a directory's run began."""
+        self._check_facts(record.roster)
+        if record.data_digest not in ("", self.digest):
+            raise changed_data(record.roster)
+
+    def check_joined(self, roster: Entries) -> None:
+        """Raises ValueError unless a site without a run directory may take part in an agreed run."""
+        self._check_facts(roster)
+        agreed = roster[self._connection.site]
+        if not agreed["keyed_digest"]:
+            reason = "an earlier release began that run and recorded no digest of them"
+        elif agreed["certificate"] != self.entry["certificate"]:
+            reason = "this site's key has changed since that run began"
+        elif agreed["keyed_digest"] != self._keyed_digest(agreed["salt"]):
+            raise changed_data(roster)
+        else:
+            return
+        raise ValueError(
+            f"Another site is continuing the run {frames.checksum(roster)}. This site cannot verify "
+            f"that its data are unchanged, because {reason}. Restore this site's run directory, or "
+            f"{_NEW_RUN}."
+        )
+
+    def _keyed_digest(self, salt: str) -> str:
+        message = frames.encode_json(["ccl_jax data digest", salt, self.digest])
+        return hmac.digest(identity.secret_of(self._connection.key), message, "sha256").hex()
+
+    def _check_facts(self, roster: Entries) -> None:
+        check_agents(roster, self._connection)
+        agreed, facts = roster[self._connection.site]["facts"], self.entry["facts"]
+        changes = [
+            f"{name} was {agreed.get(key)} and is now {facts.get(key)}"
+            for key, name in self._fact_names.items()
+            if facts.get(key) != agreed.get(key)
+        ]
+        if changes:
+            raise changed_data(roster, f": {'; '.join(changes)}")
+
+
+def check_agents(roster: Entries, connection: Connection) -> None:
+    """Raises ValueError if the number of agents of a site has changed since the run began."""
+    # This site comes first, because a site file applies its --agents to all sites.
+    for site in (connection.site, *range(len(roster))):
+        before, now = roster[site]["facts"]["agents"], connection.agents[site]
+        if before != now:
+            raise ValueError(
+                f"The run began with --agents={before} at {connection.entries[site].name}, but it is "
+                f"now {now}. Pass --agents={before} at that site."
+            )
+
+
+def changed_data(roster: Entries, details: str = "") -> ValueError:
+    """Returns the error for a site whose data are not those with which the run began."""
+    return ValueError(
+        f"This site's examples or labels have changed since the run {frames.checksum(roster)} began"
+        f"{details}. To continue that run, pass the original data. To train on the changed data, stop "
+        f"all sites, and {_NEW_RUN}."
+    )
+
+
+def saved_flags(directory: RunDirectory) -> dict[str, Any]:
+    """Returns the flags that connected the site of a run directory; {} if none are saved."""
+    try:
+        return directory.read_json(SITE_FILE).get("flags", {})
+    except (OSError, ValueError):  # The flags can also be passed again.
+        return {}

@@ -1,0 +1,272 @@
+"""The exchange of messages between sites, and the collective operations that are built on it.
+
+All code above this module is written for "the sites in this process": one at a real site, and all of
+them in a simulation. The two differ only in how `Exchange.send` moves the bytes, so a simulation
+computes exactly what the real sites compute.
+"""
+
+import abc
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import networkx as nx
+import numpy as np
+
+from ccl_jax.graphs._spanning_tree import centre
+from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
+
+Edge = tuple[int, int]
+"""A site in this process, and one of its neighbours."""
+
+Outgoing = Mapping[Edge, tuple[Format, Any]]
+Compress = Callable[[int, list[np.ndarray]], list[np.ndarray]]
+Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
+
+
+class Tree(NamedTuple):
+    """A breadth-first spanning tree of sites.
+
+    Attributes:
+      parents: The parent of each site except the root.
+      depths: The distance of each site from the root.
+    """
+
+    parents: dict[int, int]
+    depths: dict[int, int]
+
+    @classmethod
+    def of(cls, graph: nx.Graph, root: int) -> "Tree":
+        """Returns the tree of the sites that `root` can reach."""
+        parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
+        return cls(parents, nx.single_source_shortest_path_length(graph, root))
+
+    @property
+    def height(self) -> int:
+        """The largest depth."""
+        return max(self.depths.values())
+
+    def up(self, site: int) -> list[Edge]:
+        """Returns the edge from a site to its parent; the root has none."""
+        return [(site, self.parents[site])] if site in self.parents else []
+
+    def down(self, site: int) -> list[Edge]:
+        """Returns the edges from a site to its children."""
+        return [(site, child) for child in sorted(self.parents) if self.parents[child] == site]
+
+
+class Exchange(abc.ABC):
+    """Moves messages between neighbouring sites.
+
+    Attributes:
+      graph: The sites, numbered from 0, with an edge wherever two of them ever communicate.
+      here: The sites in this process.
+      members: The part of the graph that takes part in exact averages.
+      tree: A spanning tree of the members with least depth.
+    """
+
+    def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
+        self.graph, self.here = graph, tuple(here)
+        self.set_members(graph)
+
+    def set_members(self, members: nx.Graph) -> None:
+        """Restricts exact averages to a connected part of the graph."""
+        self.members, self.tree = members, Tree.of(members, centre(members))
+
+    @property
+    def edges(self) -> list[Edge]:
+        """Every site in this process with each of its neighbours."""
+        return [(site, neighbor) for site in self.here for neighbor in sorted(self.graph[site])]
+
+    def is_connected(self, edge: Edge) -> bool:
+        """Whether an edge carries messages in the current step."""
+        return True
+
+    @abc.abstractmethod
+    def send(self, name: str, outgoing: Outgoing) -> Receive:
+        """Sends one value on each edge without waiting. All sites must send in the same order.
+
+        Args:
+          name: The name of the messages.
+          outgoing: The format and value that a site sends to each neighbour.
+
+        Returns:
+          A function that waits for the neighbours' messages of this name. It takes the format that is
+          expected on each edge, and returns the values, without the edges whose neighbour is absent.
+          These functions must be called in the order in which they were returned.
+        """
+
+    def swap(
+        self, name: str, outgoing: Outgoing, incoming: Mapping[Edge, Format]
+    ) -> dict[Edge, Any]:
+        """Sends one value on each edge, and receives one; see `send`."""
+        return self.send(name, outgoing)(incoming)
+
+    def all_gather(
+        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+    ) -> dict[int, Any]:
+        """Forwards one JSON value per site along the edges, and returns those of all reachable sites.
+
+        Args:
+          name: The name of the messages.
+          values: The value of each site in this process.
+          is_valid: Checks the structure of a value that arrives.
+        """
+        numbers = set(map(str, self.graph))
+
+        def is_valid_message(entries: Any) -> bool:
+            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
+            return is_by_site and all(map(is_valid, entries.values()))
+
+        format = Json(is_valid_message)
+        known = {site: {str(site): values[site]} for site in self.here}
+        shared: dict[Edge, set[str]] = {edge: set() for edge in self.edges}
+        # Absent sites can make the shortest path between two others as long as this.
+        for _ in range(len(self.graph) - 1):
+            outgoing = {}
+            for edge in self.edges:
+                news = {key: x for key, x in known[edge[0]].items() if key not in shared[edge]}
+                shared[edge].update(news)
+                outgoing[edge] = (format, news)
+            received = self.swap(name, outgoing, dict.fromkeys(self.edges, format))
+            for edge, news in received.items():
+                shared[edge].update(news)
+                known[edge[0]] = news | known[edge[0]]
+        result = known[self.here[0]]
+        return {int(site): result[site] for site in sorted(result, key=int)}
+
+    def total(
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+    ) -> list[np.ndarray]:
+        """Sums arrays over all reachable sites, up a spanning tree and back down.
+
+        Each edge of the tree carries the arrays once in each direction.
+
+        Args:
+          name: The name of the messages.
+          values: The arrays of each site in this process.
+          all_present: Whether no member can be absent, which saves the search for reachable sites.
+        """
+        if all_present:
+            tree = Tree.of(self.members, min(self.members))
+            return self._total_over(tree, name, values, all_present)
+        graph = self._connected_graph()
+        while True:
+            tree = Tree.of(graph, min(nx.node_connected_component(graph, self.here[0])))
+            sums = self._total_over(tree, name, values, all_present)
+            before, graph = graph, self._connected_graph()
+            # A site that is lost during the sum leaves the others with different partial sums.
+            if nx.utils.edges_equal(before.edges, graph.edges):
+                return sums
+
+    def mean(
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+    ) -> list[np.ndarray]:
+        """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
+        sums = {}
+        for site, arrays in values.items():
+            precise = [x.astype(np.promote_types(x.dtype, np.float32)) for x in arrays]
+            sums[site] = [*(x.sum(axis=0) for x in precise), np.array(len(arrays[0]), np.int32)]
+        *totals, count = self.total(name, sums, all_present=all_present)
+        pairs = zip(totals, values[self.here[0]], strict=True)
+        return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
+
+    def tree_sum(
+        self,
+        name: str,
+        values: Mapping[int, Sequence[np.ndarray]],
+        compress: Compress | None = None,
+    ) -> list[np.ndarray]:
+        """Sums arrays `[agents, ...]` over the agents of all members, along `tree`.
+
+        Each site replaces the sums of its subtree by `compress(site, sums)` before it sends them.
+        """
+        sums = {
+            site: [np.asarray(x.sum(axis=0, dtype=x.dtype)) for x in arrays]
+            for site, arrays in values.items()
+        }
+        return self._total_over(self.tree, name, sums, all_present=True, compress=compress)
+
+    def _total_over(
+        self,
+        tree: Tree,
+        name: str,
+        values: Mapping[int, Sequence[np.ndarray]],
+        all_present: bool,
+        compress: Compress | None = None,
+    ) -> list[np.ndarray]:
+        # Sites that may disagree about who is absent must still agree on the messages. They send one
+        # on every edge in every swap, and most of these are empty.
+        height = tree.height if all_present else len(self.graph) - 1
+        sums = {site: list(values[site]) for site in self.here}
+        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), bool(compress), is_optional=True)
+
+        def at(depth: int) -> list[int]:
+            return [site for site in self.here if tree.depths[site] == depth]
+
+        def compress_at(depth: int) -> None:
+            if compress:
+                sums.update({site: compress(site, sums[site]) for site in at(depth)})
+
+        def send_sums(edges: list[Edge], expected: list[Edge]) -> dict[Edge, list[np.ndarray]]:
+            outgoing: dict[Edge, Any] = {edge: (format, sums[edge[0]]) for edge in edges}
+            if not all_present:
+                outgoing, expected = (
+                    dict.fromkeys(self.edges, (format, None)) | outgoing,
+                    self.edges,
+                )
+            received = self.swap(name, outgoing, dict.fromkeys(expected, format))
+            return {edge: arrays for edge, arrays in received.items() if arrays is not None}
+
+        to_children: list[Edge] = []
+        for depth in range(height, 0, -1):
+            compress_at(depth)
+            up = [edge for site in at(depth) for edge in tree.up(site)]
+            down = [edge for site in at(depth - 1) for edge in tree.down(site)]
+            for edge, arrays in send_sums(up, expected=down).items():
+                sums[edge[0]] = [np.add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
+                to_children.append(edge)
+        compress_at(0)
+        for depth in range(height):
+            down = [edge for edge in to_children if tree.depths[edge[0]] == depth]
+            up = [edge for site in at(depth + 1) for edge in tree.up(site)]
+            sums |= {site: arrays for (site, _), arrays in send_sums(down, expected=up).items()}
+        return sums[self.here[0]]
+
+    def _connected_graph(self) -> nx.Graph:
+        """The edges that both of their ends currently use."""
+
+        def is_valid(sites: Any) -> bool:
+            return isinstance(sites, list) and all(type(site) is int for site in sites)
+
+        own = {
+            site: [other for other in self.graph[site] if self.is_connected((site, other))]
+            for site in self.here
+        }
+        neighbors = self.all_gather("connected neighbours", own, is_valid)
+        graph = self.graph.copy()
+        graph.remove_edges_from(
+            (one, other)
+            for one, other in self.graph.edges
+            if other not in neighbors.get(one, ()) or one not in neighbors.get(other, ())
+        )
+        return graph
+
+
+class InMemory(Exchange):
+    """The exchange of a simulation. Messages are encoded and decoded as they are between real sites."""
+
+    def __init__(self, graph: nx.Graph) -> None:
+        super().__init__(graph, sorted(graph))
+
+    def send(self, name: str, outgoing: Outgoing) -> Receive:
+        def receive(incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
+            received = {}
+            for (site, neighbor), expected in incoming.items():
+                format, value = outgoing[neighbor, site]
+                if isinstance(expected, Arrays):  # The training loop explains a divergence.
+                    expected = dataclasses.replace(expected, allows_non_finite=True)
+                received[site, neighbor] = expected.decode(format.encode(value))
+            return received
+
+        return receive

@@ -1,0 +1,147 @@
+"""The `Round` of a site, which exchanges messages with other sites instead of other devices.
+
+Algorithms and losses use it like any round. A message crosses to the neighbours once, when it is sent
+and in its compressed form. `Message.known` then holds the site's whole buffer: the rows of its own
+agents, followed by those of their neighbours (see `routing`).
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax.network import Memory, Network, Round
+from ccl_jax.network.channels import Channel, Compressed
+from ccl_jax.network.device_blocks import Block
+from ccl_jax.network.faults import Conditions, Perfect
+from ccl_jax.network.round import Leaves
+from ccl_jax.sites.driver.step import stages
+from ccl_jax.sites.driver.step.routing import ANY_ROUND, Request, Tables
+
+PyTree = Any
+
+
+class SiteBlock(Block):
+    """The agents of one site."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.ids, self.members, self.valid, self.place, self.reachable = map(jnp.asarray, tables)
+        self.foreign_rows = len(self.members) - len(self.ids)
+
+    def own(self, tree: PyTree) -> PyTree:
+        return jax.tree.map(lambda x: x[: len(self.ids)], tree)
+
+    def collect(self, tree: PyTree) -> PyTree:
+        """Returns buffers unchanged, and sends any other leaves.
+
+        Such leaves come from a `Message.map` whose function adds values that were not sent.
+        """
+        leaves, structure = jax.tree.flatten(tree)
+        unsent = {k: x for k, x in enumerate(leaves) if len(x) == len(self.ids)}
+        buffers = self.exchange(Request("derived values", "send"), unsent, ANY_ROUND, True)
+        return jax.tree.unflatten(structure, [buffers.get(k, x) for k, x in enumerate(leaves)])
+
+    def exchange(self, request: Request, tree: PyTree, graph_round: Any, is_active: Any) -> PyTree:
+        """Sends leaves `[agents here, ...]`, and returns them as buffers `[buffer, ...]`."""
+        leaves, structure = jax.tree.flatten(tree)
+        if not leaves:
+            return tree
+        shapes = [jax.ShapeDtypeStruct((self.foreign_rows, *x.shape[1:]), x.dtype) for x in leaves]
+        foreign = stages.call_host(request, [graph_round, is_active, *leaves], shapes)
+        return _concatenate(tree, jax.tree.unflatten(structure, foreign))
+
+
+class SiteNetwork(Network):
+    """A network as one site sees it during one step.
+
+    Attributes:
+      copies: By name, the foreign rows of what receivers know of a compressed message. The step
+        updates them.
+    """
+
+    def __init__(self, network: Network, tables: Tables, copies: dict[str, PyTree]) -> None:
+        vars(self).update(vars(network))
+        self._block = SiteBlock(tables)
+        self.copies = dict(copies)
+
+    def block(self) -> SiteBlock:
+        return self._block
+
+    def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
+        return SiteRound(self, step, memory)
+
+
+class SiteRound(Round):
+    """Overrides the points at which a `Round` moves values. `Round` documents them."""
+
+    _network: SiteNetwork
+    _block: SiteBlock
+
+    def _restrict(self, conditions: Conditions | Perfect) -> Conditions:
+        reachable = jnp.broadcast_to(self._block.reachable, (len(self.ids), self.agents))
+        if isinstance(conditions, Perfect):
+            return Conditions(reachable, reachable, conditions.online, conditions.late)
+        return conditions._replace(
+            hears=conditions.hears & reachable, heard=conditions.heard & reachable
+        )
+
+    def _broadcast(
+        self, channel: Channel, name: str, tree: PyTree, memory: PyTree, alike: bool, hop: Any
+    ) -> tuple[PyTree, PyTree]:
+        if self._measuring or not isinstance(channel, Compressed):
+            known, memory = super()._broadcast(channel, name, tree, memory, alike, hop)
+            return self._exchange(Request(name, "send"), known, hop), memory
+
+        # Only the compressed difference is sent. The sender updates its own copy together with those of
+        # its neighbours, so that both ends of an edge compute the same bits.
+        moment = self._moment_of(name, hop)
+        like_own = jax.tree.map(lambda x: jnp.repeat(x[:1], self._block.foreign_rows, 0), tree)
+        copies = self._network.copies.get(name, like_own)
+        own = channel.reference(tree, memory[0], moment, alike)
+        foreign = channel.reference(like_own, copies, moment, alike)
+        difference, before = channel.difference(tree, own, memory[1], moment, alike)
+        differences = self._exchange(Request(name, "send", is_compressed=True), difference, hop)
+        known, copies = channel.receive(_concatenate(own, foreign), differences, moment)
+        self._network.copies[name] = jax.tree.map(lambda x: x[len(self.ids) :], copies)
+        return known, (self._block.own(copies), before)
+
+    def _return(self, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+        return self._exchange(Request(name, "reply", is_compressed), tree, hop=0)
+
+    def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
+        return _reduce(Request("mean of all agents", "mean"), tree, when)
+
+    def _sum(self, name: str, exact: Leaves, lossy: Leaves) -> tuple[Leaves, Leaves]:
+        if not lossy:
+            return _reduce(Request(name, "sum"), exact, self.active), {}
+        request = Request(name, "sum", compressor=self._network.compressor, lossy=len(lossy))
+        totals, errors = _reduce(request, (lossy, exact), self.active, like=((lossy, exact), lossy))
+        # The site compresses one sum for all of its agents, so only the first one keeps the error.
+        errors = jax.tree.map(lambda x: x.at[1:].set(0), errors)
+        return totals[0] | totals[1], errors
+
+    def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
+        # A loop of JAX cannot be split into stages.
+        for hop in range(start, stop):
+            carry = body(hop, carry)
+        return carry
+
+    def _exchange(self, request: Request, tree: PyTree, hop: int) -> PyTree:
+        graph_round = (self._first_hop + hop) % self._network.topology.rounds
+        return self._block.exchange(request, tree, graph_round, self.active)
+
+
+def _reduce(request: Request, tree: PyTree, when: jax.Array, like: PyTree = None) -> PyTree:
+    """Reduces over the agents of all sites. The result is `like` another tree, by default `tree`."""
+    leaves, structure = jax.tree.flatten(tree if like is None else like)
+    if not leaves:
+        return tree
+    shapes = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in leaves]
+    results = stages.call_host(request, [ANY_ROUND, when, *jax.tree.leaves(tree)], shapes)
+    stacked = [jnp.broadcast_to(result, x.shape) for result, x in zip(results, leaves, strict=True)]
+    return jax.tree.unflatten(structure, stacked)
+
+
+def _concatenate(own: PyTree, foreign: PyTree) -> PyTree:
+    return jax.tree.map(lambda *rows: jnp.concatenate(rows), own, foreign)

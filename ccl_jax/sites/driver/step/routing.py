@@ -1,0 +1,233 @@
+"""Decides which rows of a message each neighbouring site receives.
+
+A site computes on a buffer whose first rows belong to its own agents, and whose other rows belong to
+their neighbours at other sites. A neighbouring site receives only the rows that its agents listen to.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import jax
+import networkx as nx
+import numpy as np
+
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.network.compression import Compressor
+from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites.driver.step.exchange import Edge, Exchange
+
+ANY_ROUND = -1
+"""Stands for the edges of all rounds of a graph, in both directions."""
+
+Index = tuple[np.ndarray, ...]
+ArraysBySite = Mapping[int, Sequence[np.ndarray]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Request:
+    """One communication of a step, as far as it is known when the step is traced.
+
+    Attributes:
+      name: The name of the message.
+      kind: "send" broadcasts arrays `[agents, ...]` to neighbours, "reply" returns one entry of arrays
+        `[agents, degree, ...]` to each neighbour, and "mean" and "sum" reduce over all agents.
+      is_compressed: Whether the arrays are outputs of a compressor.
+      compressor: Compresses the partial sums of a "sum".
+      lossy: The number of leading arrays that it compresses. Their errors follow the sums in the result.
+    """
+
+    name: str
+    kind: Literal["send", "reply", "mean", "sum"]
+    is_compressed: bool = False
+    compressor: Compressor | None = None
+    lossy: int = 0
+
+    @property
+    def needs_all_sites(self) -> bool:
+        """Whether every site must take part, and not only the neighbours."""
+        return self.kind in ("mean", "sum")
+
+
+class Transfer(NamedTuple):
+    """A request with the values of its operands.
+
+    Attributes:
+      request: The request.
+      graph_round: The round of a time-varying graph, or `ANY_ROUND`.
+      is_active: False if nothing is sent, as in a local step.
+      arrays: The arrays of each site in this process.
+    """
+
+    request: Request
+    graph_round: int
+    is_active: bool
+    arrays: ArraysBySite
+
+
+class Tables(NamedTuple):
+    """One site's place in the graph. These are inputs of the step, so all sites share its program.
+
+    Attributes:
+      ids: `[agents here]` int32, the site's agents.
+      members: `[buffer]` int32, the agent in each row of the buffer.
+      valid: `[buffer]` bool, False for padding.
+      place: `[agents]` int32, the row of each agent, or 0 if it is not in the buffer.
+      reachable: `[agents]` bool, False for the agents of an absent neighbour.
+    """
+
+    ids: np.ndarray
+    members: np.ndarray
+    valid: np.ndarray
+    place: np.ndarray
+    reachable: np.ndarray
+
+
+def graph_of_sites(topology: Topology, site_of_agent: np.ndarray) -> nx.Graph:
+    """Returns the graph that connects two sites if any of their agents ever communicate."""
+    graph = nx.empty_graph(int(site_of_agent.max()) + 1)
+    for pair in site_of_agent[np.argwhere(topology.adjacency.any(axis=0))].tolist():
+        if pair[0] != pair[1]:
+            graph.add_edge(*pair)
+    if not nx.is_connected(graph):
+        raise ValueError(
+            f"The graph {topology.name} does not connect all sites. Add edges, or use another graph."
+        )
+    return graph
+
+
+class Router:
+    """Carries out the requests of the sites in this process."""
+
+    def __init__(self, topology: Topology, site_of_agent: np.ndarray, exchange: Exchange) -> None:
+        self._topology, self._site_of_agent, self._exchange = topology, site_of_agent, exchange
+        adjacent = topology.adjacency.sum(axis=0) > 0
+        self._adjacent = adjacent | adjacent.T
+        foreign = {
+            site: np.flatnonzero(
+                self._adjacent[site_of_agent == site].any(axis=0) & (site_of_agent != site)
+            )
+            for site in exchange.graph
+        }
+        self.foreign_rows = max(1, *map(len, foreign.values()))
+        self._tables = {site: self._make_tables(site, foreign[site]) for site in exchange.graph}
+        self._routes: dict[tuple[str, int, int, int], tuple[Index, Index]] = {}
+
+    def tables(self, site: int) -> Tables:
+        """Returns a site's tables for the current step."""
+        neighbors = self._exchange.graph[site]
+        absent = [other for other in neighbors if not self._exchange.is_connected((site, other))]
+        if not absent:
+            return self._tables[site]
+        return self._tables[site]._replace(reachable=~np.isin(self._site_of_agent, absent))
+
+    def communicate(self, transfers: Sequence[Transfer]) -> list[ArraysBySite]:
+        """Carries out transfers together, and returns the foreign rows, the mean or the sum of each."""
+        waiting = {
+            k: self._send(x) for k, x in enumerate(transfers) if not x.request.needs_all_sites
+        }
+        results = {k: receive() for k, receive in waiting.items()}
+        return [results[k] if k in results else self._reduce(x) for k, x in enumerate(transfers)]
+
+    def _reduce(self, transfer: Transfer) -> ArraysBySite:
+        request, _, is_active, arrays = transfer
+        if not is_active:
+            return {
+                site: [x[0] for x in (*own, *own[: request.lossy])] for site, own in arrays.items()
+            }
+        if request.compressor is not None:
+            return self._compressed_sum(request, arrays)
+        if request.kind == "sum":
+            return dict.fromkeys(arrays, self._exchange.tree_sum(request.name, arrays))
+        return dict.fromkeys(arrays, self._exchange.mean(request.name, arrays, all_present=True))
+
+    def _compressed_sum(self, request: Request, arrays: ArraysBySite) -> ArraysBySite:
+        errors = {}
+
+        def compress(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+            lossy, exact = sums[: request.lossy], sums[request.lossy :]
+            # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
+            sent = [np.asarray(x) + 0 for x in _compress(request.compressor, lossy)]
+            errors[site] = list(map(np.subtract, lossy, sent))
+            return sent + exact
+
+        totals = self._exchange.tree_sum(request.name, arrays, compress)
+        return {site: totals + errors[site] for site in arrays}
+
+    def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:
+        """Sends the arrays, and returns a function that waits for those of the neighbours."""
+        request, graph_round, is_active, arrays = transfer
+        rows = {site: self._defaults(request, own) for site, own in arrays.items()}
+        if not is_active:
+            return lambda: rows
+        outgoing, incoming, targets = {}, {}, {}
+        for site, neighbor in self._exchange.edges:
+            edge: Edge = (site, neighbor)
+            source, _ = self._route(request.kind, graph_round, site, neighbor)
+            _, targets[edge] = self._route(request.kind, graph_round, neighbor, site)
+            if len(source[0]):
+                tensors = [x[at] for x in arrays[site] for at in zip(*source, strict=True)]
+                outgoing[edge] = (_format(request, arrays[site], source), tensors)
+            if len(targets[edge][0]):
+                incoming[edge] = _format(request, arrays[site], targets[edge])
+        receive = self._exchange.send(request.name, outgoing)
+
+        def receive_rows() -> ArraysBySite:
+            for edge, tensors in receive(incoming).items():
+                places = [(x, at) for x in rows[edge[0]] for at in zip(*targets[edge], strict=True)]
+                for (x, at), tensor in zip(places, tensors, strict=True):
+                    x[at] = tensor
+            return rows
+
+        return receive_rows
+
+    def _defaults(self, request: Request, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+        """The foreign rows if nothing arrives, because a neighbour is lost in the middle of a step.
+
+        The site's own value then takes the neighbour's weight, as it does for a dropped message. A
+        missing reply is zero.
+        """
+        if request.kind == "send" and not request.is_compressed:
+            return [np.repeat(x[:1], self.foreign_rows, axis=0) for x in arrays]
+        return [np.zeros((self.foreign_rows, *x.shape[1:]), x.dtype) for x in arrays]
+
+    def _route(
+        self, kind: str, graph_round: int, sender: int, receiver: int
+    ) -> tuple[Index, Index]:
+        """The entries that one site sends to another, and their places in the foreign rows there."""
+        key = (kind, graph_round, sender, receiver)
+        if key not in self._routes:
+            ids, theirs = self._tables[sender].ids, self._tables[receiver]
+            if kind == "reply":
+                edges = self._topology.incoming
+                is_theirs = self._site_of_agent[edges.peers[graph_round, ids]] == receiver
+                source = np.nonzero(edges.mask[graph_round, ids] & is_theirs)
+            else:
+                is_any = graph_round == ANY_ROUND
+                listens = self._adjacent if is_any else self._topology.adjacency[graph_round]
+                source = np.nonzero(listens[np.ix_(theirs.ids, ids)].any(axis=0))
+            target = (theirs.place[ids[source[0]]] - len(theirs.ids), *source[1:])
+            self._routes[key] = (source, target)
+        return self._routes[key]
+
+    def _make_tables(self, site: int, foreign: np.ndarray) -> Tables:
+        ids = np.flatnonzero(self._site_of_agent == site).astype(np.int32)
+        real = np.concatenate([ids, foreign])
+        members = np.zeros(len(ids) + self.foreign_rows, np.int32)
+        members[: len(real)] = real
+        place = np.zeros(len(self._site_of_agent), np.int32)
+        place[real] = np.arange(len(real))
+        valid = np.arange(len(members)) < len(real)
+        return Tables(ids, members, valid, place, np.ones(len(place), bool))
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _compress(compressor: Compressor, arrays: list[np.ndarray]) -> list[jax.Array]:
+    return compressor(arrays, lead=0)
+
+
+def _format(request: Request, arrays: Sequence[np.ndarray], entries: Index) -> Arrays:
+    """Each entry is an array of its own, because compressors treat the entries separately."""
+    specs = [Spec(x.shape[len(entries) :], x.dtype) for x in arrays for _ in entries[0]]
+    return Arrays(tuple(specs), request.is_compressed)

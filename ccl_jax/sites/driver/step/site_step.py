@@ -1,0 +1,161 @@
+"""The training step of the sites in this process, computed for one site's agents at a time."""
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax.network import Network
+from ccl_jax.sites.driver.step.exchange import Exchange
+from ccl_jax.sites.driver.step.round import SiteNetwork
+from ccl_jax.sites.driver.step.routing import Request, Router, Tables, Transfer
+from ccl_jax.sites.driver.step.stages import Call, Staged
+from ccl_jax.training.step import StepMetrics, TrainState
+from ccl_jax.trees import map_stacked
+
+PyTree = Any
+Copies = dict[str, PyTree]
+
+
+class Program(NamedTuple):
+    """A training step that can run on the network of a site.
+
+    Attributes:
+      function: `function(network, state, constants, item) -> (state, metrics)`, for the agents
+        `network.block().ids`.
+      network: The network of all agents.
+      constants: The arrays that are the same in every step, such as frozen parameters.
+      item: The shapes and dtypes of the data of one step, with leaves `[agents, ...]`.
+    """
+
+    function: Callable[[Network, TrainState, PyTree, PyTree], tuple[TrainState, StepMetrics]]
+    network: Network
+    constants: PyTree
+    item: PyTree
+
+
+class SiteStep:
+    """Compiles the step, and runs it for each site in this process.
+
+    Args:
+      program: The step.
+      site_of_agent: `[agents]`, the site of every agent of the run.
+      exchange: Moves the messages.
+      state: A state of the agents in this process, for its shapes.
+
+    Attributes:
+      network: The network of all agents.
+      requests: The communications of a step, with a list for each time that it waits.
+      copies: For each site, its copies of the neighbours' compressed messages. They are not part of a
+        `TrainState`, which holds each copy once, at its sender. If they are None, the next step
+        requests them from the neighbours.
+    """
+
+    def __init__(
+        self, program: Program, site_of_agent: np.ndarray, exchange: Exchange, state: TrainState
+    ) -> None:
+        self._program, self._exchange, self.network = program, exchange, program.network
+        self._router = Router(self.network.topology, site_of_agent, exchange)
+        sizes = np.bincount(site_of_agent)[list(exchange.here)].tolist()
+        ends = np.cumsum(sizes).tolist()
+        self._rows = {
+            site: slice(end - size, end)
+            for site, size, end in zip(exchange.here, sizes, ends, strict=True)
+        }
+        self._copy_shapes: Copies = {}
+        site_by_size = dict(zip(sizes, exchange.here, strict=True))
+        programs = {size: self._compile(site, state) for size, site in site_by_size.items()}
+        self._programs = dict(zip(exchange.here, map(programs.get, sizes), strict=True))
+        self.requests: list[list[Request]] = programs[sizes[0]].requests
+        self.copies: dict[int, Copies] | None = None
+
+    def zero_copies(self) -> dict[int, Copies]:
+        """Returns the copies before the first step."""
+        zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._copy_shapes)
+        return dict.fromkeys(self._exchange.here, zeros)
+
+    def __call__(self, state: TrainState, item: PyTree) -> tuple[TrainState, StepMetrics]:
+        """Runs one step. If it raises, `state` and `copies` are unchanged."""
+        copies = self.copies or self._request_copies(state)
+        running = {}
+        for site, program in self._programs.items():
+            assert program is not None
+            own_state, own_item = self._of_site(site, (state, item))
+            tables = self._router.tables(site)
+            running[site] = program.run(
+                own_state, copies[site], tables, self._program.constants, own_item
+            )
+        results = self._run_together(running)
+        self.copies = {site: own_copies for site, (_, _, own_copies) in results.items()}
+        state, metrics = _join([result[:2] for result in results.values()])
+        return state, jax.device_get(metrics)
+
+    def _compile(self, site: int, state: TrainState) -> Staged:
+        program = self._program
+
+        def step(
+            state: TrainState, copies: Copies, tables: Tables, constants: PyTree, item: PyTree
+        ) -> tuple[TrainState, StepMetrics, Copies]:
+            network = SiteNetwork(program.network, tables, copies)
+            return *program.function(network, state, constants, item), network.copies
+
+        tables = self._router.tables(site)
+        agents = len(tables.ids)
+        item = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), program.item
+        )
+        state, rest = self._of_site(site, state), (tables, program.constants, item)
+        if program.network.compressor is not None:
+            self._copy_shapes = jax.eval_shape(step, state, {}, *rest)[2]
+        return Staged(step, state, self._copy_shapes, *rest)
+
+    def _run_together(
+        self, running: Mapping[int, Generator[list[Call], Any, Any]]
+    ) -> dict[int, Any]:
+        """Runs one stage of every site, exchanges their messages, and repeats."""
+        answers: Mapping[int, Any] = dict.fromkeys(running)
+        while True:
+            calls, results = {}, {}
+            for site, stages in running.items():
+                try:
+                    calls[site] = stages.send(answers[site])
+                except StopIteration as finished:
+                    results[site] = finished.value
+            if results:
+                return results
+            transfers = [
+                _transfer(dict(zip(calls, same_call, strict=True)))
+                for same_call in zip(*calls.values(), strict=True)
+            ]
+            received = self._router.communicate(transfers)
+            answers = {site: [arrays[site] for arrays in received] for site in running}
+
+    def _request_copies(self, state: TrainState) -> dict[int, Copies]:
+        copies: dict[int, Copies] = {site: {} for site in self._exchange.here}
+        for name in self._copy_shapes:
+            leaves, structure = jax.tree.flatten(state.memory.messages[name][0])
+            arrays = {site: jax.device_get(self._of_site(site, leaves)) for site in copies}
+            transfer = Transfer(Request(f"copies of {name}", "send"), 0, True, arrays)
+            for site, rows in self._router.communicate([transfer])[0].items():
+                copies[site][name] = jax.tree.unflatten(structure, rows)
+        return copies
+
+    def _of_site(self, site: int, tree: PyTree) -> PyTree:
+        if len(self._rows) == 1:
+            return tree
+        return map_stacked(lambda x: np.asarray(x)[self._rows[site]], tree)
+
+
+def _transfer(calls: Mapping[int, Call]) -> Transfer:
+    """Combines the same call of all sites here. `round` passes the operands in this order."""
+    request, (graph_round, is_active, *_) = next(iter(calls.values()))
+    arrays = {site: list(map(np.asarray, operands[2:])) for site, (_, operands) in calls.items()}
+    return Transfer(request, int(graph_round), bool(is_active), arrays)
+
+
+def _join(trees: Sequence[PyTree]) -> PyTree:
+    """Concatenates the agents of several sites. Other leaves are equal at all sites."""
+    if len(trees) == 1:
+        return trees[0]
+    return map_stacked(lambda *x: np.concatenate(x), *trees)

@@ -1,0 +1,111 @@
+"""The interface between the driver and the training that it runs."""
+
+import abc
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.step.site_step import SiteStep
+from ccl_jax.training.progress import Progress, Row
+from ccl_jax.training.step import StepMetrics, TrainState
+
+PyTree = Any
+Summary = dict[str, Any]
+
+
+class Outcome(NamedTuple):
+    """The end of training at a site.
+
+    Attributes:
+      state: The state of its agents.
+      progress: Its progress, whose last row has the final metrics.
+      summary: The entries of summary.json on the run's identity, traffic and absent sites.
+    """
+
+    state: TrainState
+    progress: Progress
+    summary: Summary
+
+
+Train = Callable[[TrainState, Progress, SiteCheckpoints, Callable[[], int]], Outcome]
+"""Trains to the end, given a state, its progress, the checkpoints and a function that polls signals."""
+
+
+class Task(abc.ABC):
+    """One site's compiled step, its data and its reports. All states have only this site's agents.
+
+    The driver may repeat or skip steps, and may call `start` and `finish` again after a failure.
+
+    Attributes:
+      step: The compiled step.
+      steps: The number of steps of the run.
+      names: The names of all sites in reports.
+      shared: Values that must be equal at all sites, besides the settings of the `Site`.
+      tolerates_loss: The result of `recovery.tolerates_loss`.
+      is_private: Whether a step spends a privacy budget, so that it must not be repeated with data.
+      checkpoint_minutes: The usual time between checkpoints.
+      scores: JSON values by step, which checkpoints store and the sites exchange at the end.
+      keeps_scores: Whether the scores must stay at this site.
+    """
+
+    step: SiteStep
+    steps: int
+    names: Sequence[str]
+    shared: dict[str, Any]
+    tolerates_loss: bool
+    is_private: bool
+    checkpoint_minutes: float
+    scores: dict[str, Any]
+    keeps_scores: bool
+
+    @abc.abstractmethod
+    def execute(self, train: Train) -> Summary:
+        """Calls `train` with the last checkpoint or the initial state, and writes summary.json."""
+
+    def start(self, state: TrainState, is_repeated: bool) -> TrainState:
+        """Returns the state before the first step, which the sites may compute together."""
+        return state
+
+    @abc.abstractmethod
+    def items(self, step: int) -> Iterator[PyTree]:
+        """Yields the data of the steps after `step`. Without privacy, they depend only on the step."""
+
+    @abc.abstractmethod
+    def without_data(self, item: PyTree) -> PyTree:
+        """Returns the item of a private step that is only noise."""
+
+    @abc.abstractmethod
+    def after_step(
+        self, state: TrainState, metrics: StepMetrics, progress: Progress, seconds: float
+    ) -> Progress:
+        """Reports a step without sending anything, and returns the new progress."""
+
+    @abc.abstractmethod
+    def wants_checkpoint(self, progress: Progress) -> bool:
+        """Whether to save after this step, regardless of the time."""
+
+    @abc.abstractmethod
+    def skip_to(self, step: int, progress: Progress) -> Progress:
+        """Returns the progress at a later step, at which this site rejoins."""
+
+    @abc.abstractmethod
+    def models(self, state: TrainState) -> PyTree:
+        """Returns the variables whose mean is the consensus model, with leaves `[agents, ...]`."""
+
+    @abc.abstractmethod
+    def finish(self, state: TrainState, progress: Progress) -> tuple[TrainState, Progress, PyTree]:
+        """Adds the last row of metrics, and computes the consensus model with the other sites."""
+
+    @abc.abstractmethod
+    def adopt(
+        self, consensus: PyTree, metrics: Row, state: TrainState, progress: Progress
+    ) -> tuple[TrainState, Progress]:
+        """Replaces `finish` at a site that missed the end, and has fetched the result."""
+
+    def is_valid_scores(self, value: Any) -> bool:
+        """Whether a value from another site could be an entry of its `scores`."""
+        return False
+
+    def with_scores(self, progress: Progress, scores: Mapping[int, Mapping[str, Any]]) -> Progress:
+        """Adds the scores of all sites to the rows of metrics."""
+        return progress

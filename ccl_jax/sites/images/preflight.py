@@ -1,0 +1,80 @@
+"""The checks that a real site makes on its own, before it connects to the others.
+
+A site that would fail anyway must not take part in the start, nor keep its neighbours waiting.
+"""
+
+import shutil
+import tempfile
+from pathlib import Path
+
+import jax
+
+from ccl_jax import models
+from ccl_jax.data.dataset import Dataset
+from ccl_jax.runs import _warm_start, preparation, trackers
+from ccl_jax.runs.checkpoints import check_utf8
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory, write_through
+from ccl_jax.sites.driver.connection import Connection
+
+
+def check(config: Config, dataset: Dataset | None, connection: Connection) -> None:
+    """Raises ValueError for a problem with this site's settings, images or run directory.
+
+    Nothing is left on the disk. Without a dataset, the checks that need images are skipped.
+    """
+    directory = RunDirectory(config.workdir or "")
+    check_utf8(directory.path)
+    if config.resume:
+        directory.settings()  # Raises if there is no run.
+    else:
+        _check_unused(directory)
+    if directory.path.is_dir():
+        with directory.lock():
+            pass
+    preparation.check_settings(config.replace(agents=sum(connection.agents)))
+    trackers.check_installed(["tensorboard"] * config.tensorboard)
+    if config.init_from:
+        _warm_start.read(config.init_from)
+    model_bytes = 0
+    if dataset is not None:
+        _check_agents(config, dataset)
+        model = preparation.make_model(config, max(2, dataset.num_classes))
+        leaves = jax.tree.leaves(models.shapes(model, dataset.image_shape))
+        model_bytes = sum(x.size * x.dtype.itemsize for x in leaves)
+    # The last checkpoint has at least the agents' models and the consensus model.
+    _check_disk(directory.path, (config.agents + 1) * model_bytes)
+
+
+def _check_unused(directory: RunDirectory) -> None:
+    directory.check_free()
+    if any(directory.checkpoints.glob("[0-9]*")):
+        raise ValueError(
+            f"{directory.path} has checkpoints but no config.json, so their run is unknown. Restore "
+            "that file, or pass another --workdir."
+        )
+
+
+def _check_agents(config: Config, dataset: Dataset) -> None:
+    images = len(dataset.train_labels)
+    if images < config.agents:
+        raise ValueError(
+            f"This site has {images} training images for {config.agents} agents. Pass fewer --agents."
+        )
+
+
+def _check_disk(path: Path, needed_bytes: int) -> None:
+    existing = next(parent for parent in (path, *path.absolute().parents) if parent.exists())
+    try:
+        with tempfile.TemporaryDirectory(dir=existing) as folder:
+            write_through(Path(folder) / "probe", "probe")
+    except OSError as error:
+        raise ValueError(
+            f"{path} cannot be written ({error.strerror}). Free some space, or pass another --workdir."
+        ) from None
+    free_bytes = shutil.disk_usage(existing).free
+    if free_bytes < needed_bytes:
+        raise ValueError(
+            f"The disk of {path} has {free_bytes / 1e6:,.1f} MB free, but a checkpoint needs at least "
+            f"{needed_bytes / 1e6:,.1f} MB. Free some space, or pass another --workdir."
+        )

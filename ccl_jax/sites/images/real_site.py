@@ -1,0 +1,233 @@
+"""Sets up the driver for a real site that trains an image classifier."""
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ccl_jax import algorithms, privacy
+from ccl_jax.data.dataset import Dataset
+from ccl_jax.devices import hosts
+from ccl_jax.runs import preparation, provenance, trainer
+from ccl_jax.runs.config import MAY_DIFFER, Config
+from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.preparation import Run
+from ccl_jax.settings import AUTO
+from ccl_jax.sites._transport import authority, frames
+from ccl_jax.sites._transport.rendezvous import Rendezvous
+from ccl_jax.sites.driver import recovery, run_identity
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.life import Site
+from ccl_jax.sites.driver.run_identity import Entries, OwnData, SiteRecord
+from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.step.routing import graph_of_sites
+from ccl_jax.sites.driver.task import Summary
+from ccl_jax.sites.images import description, disclosure, preflight, site_runs
+from ccl_jax.sites.images.task import ImageTask, tolerates_loss
+
+_FACT_NAMES = {
+    "classes": "the list of classes",
+    "images": "the number of training images",
+    "tests": "the number of test images",
+    "class_counts": "the number of images per class",
+    "patients": "the number of patients",
+}
+
+
+class LocalSite:
+    """A site that has passed its local checks, and is not connected yet.
+
+    Args:
+      config: The settings; `agents` is the number of agents of this site.
+      dataset: The site's images.
+      connection: The information with which it connects.
+      choose_epochs: Whether the number of epochs is chosen for the images of all sites.
+      log: Receives its notes.
+
+    Attributes:
+      own: The record of its data.
+      record: The content of its site.json, if it resumes a run.
+      resumed: That run.
+
+    Raises:
+      ValueError: If the settings, the images or the run directory cannot be used.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        dataset: Dataset,
+        connection: Connection,
+        choose_epochs: bool,
+        log: SiteLog,
+    ) -> None:
+        self._config = config.replace(
+            num_processes=len(connection.entries), process_id=connection.site
+        )
+        self._dataset, self._connection, self._log = dataset, connection, log
+        self._choose_epochs = choose_epochs
+        preflight.check(config, dataset, connection)
+        directory = RunDirectory(config.workdir or "")
+        self.record = _resumed_record(directory, connection) if config.resume else None
+        old_checkpoints = []
+        if config.resume and self.record is None:
+            old_checkpoints = SiteCheckpoints(directory.checkpoints).steps_without_logs()
+        facts = description.facts_of(config, dataset)
+        self.own = OwnData(_digest(dataset), facts, _FACT_NAMES, connection, old_checkpoints)
+        self.resumed: Run | None = None
+        if self.record is not None:
+            self.own.check_resumed(self.record)
+            self.resumed = self.build(self.record.roster)
+
+    def build(self, entries: Entries) -> Run:
+        """Builds the run for the sites with these entries of the roster."""
+        connection, config = self._connection, self._config
+        names = [entry.name for entry in connection.entries]
+        if not connection.is_temporary:
+            names = [f"site {number} ({name})" for number, name in enumerate(names)]
+        facts = [entry["facts"] for entry in entries]
+        known = description.from_facts(config, names, facts, here=[connection.site])
+        known = dataclasses.replace(known, keeps_scores=disclosure.keeps_scores(config))
+        plan = description.make_plan(known)
+        run = site_runs.build_for(config, [self._dataset], known, self._choose_epochs, plan)
+        if config.resume and not (self.record and self.record.data_digest):
+            _check_recorded_checksums(run, entries)
+        return privacy.with_secret(_with_supported_recovery(run, self._log))
+
+
+@contextlib.contextmanager
+def prepared(
+    config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
+) -> Iterator[tuple[Run, Callable[[], Summary]]]:
+    """Waits until the run begins, and yields it with a function that trains it and returns its summary.
+
+    The links are open inside the context.
+    """
+    directory = RunDirectory(config.workdir or preparation.new_workdir(config))
+    if config.workdir is None:
+        directory.claim()
+        config = config.replace(workdir=str(directory.path))
+    log = SiteLog(directory.path)
+    with log.recording_errors():
+        local = LocalSite(config, dataset, connection, choose_epochs, log)
+        with_epochs = not choose_epochs or config.resume
+        site = make_site(config, dataset, connection, with_epochs, local.record, log)
+        if local.resumed and (summary := trainer.read_result(local.resumed.config)) is not None:
+            yield local.resumed, functools.partial(site.finish_again, summary)
+            return
+
+        def prepare(entries: Entries) -> ImageTask:
+            return ImageTask(local.resumed or local.build(entries), site.neighbors)
+
+        with site.joined(local.own, prepare) as task:
+            yield task.run, functools.partial(site.train, task)
+
+
+def serve(config: Config, connection: Connection) -> list[str]:
+    """Offers the result of a finished site, and returns the neighbours that are known to have one."""
+    directory = RunDirectory(config.workdir or "")
+    summary = directory.summary() if config.resume else None
+    is_finished = summary is not None and summary["epochs"] == config.epochs
+    record = _resumed_record(directory, connection) if is_finished else None
+    log = SiteLog(directory.path)
+    with log.recording_errors():
+        return make_site(config, None, connection, True, record, log).serve(summary)
+
+
+def make_site(
+    config: Config,
+    dataset: Dataset | None,
+    connection: Connection,
+    with_epochs: bool,
+    record: SiteRecord | None,
+    log: SiteLog,
+) -> Site:
+    """Returns the driver's site; `with_epochs` tells whether the number of epochs is already known."""
+    site_of_agent = np.repeat(np.arange(len(connection.entries)), connection.agents)
+    topology = preparation.make_topology(config.replace(agents=len(site_of_agent)))
+    method = algorithms.get(config.algorithm)
+    return Site(
+        connection,
+        RunDirectory(config.workdir or ""),
+        log,
+        graph=graph_of_sites(topology, site_of_agent),
+        settings={
+            "the kind of program": "experiments.site",
+            **_settings(config, dataset, with_epochs),
+        },
+        record=record,
+        is_valid_facts=description.is_valid_facts,
+        has_common_state=recovery.has_common_state(method, config.local_steps),
+    )
+
+
+def from_coordinator(
+    config: Config, certificates: authority.Certificates | None
+) -> tuple[Connection, Dataset]:
+    """Finds the other sites through process 0, reads this site's images, and compares the settings."""
+    hosts.check_flags(config.coordinator, config.num_processes, config.process_id)
+    assert config.coordinator and config.num_processes and config.process_id is not None
+    place = (config.coordinator, config.num_processes, config.process_id)
+
+    def is_valid(value: Any) -> bool:
+        return frames.has_fields(value, {"agents": int, "settings": dict}) and value["agents"] > 0
+
+    with Rendezvous(*place, config.join_seconds, certificates) as rendezvous:
+        entries = rendezvous.entries()
+        (dataset,) = description.read(config, [Path(config.data_dir or "")])
+        own = {"agents": config.agents, "settings": _settings(config, dataset, with_epochs=True)}
+        values = rendezvous.exchange(own, is_valid)
+    hosts.check_equal({x.name: v["settings"] for x, v in zip(entries, values, strict=True)})
+    agents = [value["agents"] for value in values]
+    return Connection(
+        entries, agents, config.process_id, rendezvous.key, is_temporary=True
+    ), dataset
+
+
+def _settings(config: Config, dataset: Dataset | None, with_epochs: bool) -> dict[str, Any]:
+    """The settings that must be equal, without those that are chosen once all sites are known."""
+    is_open = {
+        "epochs": not with_epochs,
+        "batch_size": config.batch_size == 0,
+        "eval_every": config.eval_every == AUTO,
+    }
+    shared = description.must_agree(config, dataset)
+    return plain({k: v for k, v in shared.items() if k not in MAY_DIFFER and not is_open.get(k)})
+
+
+def _resumed_record(directory: RunDirectory, connection: Connection) -> SiteRecord | None:
+    return run_identity.resumed_record(directory, connection, description.is_valid_facts)
+
+
+def _digest(dataset: Dataset) -> str:
+    images = provenance.digest(dataset.train_images, dataset.test_images)
+    labels = [dataset.train_labels.tolist(), dataset.test_labels.tolist()]
+    return hashlib.sha256(frames.encode_json([images, labels, dataset.class_names])).hexdigest()
+
+
+def _check_recorded_checksums(run: Run, roster: Entries) -> None:
+    """Compares a resumed run's data with config.json, which is all that earlier releases recorded."""
+    then, now = run.directory.made_with().get("data", {}), run.checksums["data"]
+    if any(then.get(name, now[name]) != now[name] for name in ("images", "split")):
+        raise run_identity.changed_data(roster)
+
+
+def _with_supported_recovery(run: Run, log: SiteLog) -> Run:
+    """A site can skip a step only if the method tolerates loss, and it cannot roll back alone."""
+    action = run.config.on_divergence
+    if action == "rollback" or (action == "skip" and not tolerates_loss(run)):
+        condition = " with this method" if action == "skip" else ""
+        log.note(
+            f"warning: --on_divergence={action} is not supported at real sites{condition}. This site "
+            "stops if its loss is not finite."
+        )
+        return dataclasses.replace(
+            run, config=run.config.replace(on_divergence=Config.on_divergence)
+        )
+    return run

@@ -1,0 +1,194 @@
+"""Evaluates each model at its own site, so that test images never leave a site."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import numpy as np
+import optax
+
+from ccl_jax.data.dataset import Dataset, DatasetInfo
+from ccl_jax.devices.parallel import Plan
+from ccl_jax.models.finetuning import Model
+from ccl_jax.runs.directory import plain
+from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
+from ccl_jax.training import evaluation, metrics
+
+if TYPE_CHECKING:
+    from ccl_jax.sites.images.description import Sites
+
+PyTree = Any
+
+Scores = list[list[float | None]]
+"""A row for each agent of a site: accuracy, loss, balanced accuracy and the registered metrics."""
+
+_ACCURACY, _LOSS, _BALANCED, _REGISTERED = 0, 1, 2, slice(3, None)
+
+
+class LocalEvaluation(evaluation.Evaluation):
+    """An evaluation of the agents' own models, without the consensus model."""
+
+    def summary(self, class_counts: np.ndarray | None = None) -> dict[str, float]:
+        scalars = super().summary(class_counts)
+        return {name: value for name, value in scalars.items() if not name.startswith("consensus")}
+
+
+class Evaluator:
+    """Evaluates the models of sites; it is called like `evaluation.Evaluator`.
+
+    Args:
+      model: The model.
+      dataset: The images of the sites in this process, one site after another.
+      sites: All sites.
+      plan: Not used.
+
+    Attributes:
+      consensus: The variables of the consensus model that was evaluated last, or None.
+    """
+
+    def __init__(self, model: Model, dataset: Dataset, sites: "Sites", plan: Plan) -> None:
+        evaluation.forget_own(model)
+        self._model, self._dataset, self._sites = model, dataset, sites
+        self.consensus: PyTree | None = None
+        self._exchange = sites.exchange or InMemory(nx.path_graph(len(sites.all)))
+        ends = np.cumsum([sites.all[site].tests for site in sites.here])
+        self._tests = dict(zip(sites.here, np.split(np.arange(ends[-1]), ends[:-1]), strict=True))
+
+    def __call__(self, params: PyTree, model_state: PyTree) -> evaluation.Evaluation:
+        """Evaluates the own models and the mean of all models, together with all reachable sites."""
+        models = self._sites.by_site({"params": params, **model_state})
+        self.consensus = mean = mean_model(self._exchange, "consensus model", models)
+        own = {
+            site: {
+                "own": self._score_agents(site, models[site]),
+                "consensus": [self._score(site, mean)],
+                "distance": [[_squared_distance(models[site]["params"], mean["params"])]],
+            }
+            for site in models
+        }
+        results, distances = self._gather(plain_by_site(own))
+        local = evaluate_scores({site: result["own"] for site, result in results.items()})
+        consensus = np.array([result["consensus"][0] for result in results.values()], float)
+        agents = sum(self._sites.all[site].agents for site in distances)
+        registered = consensus[:, _REGISTERED].mean(axis=0).tolist()
+        names = [f"consensus_{name}" for name in metrics.REGISTRY]
+        names += [f"consensus_accuracy_site_{site}" for site in results]
+        values = [*registered, *consensus[:, _ACCURACY].tolist()]
+        return evaluation.Evaluation(
+            local.local_accuracy,
+            local.local_loss,
+            float(consensus[:, _ACCURACY].mean()),
+            float(consensus[:, _LOSS].mean()),
+            float(np.sqrt(sum(distances.values()) / agents)),
+            metrics=self.withheld_scores() | local.metrics | dict(zip(names, values, strict=True)),
+        )
+
+    def withheld_scores(self) -> dict[str, Any]:
+        """Returns None for each metric of the sites that keep their scores to themselves."""
+        sites = self._sites
+        others = [site for site in range(len(sites.all)) if site not in sites.here]
+        kinds = ("local", "local_balanced", "consensus") if sites.keeps_scores else ()
+        return {f"{kind}_accuracy_site_{site}": None for kind in kinds for site in others}
+
+    def _gather(self, own: dict[int, Any]) -> tuple[dict[int, Any], dict[int, float]]:
+        """Returns the results that this process may know, and all sites' squared distances."""
+        if self._sites.keeps_scores:
+            # A distance depends only on the models, which the guarantee covers.
+            sent = {site: {"distance": result["distance"]} for site, result in own.items()}
+            received = self._exchange.all_gather("distance to consensus", sent, _is_valid_distance)
+            results = own
+        else:
+            results = received = self._exchange.all_gather("test results", own, _is_valid_result)
+        return results, {
+            site: np.array(x["distance"], float).item() for site, x in received.items()
+        }
+
+    def own_scores(self, params: PyTree, model_state: PyTree) -> dict[int, Scores]:
+        """Evaluates the own models of the sites in this process, without sending anything."""
+        models = self._sites.by_site({"params": params, **model_state})
+        return plain_by_site({site: self._score_agents(site, models[site]) for site in models})
+
+    def _score_agents(self, site: int, models: PyTree) -> list[list[float]]:
+        agents = range(self._sites.all[site].agents)
+        return [self._score(site, jax.tree.map(lambda x, k=k: x[k], models)) for k in agents]
+
+    def _score(self, site: int, variables: PyTree) -> list[float]:
+        info, chosen = DatasetInfo.of(self._dataset), self._tests[site]
+        images = jnp.asarray(self._dataset.test_images[chosen])
+        labels = self._dataset.test_labels[chosen]
+        found = evaluation.features_and_logits(self._model, info, variables, images)[1]
+        losses = optax.losses.softmax_cross_entropy_with_integer_labels(found, labels)
+        logits = np.asarray(found)
+        correct = logits.argmax(axis=-1) == labels
+        balanced = np.mean([correct[labels == label].mean() for label in np.unique(labels)])
+        loss = np.asarray(losses, np.float64).mean()
+        return [
+            float(x) for x in (correct.mean(), loss, balanced, *metrics.measure(logits, labels))
+        ]
+
+
+def evaluate_scores(scores: Mapping[int, Scores]) -> LocalEvaluation:
+    """Summarizes the scores of the agents at some sites."""
+    by_site = {site: np.array(rows, float) for site, rows in scores.items()}
+    agents = np.concatenate(list(by_site.values()))
+    registered = agents[:, _REGISTERED]
+    recorded = metrics.summary(registered, np.full_like(registered, np.nan))
+    recorded["local_balanced_accuracy_mean"] = float(agents[:, _BALANCED].mean())
+    for name, column in (("local", _ACCURACY), ("local_balanced", _BALANCED)):
+        for site, rows in by_site.items():
+            recorded[f"{name}_accuracy_site_{site}"] = float(rows[:, column].mean())
+    accuracy, loss = agents[:, _ACCURACY], agents[:, _LOSS]
+    return LocalEvaluation(accuracy, loss, np.nan, np.nan, np.nan, metrics=recorded)
+
+
+def mean_model(exchange: Exchange, name: str, models: Mapping[int, PyTree]) -> PyTree:
+    """Returns the mean over all reachable agents, given leaves `[agents, ...]` for each site here."""
+    leaves = {site: jax.tree.leaves(tree) for site, tree in models.items()}
+    structure = jax.tree.structure(models[exchange.here[0]])
+    return jax.tree.unflatten(structure, exchange.mean(name, leaves))
+
+
+def plain_by_site(values: Mapping[int, Any]) -> dict[int, Any]:
+    """Replaces non-finite numbers by None, which JSON can represent."""
+    return {site: plain(value) for site, value in values.items()}
+
+
+def is_valid_scores(value: Any) -> bool:
+    """Whether a value from another site has the structure of `Scores`."""
+    return _is_table(value, columns=3 + len(metrics.REGISTRY))
+
+
+def _is_table(value: Any, columns: int) -> bool:
+    def is_row(row: Any) -> bool:
+        is_list = isinstance(row, list) and len(row) == columns
+        return is_list and all(x is None or type(x) is float for x in row)
+
+    return isinstance(value, list) and len(value) > 0 and all(map(is_row, value))
+
+
+def _is_valid_result(value: Any) -> bool:
+    return (
+        isinstance(value, dict)
+        and value.keys() == {"own", "consensus", "distance"}
+        and is_valid_scores(value["own"])
+        and is_valid_scores(value["consensus"])
+        and _is_valid_distance({"distance": value["distance"]})
+    )
+
+
+def _is_valid_distance(value: Any) -> bool:
+    return (
+        isinstance(value, dict)
+        and value.keys() == {"distance"}
+        and _is_table(value["distance"], columns=1)
+        and len(value["distance"]) == 1
+    )
+
+
+def _squared_distance(params: PyTree, mean: PyTree) -> float:
+    """The sum over a site's agents of their squared distance to the mean."""
+    with np.errstate(all="ignore"):  # The models may have diverged.
+        squares = jax.tree.map(lambda x, m: np.square(x - m, dtype=np.float64).sum(), params, mean)
+    return float(sum(jax.tree.leaves(squares)))

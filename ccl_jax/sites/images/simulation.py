@@ -1,0 +1,164 @@
+"""Trains the sites in this process with the trainer, and with the step of real sites.
+
+`Training` is a complete simulation. `task.ImageTask` extends it for one real site.
+"""
+
+import dataclasses
+import functools
+import time
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax.data.feeds import Feed
+from ccl_jax.network import Network, Traffic
+from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
+from ccl_jax.runs import trainer
+from ccl_jax.runs._fitting import Fitter
+from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.console import Reporter
+from ccl_jax.runs.preparation import Run
+from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
+from ccl_jax.sites.driver.step.routing import graph_of_sites
+from ccl_jax.sites.driver.step.site_step import Program, SiteStep
+from ccl_jax.sites.images import scoring
+from ccl_jax.sites.images.description import Sites
+from ccl_jax.training import loop
+from ccl_jax.training.progress import Progress
+from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
+
+
+def simulate(run: Run) -> dict[str, Any]:
+    """Trains a run whose sites are all in this process, and returns its summary."""
+    if run.config.on_divergence == "skip":
+        # A simulation skips a step at all agents at once, which only the stacked step can do.
+        return trainer.execute(run)
+    sites = run.data.sites
+    assert isinstance(sites, Sites)
+    graph = graph_of_sites(run.network.topology, sites.of_agents)
+    return trainer.execute_with(Training(run, InMemory(graph)))
+
+
+def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:
+    """Returns the trainer's step for the agents of one site."""
+
+    def step(
+        network: Network, state: TrainState, constants: Any, item: Any
+    ) -> tuple[TrainState, StepMetrics]:
+        at_site = dataclasses.replace(run.with_seen(run.seen), network=network)
+        site_feed: Any = _FeedOfSite(feed, network.block().ids)
+        data_step = trainer.make_data_step(at_site, site_feed, rollbacks)
+        if run.config.on_divergence == "skip":
+            data_step = skip_non_finite(data_step)
+        return data_step(state, constants, item)
+
+    return Program(step, run.network, feed.constants, feed.item)
+
+
+class _FeedOfSite:
+    """A feed whose items have only the agents `ids`."""
+
+    def __init__(self, feed: Feed, ids: Any) -> None:
+        self._feed, self.ids = feed, ids
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._feed, name)
+
+
+class Training(Fitter):
+    """Computes the steps of the sites in this process. `Fitter` documents the methods.
+
+    Args:
+      run: The run, with the plan of `sites.make_plan`.
+      exchange: Moves messages between the sites.
+    """
+
+    def __init__(self, run: Run, exchange: Exchange) -> None:
+        assert isinstance(run.data.sites, Sites)
+        super().__init__(run)
+        self.sites = dataclasses.replace(run.data.sites, exchange=exchange)
+        self.exchange = exchange
+
+    @functools.cached_property
+    def evaluator(self) -> scoring.Evaluator:
+        """Evaluates each model at its own site."""
+        return self.sites.make_evaluator(self.run.config, *self.run.seen, self.run.plan)
+
+    @functools.cached_property
+    def options(self) -> loop.Options:
+        return dataclasses.replace(
+            trainer.loop_options(self.run, self.feed, self.models_of),
+            evaluate=self.evaluate,
+            merge=self._merge if self.run.config.final_merge else None,
+            begin_chunk=self._begin_chunk,
+            chunk_steps=1,
+        )
+
+    def place(self, state: TrainState) -> TrainState:
+        return state
+
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        with report.compiling("the training step"):
+            self.compile(state, progress.rollbacks)
+        if not saved.steps():
+            self.step.copies = self.step.zero_copies()
+            state = self.common_start() if self.run.start_bytes else state
+        autosave = self.make_autosave(saved, stop)
+        state, timing = loop.fit(
+            state,
+            self.step,
+            self.feed,
+            start=progress,
+            on_epoch=report.epoch,
+            on_step=report.step,
+            due=autosave.due,
+            on_progress=autosave,
+            **vars(self.options),
+        )
+        return state, timing._replace(seconds_compile=self.seconds_compile)
+
+    def compile(self, state: TrainState, rollbacks: int = 0) -> None:
+        """Compiles the step for states with the shapes of `state`."""
+        began = time.perf_counter()
+        program = make_program(self.run, self.feed, rollbacks)
+        self.step = SiteStep(program, self.sites.of_agents, self.exchange, state)
+        self.seconds_compile = time.perf_counter() - began
+
+    def common_start(self) -> TrainState:
+        """Returns the first state, with the classifier or feature mean of all sites' images."""
+        data = dataclasses.replace(self.run.data, sites=self.sites)
+        return trainer.first_state(
+            dataclasses.replace(self.run.with_seen(self.run.seen), data=data)
+        )
+
+    def evaluate(self, state: TrainState) -> Any:
+        """Evaluates the own models and the consensus model."""
+        return self.evaluator(*self.models_of(state))
+
+    def _begin_chunk(
+        self, state: TrainState, items: list[Any]
+    ) -> tuple[TrainState, Callable[[], list[StepMetrics]]]:
+        (item,) = items
+        state, metrics = self.step(state, item)
+        return state, lambda: [metrics]
+
+    def _merge(self, state: TrainState) -> tuple[TrainState, Traffic]:
+        """Replaces every model by the mean of all models, like `training.merge`."""
+        models = (state.params, state.model_state)
+        by_site = self.sites.by_site(models)
+        mean = scoring.mean_model(self.exchange, "final merge", by_site)
+        params, model_state = jax.tree.map(lambda m, x: np.broadcast_to(m, x.shape), mean, models)
+        size = all_reduce_bytes(message_bytes(models, lead=1), self.run.config.agents)
+        each: Any = np.ones((len(self.sites.agents_here), 1), np.int64)
+        rounds = all_reduce_rounds(self.run.config.agents) * each[:, 0]
+        traffic = Traffic(size * each, each, rounds=rounds)
+        return state._replace(params=params, model_state=model_state), traffic

@@ -1,0 +1,251 @@
+"""The training of an image classifier at a real site, as a task for the driver.
+
+During training a site evaluates only its own models. The consensus model and the results of the other
+sites are exchanged once, after the last step.
+"""
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NoReturn
+
+import jax
+import numpy as np
+
+from ccl_jax import algorithms, privacy, training, trees
+from ccl_jax.devices import hosts
+from ccl_jax.losses import Batch
+from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.privacy._centring import CENTRE
+from ccl_jax.runs import console, trainer
+from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.preparation import Run, precision
+from ccl_jax.sites.driver import fingerprints, recovery
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.step.exchange import Exchange
+from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
+from ccl_jax.sites.images import scoring
+from ccl_jax.sites.images.simulation import Training
+from ccl_jax.training import divergence, loop
+from ccl_jax.training.progress import Progress, Row, Totals
+from ccl_jax.training.step import StepMetrics, TrainState
+
+
+def tolerates_loss(run: Run) -> bool:
+    """Whether a run stays correct if messages are lost."""
+    method = algorithms.get(run.config.algorithm)
+    return recovery.tolerates_loss(method, run.config.hyperparameters(), run.network)
+
+
+class ImageTask(Training, Task):
+    """Connects the trainer, which writes the run directory, to the driver, which takes the steps.
+
+    `Fitter` and `Task` document the methods. Creating the task compiles its step.
+
+    Args:
+      run: The run, with this site's images only.
+      exchange: The links of this site.
+    """
+
+    def __init__(self, run: Run, exchange: Exchange) -> None:
+        super().__init__(run, exchange)
+        config = run.config
+        (self._site,) = exchange.here
+        self.steps, self.names = run.steps, [site.name for site in self.sites.all]
+        self.tolerates_loss, self.is_private = tolerates_loss(run), run.privacy is not None
+        self.checkpoint_minutes = config.checkpoint_minutes
+        self.scores, self.keeps_scores = {}, self.sites.keeps_scores
+        self._last_metrics: StepMetrics | None = None
+        is_shown = config.progress and not config.quiet
+        waiting = console.waiting if is_shown else contextlib.nullcontext
+        with jax.enable_x64(False), precision(config):
+            state = self._state_before_start()
+            with waiting("compiling the training step"):
+                self.compile(self.place(state))
+                self.shared = {
+                    "epochs": config.epochs,
+                    "batch_size": config.batch_size,
+                    "the checksum of the graph": run.checksums["data"]["graph"],
+                    **self._fingerprints(state),
+                }
+        if not config.quiet:
+            hosts.note(run.describe_exchange() or "")
+
+    # For the trainer.
+
+    def open_checkpoints(self) -> SiteCheckpoints:
+        run = self.run
+        return SiteCheckpoints(
+            run.directory.checkpoints, run.config.keep, agents=self.sites.agents_here
+        )
+
+    def place(self, state: TrainState) -> TrainState:
+        return trees.map_stacked(lambda x: np.asarray(x)[self.sites.agents_here], state)
+
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: console.Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        assert isinstance(saved, SiteCheckpoints)
+        if len(progress.bytes_sent) == self.run.config.agents:
+            # The trainer counts the bytes of all agents, and so did earlier releases at a site.
+            own = [progress.bytes_sent[agent] for agent in self.sites.agents_here]
+            progress = progress._replace(bytes_sent=tuple(own))
+        self._report = report
+        report.skip_to(progress)
+        state, progress, self._summary = self._train(state, progress, saved, stop)
+        seconds = (self.seconds_compile, progress.seconds_training, progress.seconds_evaluation)
+        return state, loop.Timing(*seconds, self.steps)
+
+    def summary_entries(self) -> Summary:
+        return self._summary
+
+    # For the driver.
+
+    def execute(self, train: Train) -> Summary:
+        self._train = train
+        return trainer.execute_with(self)
+
+    def start(self, state: TrainState, is_repeated: bool) -> TrainState:
+        self.sites = dataclasses.replace(self.sites, repeats_start=is_repeated)
+        return self.place(self.common_start()) if self.run.start_bytes else state
+
+    def items(self, step: int) -> Iterator[PyTree]:
+        done, position = divmod(step, self.feed.steps)
+        for epoch in range(done + 1, self.run.config.epochs + 1):
+            yield from self.feed.epoch(epoch, position)
+            position = 0
+
+    def without_data(self, item: PyTree) -> PyTree:
+        return privacy.without_data(item)
+
+    def after_step(
+        self, state: TrainState, metrics: StepMetrics, progress: Progress, seconds: float
+    ) -> Progress:
+        options = self.options
+        problem = divergence.explain(metrics, self._last_metrics, progress, options.loss_weights)
+        self._last_metrics, progress = metrics, progress.after_step(metrics, seconds)
+        if problem and (not options.skip_divergence or progress.totals.skipped == self.feed.steps):
+            self._diverge(progress.row(), problem)
+        self._report.step(progress.step)
+        if progress.position < self.feed.steps or progress.step == self.steps:
+            return progress
+        row, clock = progress.row(), loop.Clock()
+        if options.evaluates(progress.epoch):
+            _, _, row = loop.evaluate_and_merge(state, progress, self._evaluate_locally, merge=None)
+        self._report.epoch(row)
+        return progress.next_epoch(row, clock.lap())
+
+    def wants_checkpoint(self, progress: Progress) -> bool:
+        every = self.run.config.checkpoint_every * self.feed.steps
+        return every > 0 and progress.step % every == 0
+
+    def skip_to(self, step: int, progress: Progress) -> Progress:
+        epoch = min(
+            step // self.feed.steps + 1, self.run.config.epochs
+        )  # `finish` ends the last one.
+        totals = progress.totals if epoch == progress.epoch else Totals()
+        position = step - (epoch - 1) * self.feed.steps
+        progress = progress._replace(step=step, epoch=epoch, position=position, totals=totals)
+        self._report.skip_to(progress)
+        return progress
+
+    def models(self, state: TrainState) -> PyTree:
+        params, model_state = self.models_of(state)
+        return {"params": params, **model_state}
+
+    def finish(self, state: TrainState, progress: Progress) -> tuple[TrainState, Progress, PyTree]:
+        clock, merge = loop.Clock(), self.options.merge
+        state, progress, row = loop.evaluate_and_merge(state, progress, self.evaluate, merge)
+        if not progress.totals.steps:  # The site has rejoined after the last step.
+            row |= dict.fromkeys(Totals().means(), math.nan)
+        if problem := divergence.explain_last(row):
+            self._diverge(row, problem)
+        self._report.epoch(row)
+        return state, progress.next_epoch(row, clock.lap()), self.evaluator.consensus
+
+    def adopt(
+        self, consensus: PyTree, metrics: Row, state: TrainState, progress: Progress
+    ) -> tuple[TrainState, Progress]:
+        model_state = dict(consensus)
+        new = self.place(self._new_state(model_state.pop("params")))
+        centre = {name: value for name, value in state.kept.items() if name == CENTRE}
+        stacked = trees.stack(model_state, len(self.sites.agents_here))
+        state = new._replace(model_state=stacked, kept=new.kept | centre)
+
+        scores = self.evaluator.own_scores(*self.models_of(state))
+        measured = scoring.evaluate_scores(scores).summary()
+        own = {name: x for name, x in measured.items() if name.endswith(f"_site_{self._site}")}
+        own[f"consensus_accuracy_site_{self._site}"] = own[f"local_accuracy_site_{self._site}"]
+        if self.keeps_scores:
+            own |= measured | self.evaluator.withheld_scores()
+            own["consensus_accuracy"] = measured["local_accuracy_mean"]
+            own["consensus_loss"] = measured["local_loss_mean"]
+        # The site has not completed the last epoch, so the row has no training metrics.
+        progress = self.skip_to(self.steps, progress)._replace(totals=Totals())
+        row = {name: x for name, x in progress.row().items() if name not in Totals().means()}
+        return state, self._write_rows(progress.next_epoch(row | metrics | own, 0.0))
+
+    def is_valid_scores(self, value: Any) -> bool:
+        return scoring.is_valid_scores(value)
+
+    def with_scores(self, progress: Progress, scores: Mapping[int, Mapping[str, Any]]) -> Progress:
+        rows: tuple[Row, ...] = ()
+        for row in progress.rows:
+            step = str(row["step"])
+            by_site = {site: by_step[step] for site, by_step in scores.items() if step in by_step}
+            if self._site in by_site:
+                row = row | scoring.evaluate_scores(by_site).summary()
+            accuracy = row.get("local_accuracy_mean_before_merge", row.get("local_accuracy_mean"))
+            rows += (row | Progress(rows=rows).last_epochs({"local_accuracy_mean": accuracy}),)
+        return self._write_rows(progress._replace(rows=rows))
+
+    def _evaluate_locally(self, state: TrainState) -> Any:
+        scores = self.evaluator.own_scores(*self.models_of(state))
+        self.scores[str(int(state.step))] = scores[self._site]
+        return scoring.evaluate_scores(scores)
+
+    def _diverge(self, row: Row, problem: str) -> NoReturn:
+        self._report.epoch(row | {"diverged": problem})
+        raise divergence.Diverged(problem)
+
+    def _write_rows(self, progress: Progress) -> Progress:
+        """Replaces the metrics of all epochs."""
+        self._report.rows = list(progress.rows)
+        self.run.directory.replace_metrics(progress.rows)
+        return progress
+
+    def _state_before_start(self) -> TrainState:
+        """Returns the state of all agents, with parameters that do not depend on this site's images."""
+        run, model = self.run, self.run.seen.model
+        fits_classifier = run.start_bytes and not run.config.dp_centring
+        if fits_classifier and isinstance(model, FineTuned):
+            return self._new_state(model.start)
+        return trainer.first_state(run)
+
+    def _new_state(self, params: PyTree) -> TrainState:
+        run, (model, dataset) = self.run, self.run.seen
+        return training.step.init_state(
+            *(model, run.algorithm, run.network, run.objective, dataset.image_shape),
+            jax.random.key(run.config.seed),
+            params=params,
+            gossip_batch_stats=run.config.gossip_batch_stats,
+        )
+
+    def _fingerprints(self, state: TrainState) -> dict[str, Any]:
+        """Checksums of an extension's file would miss the modules that it imports."""
+        run, shape = self.run, self.run.seen.dataset.image_shape
+        rows = (run.config.agents, run.data.padded_batch_size)
+        forms = (((*rows, *shape), np.float32), (rows, np.int32), (rows, bool))
+        arrays: list[Any] = [jax.ShapeDtypeStruct(*form) for form in forms]
+        batch = privacy.with_noise_key(Batch(*arrays), self.feed.item)
+        frozen = run.kind.step_arguments(self.feed.constants)
+        step = fingerprints.of_function(trainer.make_step(run), state, batch, *frozen)
+        # A site with too many images to cache a backbone's outputs has other inputs and another step.
+        name = f"the computation of a step on inputs {list(shape)}"
+        return fingerprints.of_state(trees.map_stacked(lambda x: x[:1], state)) | {name: step}

@@ -1,0 +1,78 @@
+"""The task of the schedules that call `train_at_site`, and its result computed with NumPy."""
+
+import functools
+import itertools
+
+import numpy as np
+import optax
+
+import ccl_jax
+from tests.sites.schedules.plan import STEPS
+
+BATCH_SIZE, MOMENTUM = 8, 0.8
+
+
+def learning_rate(step):
+    """A rejoining site would restart this schedule if it did not receive the optimizer state."""
+    return 0.05 / (1 + step)
+
+
+def data_of(name, version):
+    """The sites differ in size. Version 1 has a corrected target, and version 2 lacks an example."""
+    random = np.random.default_rng(ord(name))
+    size = (24, 3, 17, 9, 12)["abcde".index(name)]
+    x = random.normal(size=(size, 3)).astype(np.float32)
+    y = x @ random.normal(size=3).astype(np.float32)
+    y[0] += version == 1
+    return (x[:-1], y[:-1]) if version == 2 else (x, y)
+
+
+@functools.cache
+def program(method, topology, sites):
+    optimizer = optax.sgd(lambda step: learning_rate(step.astype(float)), MOMENTUM)
+    exact = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optimizer}}
+    arguments = {
+        "exact": exact,
+        "private": exact
+        | {
+            "privacy": ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=24)
+        },
+        "int8": exact | {"compression": "int8"},
+        "diloco": exact | {"algorithm": "diloco", "local_steps": 3},
+        "continues": {"algorithm": optimizer},
+    }[method]
+    graph = ccl_jax.graphs.make(topology, sites)
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: x @ w, graph, loss_fn=optax.squared_error, **arguments
+    )
+    return step, init(np.zeros(3, np.float32), np.zeros((1, 3), np.float32))
+
+
+def train(plan, version, **arguments):
+    ccl_jax.train_at_site(
+        *program(plan.method, plan.topology, len(plan.names)),
+        data_of(arguments["name"], version),
+        batch_size=None if plan.method == "private" else BATCH_SIZE,
+        steps=STEPS,
+        checkpoint_every=3 * plan.checkpoint_every,
+        progress=False,
+        **arguments,
+    )
+
+
+def expected(versions, absent_sites):
+    """Trains one model on the batches of the sites that a report lists as present in each step."""
+    inputs, targets = zip(*itertools.starmap(data_of, versions.items()), strict=True)
+    ends = np.cumsum([len(y) for y in targets])
+    shards = np.split(np.arange(ends[-1]), ends[:-1])
+    pooled = np.concatenate(inputs), np.concatenate(targets)
+    batches = ccl_jax.batches(*pooled, shards, BATCH_SIZE, epochs=STEPS)
+    weights, velocity = np.zeros(3), np.zeros(3)
+    for step, (x, y, mask) in enumerate(itertools.islice(batches, STEPS)):
+        for site, name in enumerate(versions):
+            if any(first <= step + 1 <= last for first, last in absent_sites.get(name, [])):
+                mask[site] = False
+        gradient = 2 * (x[mask] @ weights - y[mask]) @ x[mask] / mask.sum()
+        velocity = MOMENTUM * velocity + gradient
+        weights = weights - learning_rate(step) * velocity
+    return weights

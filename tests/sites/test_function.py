@@ -1,0 +1,313 @@
+"""`train_at_site` over TLS on 127.0.0.1, with a thread for each site."""
+
+import concurrent.futures
+import functools
+import itertools
+import json
+import shutil
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen as nn
+from flax import nnx
+
+import ccl_jax
+from ccl_jax.sites._transport.node import Node
+from tests.support import real_sites
+
+NAMES, STEPS, BATCH_SIZE = "abc", 12, 8
+RING = ccl_jax.graphs.make("ring", 3)
+SHARDS = np.split(np.arange(60), [37, 57])  # The last site is smaller than a batch.
+X = np.random.default_rng(0).normal(size=(60, 10)).astype(np.float32)
+Y = (X[:, 0] > 0).astype(int)
+
+
+@pytest.fixture(autouse=True)
+def default_promotion():
+    """Flax and Optax rely on JAX's default rules. A context would not reach the sites' threads."""
+    jax.config.update("jax_numpy_dtype_promotion", "standard")
+    jax.config.update("jax_numpy_rank_promotion", "allow")
+    yield
+    jax.config.update("jax_numpy_dtype_promotion", "strict")
+    jax.config.update("jax_numpy_rank_promotion", "raise")
+
+
+@pytest.fixture
+def folder(tmp_path):
+    real_sites.write_site_file(tmp_path, NAMES)
+    return tmp_path
+
+
+def mlp(params, x):
+    features = jnp.tanh(x @ params["hidden"])
+    return features, features @ params["head"]
+
+
+def mlp_params(seed=0):
+    normal = np.random.default_rng(seed).normal
+    return {
+        "hidden": np.float32(normal(0, 0.3, (10, 6))),
+        "head": np.float32(normal(0, 0.3, (6, 2))),
+    }
+
+
+def classifier(algorithm="tree-all-reduce", params=None, **arguments):
+    arguments = {"learning_rate": 0.05 if isinstance(algorithm, str) else None, **arguments}
+    init, step = ccl_jax.make_train_step(mlp, RING, algorithm, **arguments)
+    return step, init(params or mlp_params(), X[:1]), (X, Y)
+
+
+def frozen_bfloat16():
+    params = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), mlp_params())
+    optimizer = optax.adam(0.01, mu_dtype=jnp.bfloat16)
+    trainable = {"hidden": False, "head": True}
+    return classifier(
+        params=params,
+        learning_rate=None,
+        hyperparameters={"optimizer": optimizer},
+        trainable=trainable,
+    )
+
+
+def nnx_with_statistics():
+    class Model(nnx.Module):
+        def __init__(self, rngs):
+            self.norm, self.dropout = nnx.BatchNorm(10, rngs=rngs), nnx.Dropout(0.2, rngs=rngs)
+            self.head = nnx.Linear(10, 2, rngs=rngs)
+
+        def __call__(self, x):
+            return x, self.head(self.dropout(self.norm(x)))
+
+    model, params, model_state = ccl_jax.from_nnx(Model(nnx.Rngs(0)))
+    init, step = ccl_jax.make_train_step(model, RING, "tree-all-reduce", learning_rate=0.05)
+    with pytest.warns(UserWarning, match="statistics"):
+        return step, init(params, X[:1], model_state), (X, Y)
+
+
+def equinox_regression():
+    model, params, model_state = ccl_jax.from_equinox(
+        eqx.nn.MLP(10, "scalar", 4, 1, key=jax.random.key(0))
+    )
+    init, step = ccl_jax.make_train_step(model, RING, optax.sgd(0.05), loss_fn=optax.squared_error)
+    return step, init(params, X[:1], model_state), (X.astype(np.float64), X[:, 1])
+
+
+def tokens_in_a_dictionary():
+    class Model(nn.Module):
+        @nn.compact
+        def __call__(self, inputs):
+            return nn.Dense(7)(nn.Embed(7, 4)(inputs["tokens"]))
+
+    def loss_fn(logits, targets):
+        losses = optax.softmax_cross_entropy_with_integer_labels(logits, targets["next"])
+        return losses, {"accuracy": logits.argmax(-1) == targets["next"]}
+
+    tokens = np.random.default_rng(0).integers(7, size=(60, 6))
+    inputs = {"tokens": tokens[:, :-1]}
+    init, step = ccl_jax.make_train_step(
+        Model().apply, RING, "tree-all-reduce", learning_rate=0.1, loss_fn=loss_fn
+    )
+    state = init(Model().init(jax.random.key(0), inputs), inputs)
+    return step, state, (inputs, {"next": tokens[:, 1:]}, tokens[:, 1:] != 0)
+
+
+PROGRAMS = {
+    "ccl": lambda: classifier("qg-dsgdm-n", lambda_m=0.1, lambda_d=0.1),
+    "compressed ccl": lambda: classifier("qg-dsgdm-n", lambda_m=0.1, compression="int8"),
+    "push-sum": lambda: classifier("sgp"),
+    "diloco": lambda: classifier("diloco", local_steps=5),
+    "int8 sums": lambda: classifier(compression="int8"),
+    "frozen bfloat16": frozen_bfloat16,
+    "nnx": nnx_with_statistics,
+    "equinox": equinox_regression,
+    "tokens": tokens_in_a_dictionary,
+}
+
+
+def train(program, folder, site, **arguments):
+    step, state, arrays = program
+    inputs, targets, *weights = jax.tree.map(lambda x: x[SHARDS[NAMES.index(site)]], arrays)
+    usual = {
+        "step": step,
+        "state": state,
+        "data": (inputs, targets),
+        "weights": next(iter(weights), None),
+    }
+    usual |= {"sites": folder / "sites.toml", "name": site, "workdir": folder / site}
+    return ccl_jax.train_at_site(**usual | {"steps": STEPS, "batch_size": BATCH_SIZE} | arguments)
+
+
+def at_all_sites(function, *positional, **arguments):
+    with concurrent.futures.ThreadPoolExecutor(len(NAMES)) as pool:
+        return list(pool.map(functools.partial(function, *positional, **arguments), NAMES))
+
+
+def simulate(program, steps=STEPS):
+    step, state, (inputs, targets, *weights) = program
+    batches = ccl_jax.batches(
+        inputs, targets, SHARDS, BATCH_SIZE, epochs=steps, weights=next(iter(weights), None)
+    )
+    for batch in itertools.islice(batches, steps):
+        state, _ = jax.jit(step)(state, batch)
+    return state
+
+
+def assert_close(found, wanted, atol=1e-5):
+    assert jax.tree.structure(found) == jax.tree.structure(wanted)
+    for x, y in zip(jax.tree.leaves(found), jax.tree.leaves(wanted), strict=True):
+        assert (x.shape, x.dtype) == (y.shape, y.dtype)
+        if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+            np.testing.assert_allclose(np.float64(x), np.float64(y), rtol=0, atol=atol)
+
+
+class Crash(Exception):
+    pass
+
+
+def crash_at(step):
+    def on_step(state, _):
+        if state.step == step:
+            raise Crash
+
+    return on_step
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_sites_compute_the_simulation_despite_a_crash(name, folder):
+    program = PROGRAMS[name]()
+
+    def run(site):
+        if site == "a":
+            with pytest.raises(Crash):
+                train(program, folder, site, checkpoint_every=4, on_step=crash_at(7))
+        return train(program, folder, site, patience=np.inf)
+
+    results, simulated = at_all_sites(run), simulate(program)
+    # A rounding error can change a quantized value by one level.
+    atol = 4e-3 if name in ("compressed ccl", "int8 sums", "frozen bfloat16") else 1e-5
+    for site, (consensus, state, summary) in enumerate(results):
+        own = jax.tree.map(
+            lambda x, k=site: x[k : k + 1], (simulated.params, simulated.model_state)
+        )
+        assert_close((state.params, state.model_state), own, atol)
+        assert_close(consensus[0], ccl_jax.consensus(simulated.params), atol)
+        assert summary["complete"] and not summary["restored_models"]
+    assert_close(ccl_jax.load_site_model(folder / "a", *consensus), consensus, atol=0)
+    rows = (folder / "a/metrics.jsonl").read_text().splitlines()
+    assert [json.loads(row)["step"] for row in rows] == list(range(1, STEPS + 1))
+
+
+def test_a_finished_run_is_returned_and_extended_but_not_changed(folder):
+    program = classifier()
+    np.save(folder / "x.npy", X[SHARDS[0]])
+    mapped = (np.load(folder / "x.npy", mmap_mode="r"), Y[SHARDS[0]])
+    first, *_ = at_all_sites(train, program, folder, steps=5)
+    again = train(program, folder, "a", steps=5, data=mapped, step=jax.jit(program[0]))
+    assert_close(again.consensus, first.consensus, atol=0)
+    with pytest.raises(ValueError, match="the learning rate is not the same now as in that run"):
+        train(classifier(learning_rate=0.06), folder, "a")
+    with pytest.raises(ValueError, match="examples or labels have changed"):
+        train(program, folder, "a", data=(mapped[0], 1 - mapped[1]))
+    with pytest.raises(ValueError, match="has already taken 5"):
+        train(program, folder, "a", steps=4)
+    extended, *_ = at_all_sites(train, program, folder)
+    assert_close(extended.consensus[0], ccl_jax.consensus(simulate(program).params))
+
+
+@pytest.mark.slow
+def test_a_gossip_site_without_its_directory_continues_the_optimizers_schedule(folder):
+    program = classifier(optax.adam(optax.cosine_decay_schedule(0.01, 30)))
+
+    def run(site):
+        if site == "b":
+            with pytest.raises(Crash):
+                train(program, folder, site, steps=30, checkpoint_every=4, on_step=crash_at(10))
+            shutil.rmtree(folder / site)
+        return train(program, folder, site, steps=30)
+
+    _, state, summary = at_all_sites(run)[1]
+    counts = [int(x[0]) for x in jax.tree.leaves(state.algorithm) if x.dtype == jnp.int32]
+    assert len(counts) == 2 and min(counts) >= 29 and not summary["complete"]
+
+
+@pytest.mark.slow
+def test_a_site_with_other_parameters_is_refused_and_can_be_corrected(folder):
+    program, other = classifier(), classifier(params=mlp_params() | {"head": mlp_params(1)["head"]})
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        waiting = [pool.submit(train, program, folder, site) for site in "ab"]
+        real_sites.Processes(folder).wait_until(lambda: len(list(folder.glob("*/site.log"))) == 2)
+        with pytest.raises(
+            ValueError, match=r"differ: the initial parameter head is not the same at c as at .\. "
+        ):
+            train(other, folder, "c")
+        assert train(program, folder, "c").summary["complete"] and all(x.result() for x in waiting)
+
+
+@pytest.mark.slow
+def test_private_gossip_protects_groups_and_hides_the_number_of_examples(folder):
+    mechanism = ccl_jax.privacy.calibrate(8.0, steps=STEPS, dataset_size=20, group_size=2)
+    program = classifier("dsgdm-n", privacy=mechanism)
+
+    def run(site):
+        groups = [f"patient {k // 2}" for k in range(len(SHARDS[NAMES.index(site)]))]
+        return train(program, folder, site, batch_size=None, steps=None, groups=groups)
+
+    summary = at_all_sites(run)[0].summary
+    assert summary["steps"] == STEPS and 7.9 < summary["privacy"]["epsilon"] <= 8
+    roster = json.loads((folder / "a/site.json").read_text())["roster"]
+    assert [entry["facts"]["examples"] for entry in roster] == [20] * 3
+
+
+def private(**fields):
+    step, state, _ = classifier(
+        privacy=ccl_jax.privacy.Mechanism(
+            noise_multiplier=1.0, **{"steps": STEPS, "dataset_size": 40} | fields
+        )
+    )
+    return {"step": step, "state": state, "batch_size": None}
+
+
+MISTAKES = {
+    "not the function": lambda step, _: {"step": functools.wraps(step)(lambda *x: step(*x))},
+    "already taken 3 steps": lambda _, state: {"state": state._replace(step=3)},
+    "state is a dict": lambda _, state: {"state": state.params},
+    "Iterators are not supported": lambda *_: {"data": zip(X, Y, strict=True)},
+    "one row per label": lambda *_: {"data": (X, Y[:5])},
+    "no examples": lambda *_: {"data": (X[:0], Y[:0])},
+    "Convert it to numbers": lambda *_: {"data": (X, Y.astype(str))},
+    "pass a loss_fn": lambda *_: {"data": (X, X[:, 0])},
+    "only 2 logits": lambda *_: {"data": (X, Y + 1)},
+    "batch_size is None": lambda *_: {"batch_size": None},
+    "no site named": lambda *_: {"name": "z"},
+    "`min_sites` is 1, but must be a majority": lambda *_: {"min_sites": 1},
+    "method with exact averages": lambda *_: dict(
+        zip(("step", "state"), classifier("dsgd"), strict=False), min_sites=2
+    ),
+    "`patience` must be": lambda *_: {"patience": -1},
+    "two arguments": lambda *_: {"on_step": lambda state: None},
+    "cannot be compared": lambda *_: {"shared": {"vocabulary": {"a", "b"}}},
+    "no finished run": lambda *_: {"serve": True},
+    "secret=False": lambda *_: private(secret=False),
+    "budget covers 5": lambda *_: private(steps=5),
+    "dataset_size=37": lambda *_: private(dataset_size=10),
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_a_wrong_argument_is_reported_before_connecting(message, folder, monkeypatch):
+    monkeypatch.setattr(Node, "__enter__", lambda _: pytest.fail("The site has connected."))
+    program = classifier()
+    with pytest.raises(ValueError, match=message):
+        train(program, folder, "a", **MISTAKES[message](*program[:2]))
+
+
+@pytest.mark.parametrize("names, graph", [("ab", ""), ("abc", 'topology = "chain"')])
+def test_the_graph_must_fit_the_site_file(names, graph, tmp_path):
+    real_sites.write_site_file(tmp_path, names, graph=graph)
+    with pytest.raises(ValueError, match=r"site file (lists 2|specifies the graph chain)"):
+        train(classifier(), tmp_path, "a")
