@@ -7,6 +7,7 @@
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others
 
 Packages go to the virtual environment that is active, or else to .venv, which is made the first time.
+In .venv they have the tested versions of constraints.txt.
 CCL_INSTALLER="uv pip" installs them with uv in place of pip.
 """
 
@@ -60,7 +61,11 @@ def environment() -> Path:
 
 def install(python: Path, extra: str) -> None:
     """Installs this checkout and its requirements, if they have changed since the last time."""
-    wanted = [(HERE / name).read_bytes() for name in ("setup.cfg", "requirements.txt")]
+    # Constraints would replace the packages that the user has chosen for another environment.
+    constraints = ["constraints.txt"] if python.parent.parent == HERE / ".venv" else []
+    wanted = [
+        (HERE / name).read_bytes() for name in ("setup.cfg", "requirements.txt", *constraints)
+    ]
     done = python.parent.parent / f"ccl_jax{extra}"
     stamp = hashlib.sha256(b"".join(wanted) + bytes(HERE)).hexdigest()
     if done.exists() and done.read_text() == stamp:
@@ -73,6 +78,9 @@ def install(python: Path, extra: str) -> None:
     pip = [str(python), "-m", "pip", "install", *options]
     if chosen := os.environ.get("CCL_INSTALLER"):
         pip = [*shlex.split(chosen), "install", "--python", str(python)]
+    pip += [
+        f"--constraint={(HERE / name).as_uri()}" for name in constraints
+    ]  # uv splits at spaces.
     if subprocess.run([*pip, "-e", f"{HERE}{extra}"], stdout=2, check=False).returncode:
         fail(
             "packages could not be installed, for the reason above; where there is no pip, as in "

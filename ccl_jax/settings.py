@@ -40,6 +40,7 @@ def setting(
     text: str,
     allowed: Range | None = None,
     may_differ: bool | None = None,
+    keyword_only: bool = False,
 ) -> Any:
     """A field of a settings class.
 
@@ -50,11 +51,13 @@ def setting(
       allowed: Which values it may have.
       may_differ: Whether it changes nothing that a healthy run computes, but for rounding, so that a
         run that is resumed may be given another; default: where it is about devices or output.
+      keyword_only: Whether it has no position, so that it does not move the later settings.
     """
     if may_differ is None:
         may_differ = group in (DEVICES, OUTPUT)
     about = {"group": group, "help": text, "allowed": allowed, "may_differ": may_differ}
-    return dataclasses.field(default=default, metadata=about)
+    options: dict[str, Any] = {"kw_only": True} if keyword_only else {}
+    return dataclasses.field(default=default, metadata=about, **options)
 
 
 def in_group(group: str) -> Callable[..., Any]:

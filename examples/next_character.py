@@ -16,6 +16,7 @@ import optax
 from flax import linen as nn
 
 import ccl_jax
+from ccl_jax.training import schedules
 
 SYMBOLS, LENGTH, WIDTH = 128, 32, 48
 AGENTS, TRAIN_ROWS, TEST_ROWS, EPOCHS = 4, 960, 120, 6
@@ -76,17 +77,19 @@ def main() -> None:
 
     # A step of tree-all-reduce takes four rounds on this ring, so its batches are four times as large.
     for name, batch_size in (("alone", 8), ("gossip", 8), ("tree-all-reduce", 32)):
-        adam = optax.adam(optax.cosine_decay_schedule(0.02, EPOCHS * TRAIN_ROWS // batch_size))
-        if name == "tree-all-reduce":
+        epoch_steps = TRAIN_ROWS // batch_size
+        if name == "tree-all-reduce":  # The settings of --preset=recommended.
             init, step = ccl_jax.make_train_step(
                 model.apply,
                 ring,
                 name,
-                hyperparameters={"optimizer": adam},
+                learning_rate=schedules.make("late-decay", 0.03, EPOCHS * epoch_steps, epoch_steps),
+                hyperparameters={"optimizer": "soap", "momentum": 0.8},
                 loss_fn=next_character_loss,
             )
         else:
             graph = ring if name == "gossip" else np.eye(AGENTS)
+            adam = optax.adam(schedules.make("late-decay", 0.02, EPOCHS * epoch_steps, epoch_steps))
             init, step = ccl_jax.make_train_step(
                 model.apply, graph, adam, loss_fn=next_character_loss
             )

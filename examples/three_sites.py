@@ -24,7 +24,6 @@ import optax
 from next_character import TRAIN_ROWS, Transformer, load_rows, next_character_loss
 
 import ccl_jax
-from ccl_jax.sites import identity, site_file
 
 NAMES = ("berlin", "lyon", "oslo")
 BATCH_SIZE, EPOCHS = 32, 4
@@ -74,15 +73,14 @@ def train_one_site(name: str, sites: Path) -> Any:
 
 
 def write_site_file(folder: Path) -> Path:
-    """Creates a key and chooses a port for each site, as `python -m experiments.site_key` does."""
+    """Creates a key for each site on a free port, and combines their public entries."""
     with contextlib.ExitStack() as stack, (folder / "sites.toml").open("w") as file:
         for name in NAMES:
             port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            key, certificate = identity.create(name, days=365)
-            (folder / f"{name}.key").write_bytes(key)
-            file.write(
-                site_file.format_entry(site_file.Entry(name, f"127.0.0.1:{port}", certificate))
-            )
+            flags = [f"--name={name}", f"--address=127.0.0.1:{port}", f"--output={folder}"]
+            command = [sys.executable, "-m", "ccl_jax", "site_key", *flags]
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+            file.write((folder / f"{name}.toml").read_text())
     return folder / "sites.toml"
 
 

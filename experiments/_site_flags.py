@@ -1,13 +1,14 @@
 """Flags of the commands for sites, whose defaults depend on the model and the images."""
 
 from collections.abc import Collection
+from typing import Any
 
 from absl import flags
 
 from ccl_jax.settings import listed
 from ccl_jax.sites.images import site_runs
 from ccl_jax.training import schedules
-from experiments import cli
+from experiments import cli, presets
 
 # The help of the settings that `site_runs` chooses.
 _HELP = {
@@ -35,8 +36,18 @@ _HELP = {
 
 
 def define_settings(values: flags.FlagValues, names: Collection[str]) -> None:
-    """Adds flags for these fields of a Config."""
+    """Adds flags for these fields of a Config, and --preset."""
+    text = "recommended: exact averages with SOAP; other flags take precedence"
+    flags.DEFINE_string("preset", None, text, flag_values=values)
     cli.define_settings(values, site_runs.DEFAULTS, names)
     for name, text in _HELP.items():
         values[name].help = text
         values.set_default(name, None)
+
+
+def given_settings(values: flags.FlagValues, names: Collection[str]) -> dict[str, Any]:
+    """Returns the settings that were passed as flags or by a preset."""
+    given = cli.given_settings(values, names)
+    if values.preset is None:
+        return given
+    return presets.override(presets.load(values.preset, "sites"), given)

@@ -1,4 +1,4 @@
-"""The CIFAR-10 presets that were tuned in this project: `small`, `small/METHOD` and `fast/...`."""
+"""The presets that were tuned in this project. All except `recommended` are for CIFAR-10."""
 
 import functools
 import tomllib
@@ -10,8 +10,10 @@ from ccl_jax.settings import as_given
 from experiments import published
 
 DATASET = "cifar10"
+RECOMMENDED = "recommended"
 
 _DESCRIPTIONS = {
+    RECOMMENDED: "Exact averages with SOAP, for every training command and for sites",
     "small": "The small CIFAR-10 task of the study which_method",
     "fast": "The CCL paper's CIFAR-10 problem, solved with exact averages and Muon",
 }
@@ -46,7 +48,8 @@ def describe(name: str) -> str:
 def _read() -> dict[str, dict[str, Any]]:
     file = tomllib.loads((resources.files("experiments") / "tuned_presets.toml").read_text("utf-8"))
     task = file["small"]["task"]
-    presets = {f"fast/{name}": settings for name, settings in file["fast"].items()}
+    presets = {RECOMMENDED: file[RECOMMENDED]}
+    presets |= {f"fast/{name}": settings for name, settings in file["fast"].items()}
     presets["small"] = task
     for name, settings in file["small"]["methods"].items():
         presets[f"small/{name}"] = task | {"algorithm": name} | settings

@@ -113,7 +113,7 @@ def define(defaults: Config) -> flags.FlagValues:
     flags.DEFINE_bool("helpfull", False, "show all flags", flag_values=values)
     values.define_texts(
         flagfile="read flags from this file",
-        preset="quick, a tuned setting such as fast/ring16/0.01, or a published setting",
+        preset="quick, recommended, or a tuned or published setting such as ring16/0.01",
         slurm='submit the run to Slurm with these options of sbatch: "--gpus=1"',
     )
     define_settings(values, defaults, [field.name for field in dataclasses.fields(defaults)])

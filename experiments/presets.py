@@ -1,6 +1,7 @@
 """Lists the presets: a quick one, tuned ones, and published settings.
 
     python -m experiments.cifar10 --preset=quick                   # with and without CCL, in minutes
+    python -m experiments.digits --preset=recommended              # our advice, for any data
     python -m experiments.cifar10 --preset=small/tree-all-reduce   # one method on a small task
     python -m experiments.cifar10 --preset=fast/ring16/0.01        # our most accurate ResNet-20
     python -m experiments.presets                                  # all names
@@ -112,13 +113,15 @@ def load(name: str, main: str) -> dict[str, Any]:
     if name == "quick" and main in console.HAVE_QUICK:
         available = next(setting.train_images for setting in SETTINGS if setting.main == main)
         return QUICK | ({"train_samples": None} if available < QUICK["train_samples"] else {})
+    if name == _tuned_presets.RECOMMENDED:
+        return _tuned_presets.get(name)
     if name.startswith(published.PAPERS):
         run = published.get(name)
         of_preset, settings = run.dataset, run.settings | {"method_name": run.method}
     elif _tuned_presets.is_tuned(name):
         of_preset, settings = _tuned_presets.DATASET, _tuned_presets.get(name)
     elif main not in [setting.main for setting in SETTINGS]:
-        raise ValueError(f"there are no presets for {main}; omit --preset")
+        raise ValueError(f"There is no preset {name!r} for {main}. Pass --preset=recommended.")
     else:
         name = name if name.count("/") == 2 else f"{main}/{name}"
         of_preset, settings = name.partition("/")[0], dict(look_up("preset", name, PRESETS))

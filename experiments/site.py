@@ -43,7 +43,7 @@ from ccl_jax.sites import authority, identity
 from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
-from experiments import _connection_flags, _saved_flags, _site_flags, cli, commands
+from experiments import _connection_flags, _saved_flags, _site_flags, commands
 
 # Settings where no flag is given.
 USUAL = site_runs.DEFAULTS
@@ -72,7 +72,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     _connection_flags.explain_coordinator(values)
 
     def body() -> None:
-        _run(cli.given_settings(values, SETTINGS), _connection_flags.given(values), values.simulate)
+        given = _site_flags.given_settings(values, SETTINGS)
+        _run(given, _connection_flags.given(values), values.simulate)
 
     return commands.run(body, values, argv, __doc__)
 

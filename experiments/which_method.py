@@ -4,7 +4,8 @@
     python -m experiments.which_method --alpha=0.1 --seeds=3
 
 All three methods train ResNet-8 for five epochs on images of 16 x 16 pixels, with the settings of the
-presets small/qg-dsgdm-n, small/ccl and small/tree-all-reduce. CIFAR-10 is downloaded if it is not found.
+presets small/qg-dsgdm-n, small/ccl and small/tree-all-reduce-soap. CIFAR-10 is downloaded if it is
+not found.
 
 tree-all-reduce needs several communication rounds per step. Its batches are larger than --batch_size by
 about that factor, so that it needs no more rounds than QG-DSGDm-N on the chosen graph.
@@ -12,30 +13,47 @@ about that factor, so that it needs no more rounds than QG-DSGDm-N on the chosen
 
 import math
 import sys
+from collections.abc import Collection
+from pathlib import Path
 
 from ccl_jax.graphs._spanning_tree import shallowest_tree
 from ccl_jax.runs import preparation, run_data, sweep
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
 from experiments import _tuned_presets, cifar10, cli
 
 _TASK = _tuned_presets.get("small")
-_METHODS = ("qg-dsgdm-n", "ccl", "tree-all-reduce")
+# The preset of each method, by the name of its directory.
+_METHODS = {"qg-dsgdm-n": "qg-dsgdm-n", "ccl": "ccl", "tree-all-reduce": "tree-all-reduce-soap"}
+# The settings that each method takes from its preset: always, or unless the user sets them for all.
+_FIXED = frozenset(["algorithm", "hparam", "lambda_d", "lambda_m", "lr", "method_name"])
+_ADJUSTABLE = frozenset(["momentum", "schedule"])
 
 DEFAULTS = cifar10.DEFAULTS.replace(**_TASK | {"eval_every": 1})
 
 
-def contestants(config: Config, epoch_steps: int, samples_per_agent: int) -> dict[str, Config]:
+def contestants(
+    config: Config, epoch_steps: int, samples_per_agent: int, given: Collection[str] = ()
+) -> dict[str, Config]:
     """Returns the settings of the three methods, by the names of their directories.
 
     Args:
       config: The shared settings.
       epoch_steps: The steps of an epoch at `config.batch_size`.
       samples_per_agent: The number of training samples of the largest agent.
+      given: The names of the settings that were passed as flags.
 
     Raises:
       ValueError: If an epoch is too short for one step of tree-all-reduce.
     """
-    methods = {name: config.replace(**_settings_of(name)) for name in _METHODS}
+    unset = {name for name in _ADJUSTABLE if getattr(config, name) == getattr(DEFAULTS, name)}
+    names = _FIXED | unset.difference(given)
+    methods = {}
+    for method, preset in _METHODS.items():
+        settings = _stored_settings(config, method) or _tuned_presets.get(f"small/{preset}")
+        methods[method] = config.replace(
+            **{name: settings[name] for name in names & settings.keys()}
+        )
     rounds_per_step = max(1, 2 * shallowest_tree(preparation.make_topology(config)).depth)
     tree_steps = epoch_steps // rounds_per_step
     if tree_steps == 0:
@@ -48,23 +66,23 @@ def contestants(config: Config, epoch_steps: int, samples_per_agent: int) -> dic
     return methods
 
 
-def _settings_of(method: str) -> dict[str, object]:
-    """The settings that the preset of a method adds to the task."""
-    preset = _tuned_presets.get(f"small/{method}")
-    return {name: value for name, value in preset.items() if name not in _TASK}
+def _stored_settings(config: Config, method: str) -> dict[str, object]:
+    """A resumed method keeps its settings, because earlier releases compared other presets."""
+    path = Path(config.workdir or "") / method
+    files = sorted(path.glob("**/config.json")) if config.resume else []
+    return RunDirectory(files[0].parent).settings() if files else {}
 
 
 def main(config: Config, given: frozenset[str] = frozenset()) -> None:
     """Trains the three methods on the same partition, and prints their results."""
-    per_method = {name for method in _METHODS for name in _settings_of(method)}
-    if fixed := sorted(given & per_method):
+    if fixed := sorted(given & _FIXED):
         raise ValueError(
             f"--{fixed[0]} cannot be set, because each method uses its own value. To change it, "
             "train one method: python -m experiments.cifar10 --preset=small/METHOD."
         )
     dataset = run_data.first_set(config)
     data = run_data.load(config, dataset)
-    methods = contestants(config, data.steps_per_epoch, int(data.partition.sizes.max()))
+    methods = contestants(config, data.steps_per_epoch, int(data.partition.sizes.max()), given)
     sweep.finish(config, *sweep.compare(config, methods, dataset))
 
 

@@ -81,9 +81,9 @@ PROGRAMS = {
     "custom_step": "Test accuracy of the consensus model: 96%\n",
     "linen_digits": "Test accuracy of the consensus model: 97%\n",
     "next_character": (
-        "alone            test accuracy 16%, 0 rounds\n"
-        "gossip           test accuracy 41%, 720 rounds\n"
-        "tree-all-reduce  test accuracy 34%, 720 rounds\n"
+        "alone            test accuracy 20%, 0 rounds\n"
+        "gossip           test accuracy 43%, 720 rounds\n"
+        "tree-all-reduce  test accuracy 45%, 720 rounds\n"
     ),
     "nnx_digits": "Test accuracy of the consensus model: 97%\n",
     "private_training": "epsilon 3.00 after 50 steps\n",

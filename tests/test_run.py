@@ -85,6 +85,18 @@ def test_packages_are_installed_when_requirements_change(tmp_path, monkeypatch):
     assert len(commands) == 2
 
 
+@pytest.mark.parametrize("folder, is_constrained", [(".venv", True), ("mine", False)])
+def test_only_its_own_environment_is_constrained(folder, is_constrained, tmp_path, monkeypatch):
+    commands, done = [], subprocess.CompletedProcess([], 0)
+    monkeypatch.setattr(run.subprocess, "run", lambda words, **_: commands.extend(words) or done)
+    monkeypatch.setattr(run, "HERE", tmp_path)
+    for name in ("setup.cfg", "requirements.txt", "constraints.txt"):
+        (tmp_path / name).touch()
+    (tmp_path / folder).mkdir()
+    run.install(tmp_path / folder / "bin/python", "")
+    assert (f"--constraint={tmp_path.as_uri()}/constraints.txt" in commands) == is_constrained
+
+
 @pytest.mark.parametrize("keeps_none, option", [(False, "--no-compile"), (True, "--compile")])
 def test_packages_are_compiled_once(tmp_path, monkeypatch, keeps_none, option):
     """At their first import; at the installation where imports keep no bytecode."""

@@ -30,7 +30,8 @@ import optax
 
 from ccl_jax import _messages, signatures, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import _exact, _phases, contracts, graph_checks
+from ccl_jax.algorithms import _exact, contracts, graph_checks, phases
+from ccl_jax.algorithms.phases import Algorithm
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.names import check_free, look_up_own
 from ccl_jax.network import Message, Round
@@ -39,42 +40,6 @@ PyTree = Any
 
 # gamma in (0, 1]: a number, or by step.
 GossipRate: TypeAlias = optax.ScalarOrSchedule
-
-
-class Algorithm(NamedTuple):
-    """A decentralized optimization algorithm, as pure functions of stacked pytrees.
-
-    Every leaf of `params` has a leading agents axis. Every leaf of the state is a scalar or has one,
-    too. The functions exchange values only through `comm`, the `Round` of the step.
-
-    Attributes:
-      init: `init(params, comm) -> state`.
-      communicate: `communicate(params, state, comm, lr) -> (eval_params, state, models)`, the exchange
-        before the gradient. The gradient is taken at `eval_params`. `models` is the `Message` that
-        carried the models, from which cross-features are computed, or None if none were sent.
-      update: `update(grads, eval_params, state, comm, lr) -> (params, state)`, the local step.
-      combine: None, or for cross-gradient algorithms `combine(grads, cross, state, comm) ->
-        (grads, state)`, which is called before `update`. `cross` has leaves `[agents, degree, ...]`:
-        the gradients of the neighbours' models on the agent's own batch.
-      models: `models(params, state) -> params`, the models to evaluate. They differ from `params` only
-        in push-sum, which divides by a weight.
-
-    Example:
-      >>> def communicate(params, state, comm, lr):
-      ...     models = comm.send("params", params)
-      ...     return comm.mix(models), state, models
-      >>> def update(grads, mixed, state, comm, lr):
-      ...     return jax.tree.map(lambda x, g: x - lr * jnp.sign(g), mixed, grads), state
-      >>> method = ccl_jax.algorithms.Algorithm(lambda params, comm: (), communicate, update)
-      >>> ring = ccl_jax.graphs.make("ring", 4)
-      >>> init, step = ccl_jax.make_train_step(lambda w, x: (x, x @ w), ring, method, learning_rate=0.1)
-    """
-
-    init: Callable[..., PyTree]
-    communicate: Callable[..., tuple[PyTree, PyTree, Message | None]]
-    update: Callable[..., tuple[PyTree, PyTree]]
-    combine: Callable[..., tuple[PyTree, PyTree]] | None = None
-    models: Callable[[PyTree, PyTree], PyTree] = lambda params, state: params
 
 
 class Advance(NamedTuple):
@@ -128,11 +93,11 @@ def advance(
       [1. 2. 3. 4.]
     """
     before = params, state
-    eval_params, state, models = _phases.communicate(algorithm, params, state, talk, lr)
+    eval_params, state, models = phases.communicate(algorithm, params, state, talk, lr)
     grads, aux = gradient(eval_params, models)
     if algorithm.combine is not None:
-        grads, state = _phases.combine(algorithm, grads, cross_gradient(models), state, talk)
-    params, state = _phases.update(algorithm, grads, eval_params, state, talk, lr, like=before)
+        grads, state = phases.combine(algorithm, grads, cross_gradient(models), state, talk)
+    params, state = phases.update(algorithm, grads, eval_params, state, talk, lr, like=before)
     return Advance(params, state, grads, aux)
 
 

@@ -416,14 +416,15 @@ class Round:
 
     def memory(self) -> Memory:
         """Returns the state to pass to the next step's `Network.round`."""
+        self._ledger.check_no_leaks()
         said = self._memory.messages | self._new
         kept = {name: memory for name, memory in said.items() if jax.tree.leaves(memory)}
         return Memory(self._chains, kept, jnp.zeros((), bool))
 
     def traffic(self) -> Traffic:
         """Returns the `Traffic` of this round so far."""
-        rounds = self._counter.total(self.active, self.exact)
-        return self._ledger.traffic()._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
+        traffic, rounds = self._ledger.traffic(), self._counter.total(self.active, self.exact)
+        return traffic._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
 
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""

@@ -53,8 +53,16 @@ def make(name: str, lr: float, steps: int, warmup_steps: int = 0) -> optax.Sched
       steps: Steps of the whole run.
       warmup_steps: Steps of linear warm-up from 0 at its start.
 
+    Returns:
+      An Optax schedule, which maps the step to the learning rate.
+
     Raises:
       ValueError: Unknown name, lr <= 0, or a warm-up longer than the run.
+
+    Example:
+      >>> schedule = ccl_jax.training.schedules.make("late-decay", 1.0, steps=8)
+      >>> [float(schedule(step)) for step in (0, 4, 6, 8)]
+      [1.0, 1.0, 0.5, 0.0]
     """
     build = look_up("schedule", name, SCHEDULES)
     if not 0 < lr < float("inf"):

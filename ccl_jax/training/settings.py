@@ -59,7 +59,9 @@ class TrainingSettings:
     )
     train: str = of_training("all", f"trainable part of a pretrained model: {finetuning.TRAINED}")
     init_from: str | None = of_training(
-        None, "start from the model of an earlier run: its run directory, or its npz export"
+        None,
+        "start from the model of an earlier run: its run directory, or its npz export",
+        keyword_only=True,
     )
     norm: str | None = of_training(
         None, f"normalisation: {listed(models.NORMS)}; default: the model's own"

@@ -16,7 +16,7 @@ import optax
 
 from ccl_jax import losses, lowering, models, randomness, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import Algorithm, _exact, _matrix_tracing, _phases, base, contracts
+from ccl_jax.algorithms import Algorithm, _exact, _matrix_tracing, base, contracts, phases
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
@@ -294,7 +294,7 @@ def make_step(
 
         # 1. Send the parameters to the neighbours and mix.
         # 2. Update the algorithm's state, for example the quasi-global momentum.
-        mixed, algorithm_state, sent = _phases.communicate(
+        mixed, algorithm_state, sent = phases.communicate(
             algorithm, state.params, state.algorithm, comm, lr
         )
 
@@ -318,7 +318,7 @@ def make_step(
             comm.losses = aux.cross_entropy
         if algorithm.combine is not None:
             cross_grads = comm.cross(cross_gradient, known.message(sent, comm), (batch, keys))
-            grads, algorithm_state = _phases.combine(
+            grads, algorithm_state = phases.combine(
                 algorithm, grads, cross_grads, algorithm_state, comm
             )
 
@@ -327,7 +327,7 @@ def make_step(
         comm.statistics = statistics
 
         # 5. Apply the local update, for example Nesterov momentum.
-        params, algorithm_state = _phases.update(
+        params, algorithm_state = phases.update(
             algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
         )
         if comm.statistics is not statistics:  # The algorithm has averaged them.

@@ -35,6 +35,7 @@ NEEDS = {
     "adamw": ["--lr=0.003"],
     "qg-adam": ["--lr=0.003"],
     "optax": ["--lr=0.003"],
+    "diloco": ["--lr=0.003", "--local_steps=6"],
     "muon": ["--lr=0.02"],
     "demuon": ["--lr=0.02"],
 }

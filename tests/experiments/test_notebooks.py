@@ -1,9 +1,14 @@
 """The notebooks run from top to bottom in a kernel of their own, on small settings."""
 
 import base64
+import functools
 import io
+import os
 import re
+import shutil
 import struct
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
 from typing import NamedTuple
@@ -160,3 +165,47 @@ def test_all_notebooks_are_run_and_come_from_one_place():
     ]
     assert len([found for found in sources if found]) == 3
     assert len({found[0] for found in sources if found}) == 1
+
+
+def installation_cell(name):
+    return next(cell for cell in read(name).cells if cell.cell_type == "code").source
+
+
+def test_without_a_source_the_first_cell_says_what_to_enter(monkeypatch):
+    (code,) = set(map(installation_cell, NOTEBOOKS))
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    with pytest.raises(
+        ValueError, match="Set SOURCE to a git URL of the project, or upload a wheel"
+    ):
+        exec(code.replace("%pip", "# pip"), {})
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.environ.get("CCL_TEST_INSTALLS"), reason="CCL_TEST_INSTALLS is not set")
+@pytest.mark.parametrize("source, name", [("git", "your_own_algorithm"), ("wheel", "cifar10_tpu")])
+def test_a_notebook_installs_the_package_into_a_fresh_environment(source, name, cifar, tmp_path):
+    """Downloads all dependencies, and installs the last commit."""
+    folder, programs, url = (
+        tmp_path / "my notebooks",
+        tmp_path / "venv/bin",
+        FOLDER.parents[1].as_uri(),
+    )
+    shutil.copytree(cifar / "data", folder / "data")
+    environment = {
+        key: x for key, x in os.environ.items() if key not in ("PYTHONPATH", "XLA_FLAGS")
+    }
+    run = functools.partial(subprocess.run, cwd=folder, env=environment, check=True)
+    run([sys.executable, "-m", "venv", programs.parent])
+    run([programs / "pip", "install", "--quiet", "ipykernel", "nbclient"])
+    if source == "wheel":
+        run([programs / "pip", "wheel", "--quiet", "--no-deps", f"git+{url}"])
+    entered = url if source == "git" else next(folder.glob("*.whl")).name
+    notebook = read(name)
+    settings_of(notebook).source += NOTEBOOKS[name].settings
+    notebook.cells.append(nbformat.v4.new_code_cell(NOTEBOOKS[name].checks))
+    for cell in notebook.cells:
+        cell.source = cell.source.replace('SOURCE = ""', f"SOURCE = {entered!r}")
+    nbformat.write(notebook, folder / "notebook.ipynb")
+    run([programs / "jupyter-execute", "notebook.ipynb"])
+    printed = run([programs / "ccl_jax", "digits", "--epochs=2"], stdout=subprocess.PIPE).stdout
+    assert b"CCL + qg-dsgdm-n" in printed

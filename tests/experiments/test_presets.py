@@ -164,7 +164,7 @@ def test_the_size_of_a_preset_is_not_asked_of_own_images(given, samples):
 def test_a_main_without_presets_says_so(capsys):
     argv = ("main", "--preset=ring16/0.1")
     assert cli.run_main(lambda *_: None, digits.DEFAULTS, "", argv) == 2
-    assert "there are no presets for digits" in capsys.readouterr().err
+    assert "for digits. Pass --preset=recommended" in capsys.readouterr().err
 
 
 def test_the_main_lists_and_describes(capsys):

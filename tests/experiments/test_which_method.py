@@ -24,12 +24,18 @@ def run(*flags):
 def test_the_default_methods_are_the_presets():
     methods = which_method.contestants(which_method.DEFAULTS, 390, 3120)
     assert list(methods) == ["qg-dsgdm-n", "ccl", "tree-all-reduce"]
-    for name, config in methods.items():
+    presets = ("qg-dsgdm-n", "ccl", "tree-all-reduce-soap")
+    for name, config in zip(presets, methods.values(), strict=True):
         preset = cifar10.DEFAULTS.replace(**_tuned_presets.get(f"small/{name}"))
         assert config == preset.replace(eval_every=1)
 
 
-def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys):
+def test_the_recommended_preset_has_the_settings_of_the_benchmark():
+    benchmark = _tuned_presets.get("small/tree-all-reduce-soap")
+    assert _tuned_presets.get("recommended").items() <= benchmark.items()
+
+
+def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys, monkeypatch):
     assert run(f"--workdir={tmp_path}") == 0
     gossip, ccl, tree = (
         json.loads((tmp_path / name / "summary.json").read_text())
@@ -45,6 +51,7 @@ def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys):
 
     first = table()
     assert len(first) == 3
+    monkeypatch.setitem(which_method._METHODS, "tree-all-reduce", "tree-all-reduce-adam")
     assert run(f"--workdir={tmp_path}", "--resume") == 0
     assert table() == first
 

@@ -236,3 +236,15 @@ def test_local_steps_do_not_skip_rounds_of_a_graph_over_time():
 def test_counts_below_one_are_refused(setting):
     with pytest.raises(ValueError, match=f"{setting} is 0; it must be at least 1"):
         Network(graphs.make("ring", 3), **{setting: 0})
+
+
+@pytest.mark.parametrize("operation", ["send", "tree_sum"])
+def test_a_message_inside_control_flow_is_explained(operation):
+    @jax.jit
+    def step(x):
+        comm = Network(graphs.make("ring", 4)).round(0)
+        jax.lax.cond(x[0] > 0, lambda: (getattr(comm, operation)("x", x), x)[1], lambda: x)
+        return comm.traffic()
+
+    with pytest.raises(ValueError, match=r"sent inside jax\.lax\.cond"):
+        step(jnp.ones(4))

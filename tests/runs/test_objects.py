@@ -201,3 +201,18 @@ def test_the_examples_of_the_page_print_what_it_shows():
     page = Path(__file__).parents[2] / "docs/trainer.md"
     failed, attempted = doctest.testfile(str(page), module_relative=False)
     assert attempted > 10 and failed == 0
+
+
+def test_an_embedding_receives_integer_tokens():
+    class Model(nn.Module):
+        @nn.compact
+        def __call__(self, tokens):
+            features = nn.Embed(300, 8)(tokens)[:, 0]
+            return features, nn.Dense(2)(features)
+
+    tokens = np.random.default_rng(0).integers(290, 300, (200, 3))
+    config = ccl_jax.Config(agents=2, devices=1, partition="iid", epochs=20, lr=0.3, quiet=True)
+    result = ccl_jax.train(config, (tokens, tokens[:, 0] % 2), model=Model())
+    np.testing.assert_array_equal(result.predict(tokens).argmax(axis=1), tokens[:, 0] % 2)
+    with pytest.raises(ValueError, match="accepts only integer inputs"):
+        ccl_jax.train(config, (tokens / 2, tokens[:, 0] % 2), model=Model())

@@ -1,7 +1,6 @@
 """Sites that find each other with --coordinator instead of a site file, and their stored runs."""
 
 import concurrent.futures
-import re
 import shutil
 import subprocess
 import tarfile
@@ -28,13 +27,12 @@ CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory):
-    """Folders a, b and c, made by the commands in the docs; in `others`, of another authority."""
-    page = (ROOT / "docs/sites.md").read_text()
-    (commands,) = re.findall(r"((?:^    .*openssl.*\n)(?:^    .*\n)+)", page, re.MULTILINE)
+    """Folders a, b and c, made by the example script; in `others`, of another authority."""
+    command = ["sh", ROOT / "examples/certificates.sh", *"abc"]
     found = tmp_path_factory.mktemp("certificates")
     (found / "others").mkdir()
     for place in (found, found / "others"):
-        subprocess.run(["bash", "-ec", commands], cwd=place, check=True, capture_output=True)
+        subprocess.run(command, cwd=place, check=True, capture_output=True)
     return found
 
 

@@ -1,7 +1,7 @@
 """`train_at_site` in separate processes: other processors, separate hosts, speed and memory.
 
-`test_separate_hosts` describes the hosts. If CCL_SITE_PYTHON is set, the sites run with that interpreter,
-which can have the package installed from a wheel.
+`test_separate_hosts` describes the hosts. If CCL_SITE_PYTHON is set, the sites run with that
+interpreter, which can have the package installed from a wheel.
 """
 
 import os

@@ -193,14 +193,13 @@ def test_a_local_copy_of_the_default_backbone_gets_the_same_defaults(tmp_path):
     assert site_runs.with_defaults(local, given=["model"]).image_size is None
 
 
-@pytest.fixture
-def stored(tmp_path):
-    """Three sites that 49ae896d trained with CCL on a chain, until step 12 of 20.
+def unpack(release, tmp_path):
+    """Three sites that a release trained on a chain, until step 12 of 20.
 
     Site c crashed and has only step 10, so it needs the log of b. The keys are not stored, and the
     paths in site.json were made relative.
     """
-    with tarfile.open(ROOT / "tests/released/49ae896d/sites.tar.xz") as tar:
+    with tarfile.open(ROOT / f"tests/released/{release}/sites.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         tar.extractall(tmp_path)
     folder = tmp_path / "sites"
@@ -214,7 +213,13 @@ def resume(name, folder):
     return [*flags_of(name, folder / "data", folder), f"--key={folder / name}.key", "--resume"]
 
 
-def test_a_run_that_49ae896d_stored_ends_as_it_did_there(stored):
+@pytest.mark.parametrize(
+    "release, consensus_loss, local_loss",
+    [("49ae896d", 0.8534194, 0.8534701), ("e3ae6277", 1.0139822, 1.0139822)],
+    ids=["ccl", "tree-all-reduce with muon"],
+)
+def test_a_stored_run_ends_as_it_did_in_its_release(release, consensus_loss, local_loss, tmp_path):
+    stored = unpack(release, tmp_path)
     run = ccl_jax.load_run(stored / "b")
     assert (run.step, run.model_name()) == (12, "site 1")
     real_sites.run_in_threads([resume(name, stored) for name in "abc"])
@@ -222,11 +227,12 @@ def test_a_run_that_49ae896d_stored_ends_as_it_did_there(stored):
     for summary in summaries:
         assert summary["complete"] and summary["run_id"] == summaries[0]["run_id"]
         # Processors round differently.
-        assert summary["consensus_loss"] == pytest.approx(0.8534194, abs=1e-4)
-        assert summary["local_loss_mean"] == pytest.approx(0.8534701, abs=1e-4)
+        assert summary["consensus_loss"] == pytest.approx(consensus_loss, abs=1e-4)
+        assert summary["local_loss_mean"] == pytest.approx(local_loss, abs=1e-4)
 
 
-def test_a_run_that_49ae896d_stored_refuses_changed_labels(stored):
+def test_a_run_that_49ae896d_stored_refuses_changed_labels(tmp_path):
+    stored = unpack("49ae896d", tmp_path)
     correct_one_label(stored / "data/a.npz")
     with pytest.raises(ValueError, match="labels have changed"):
         real_sites.run_in_threads([resume("a", stored)])
