@@ -35,7 +35,7 @@ from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images, site_runs
-from experiments import _saved_flags, _site_flags, cli, commands, site_models
+from experiments import _saved_flags, _site_flags, commands, site_models
 from experiments.site_report import _csv, _figure, _final, _leakage, _predictions, _results, _text
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import Predictions, Predictor, Repetition
@@ -89,7 +89,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     flags.DEFINE_integer("draws", None, text, flag_values=values)
 
     def body() -> None:
-        report(cli.given_settings(values, SETTINGS), values.cross_validate, values.draws)
+        settings = _site_flags.given_settings(values, SETTINGS)
+        report(settings, values.cross_validate, values.draws)
 
     return commands.run(body, values, argv, __doc__)
 

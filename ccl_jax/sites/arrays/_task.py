@@ -72,7 +72,8 @@ class ArrayTask(Task):
 
     def execute(self, train: Train) -> Summary:
         directory, state, progress = self._directory, self._program.first_state, Progress()
-        with writing_to(directory.path), _checkpoints(directory) as saved:
+        saved = _checkpoints(directory)
+        with writing_to(directory.path), saved:
             if saved.steps():
                 step = saved.choose("last")
                 state, progress = saved.read(step, state), saved.progress(step)

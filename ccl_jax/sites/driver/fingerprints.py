@@ -89,7 +89,8 @@ def _contents(program: core.Jaxpr | core.ClosedJaxpr) -> Iterator[Any]:
 
     def operand(atom: Any) -> Any:
         if isinstance(atom, core.Literal):
-            return atom.val if np.ndim(atom.val) else np.asarray(atom.val, atom.aval.dtype)
+            aval: Any = atom.aval
+            return atom.val if np.ndim(atom.val) else np.asarray(atom.val, aval.dtype)
         return numbers[atom]
 
     for equation in jaxpr.eqns:

@@ -193,7 +193,7 @@ class Driver:
             elif state is not self._state:
                 self._record_restoration(step)
             self._task.step.copies = None  # The next step requests them again.
-            memory = state.memory._replace(fresh=np.asarray(step == 0))
+            memory = state.memory._replace(fresh=jnp.asarray(step == 0))
             self._skip_to(step, state._replace(memory=memory))
         group.join(offers[leader])
 
