@@ -19,13 +19,15 @@ This implementation is designed for short runs, and differs from Algorithm 3 of 
 """
 
 import functools
+import os
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+import threadpoolctl
 
-from ccl_jax import ranges, trees
+from ccl_jax import lowering, ranges, trees
 from ccl_jax.algorithms import _matrix_axes
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 
@@ -83,6 +85,7 @@ def soap(
     """Builds the SOAP optimizer (arXiv:2409.11321) as an Optax transformation.
 
     With `hyperparameters={"optimizer": "soap"}`, algorithms build it themselves and find its axes.
+    On a CPU, it limits OpenBLAS to one thread in this process, unless OPENBLAS_NUM_THREADS is set.
 
     Args:
       learning_rate: A number or an Optax schedule.
@@ -208,7 +211,18 @@ def _renew_bases_if(is_due: jax.Array, moments: Moments) -> Moments:
     return moments._replace(second=second, bases=bases)
 
 
+@functools.cache
+def _limit_lapack_threads() -> None:
+    """OpenBLAS's threads spin while they wait, which makes `eigh` many times slower on busy cores."""
+    if "OPENBLAS_NUM_THREADS" not in os.environ:
+        import scipy.linalg  # noqa: F401 (loads the LAPACK that JAX uses)
+
+        threadpoolctl.ThreadpoolController().select(internal_api="openblas").limit(limits=1)
+
+
 def _eigenvectors(factor: jax.Array) -> jax.Array:
+    if lowering.platform() == "cpu":
+        _limit_lapack_threads()
     largest = factor.max(axis=(1, 2), keepdims=True)
     # The shift keeps the eigenvectors, and spares the solver a singular matrix.
     shift = jnp.finfo(factor.dtype).eps * jnp.eye(factor.shape[1], dtype=factor.dtype)[None]

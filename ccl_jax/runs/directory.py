@@ -229,8 +229,8 @@ def writing_to(path: Path) -> Iterator[None]:
         if error.errno is None or error.filename is not None or isinstance(error, BrokenPipeError):
             raise
         raise OSError(
-            f"{path} could not be written to ({error.strerror}). Free some space, then add "
-            "--resume to continue from the last checkpoint."
+            f"{path} could not be written to ({error.strerror}). Free some space, then continue "
+            "from the last checkpoint with --resume."
         ) from error
 
 

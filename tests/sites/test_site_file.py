@@ -163,6 +163,7 @@ def test_absences_are_told_apart_from_broken_links():
     }
     summary = absences.report(records, ring, "abcde", steps=100)
     assert summary == {
+        "restored_models": {},
         "complete": False,
         "absent_sites": {"a": [[12, 30]], "d": [[90, 100]]},
         "broken_links": {"a - b": [[11, 11]], "b - c": [[40, 42]]},

@@ -31,8 +31,14 @@ from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.task import PyTree, Summary
 from ccl_jax.training.step import StepMetrics, TrainState
 
+_SPELLINGS = {
+    **_messages.LIBRARY_SPELLINGS,
+    "serve": ("serve=True", ""),
+    "resume": ("train_at_site", ""),
+}
 
-@_messages.python_names({**_messages.LIBRARY_SPELLINGS, "serve": ("serve=True", "")})
+
+@_messages.python_names(_SPELLINGS)
 def train_at_site(
     step: Callable[..., Any],
     state: TrainState,

@@ -5,19 +5,19 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-import jax
-
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites.driver import absences, fingerprints
+from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.group import Group
 from ccl_jax.sites.driver.neighbors import Neighbors
-from ccl_jax.sites.driver.task import PyTree, Summary, Task
+from ccl_jax.sites.driver.task import Summary, Task
 
 
-def exchange(neighbors: Neighbors, task: Task, consensus: PyTree) -> tuple[Summary, dict[int, Any]]:
-    """Returns the entries of summary.json on absent sites, and the scores by site."""
+def exchange(neighbors: Neighbors, task: Task, digest: str) -> tuple[Summary, dict[int, Any]]:
+    """Returns the entries of summary.json on absent sites, and the scores by site.
+
+    `digest` identifies the result that this site has computed.
+    """
     (site,) = neighbors.here
-    digest = fingerprints.digest(jax.tree.leaves(consensus))
     own = {
         "absences": dataclasses.asdict(neighbors.record),
         "scores": {} if task.keeps_scores else task.scores,

@@ -13,7 +13,7 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
-from ccl_jax.sites.driver import absences, ending, final_report, replicas
+from ccl_jax.sites.driver import absences, ending, final_report, fingerprints, replicas
 from ccl_jax.sites.driver.checkpoints import (
     CheckpointTimer,
     LinkState,
@@ -150,14 +150,20 @@ class Driver:
         return state, metrics
 
     def _finish(self) -> None:
-        state = self._state
-        if self._verifier and self._has_exchange(self._task.steps - 1):
-            state = self._verifier.restore(state, self._verifier.compare(state), is_last=True)
+        task, state = self._task, self._state
+        verifier = self._verifier if self._has_exchange(task.steps - 1) else None
+        if verifier:
+            state = verifier.restore(state, verifier.compare(state), is_last=True)
             self._advance(state, self._progress)
-        state, progress, consensus = self._task.finish(state, self._progress)
-        self._notes.report, scores = final_report.exchange(self._neighbors, self._task, consensus)
-        self._notes.result_from, self._consensus = None, consensus
-        self._advance(state, self._task.with_scores(progress, scores))
+        state, progress, consensus = task.finish(state, self._progress)
+        digest = fingerprints.digest(jax.tree.leaves(consensus))
+        digest += replicas.checksum(state) if verifier else ""
+        report, scores = final_report.exchange(self._neighbors, task, digest)
+        if verifier and report["sites_with_other_consensus"]:
+            # A restarted site has computed other values, but the comparison above came from the logs.
+            raise Regroup
+        self._notes.report, self._notes.result_from, self._consensus = report, None, consensus
+        self._advance(state, task.with_scores(progress, scores))
 
     def _has_exchange(self, step: int) -> bool:
         return (step + 1) % self._task.step.network.local_steps == 0

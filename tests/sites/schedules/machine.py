@@ -216,8 +216,10 @@ def _install_observers(patch):
         truth.has_gaps |= len(received) < len(incoming)
         return received
 
-    def observe_skip(self, *_):
-        current.truth_of(self._process.roster.run_id).has_gaps = True
+    def observe_skip(self, neighbor, _):
+        truth = current.truth_of(self._process.roster.run_id)
+        truth.has_gaps = True
+        truth.rejoined_at[self.here[0]].add(self.links[neighbor].first_step)
 
     def observe_models(exchange, name, own):
         if name in ("consensus model", "final merge"):

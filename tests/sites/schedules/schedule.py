@@ -52,6 +52,7 @@ class Truth:
     final_models: dict = dataclasses.field(default_factory=lambda: collections.defaultdict(list))
     heard: set = dataclasses.field(default_factory=set)  # Site, neighbour and step.
     has_gaps: bool = False
+    rejoined_at: dict = dataclasses.field(default_factory=lambda: collections.defaultdict(set))
     has_regrouped: bool = False
     # By site and step, the attempts with real data whose gradients have reached a neighbour.
     releases: dict = dataclasses.field(default_factory=lambda: collections.defaultdict(set))

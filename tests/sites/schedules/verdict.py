@@ -93,7 +93,9 @@ def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
         for key in ("broken_links", "unrecorded_links"):
             ranges += summary[key].get(" - ".join(ends), [])
         for step in range(STEPS):
-            if not {(one, other, step), (other, one, step)} <= truth.heard:
+            deaf = [a for a, b in ((one, other), (other, one)) if (a, b, step) not in truth.heard]
+            # A site may deliver its message, crash, and rejoin after that step without any loss.
+            if deaf and not (len(deaf) == 1 and step + 1 in truth.rejoined_at[deaf[0]]):
                 is_listed = any(first <= step + 1 <= last for first, last in ranges)
                 assert is_listed or set(ends) & set(summary["sites_without_result"]), (ends, step)
                 assert not summary["complete"]
