@@ -93,7 +93,7 @@ def test_says_what_it_is(installed):
     said = found.metadata
     assert said["Version"] == ccl_jax.__version__
     assert f"\nversion: {ccl_jax.__version__}\n" in (ROOT / "CITATION.cff").read_text()
-    assert f"\n## [{ccl_jax.__version__}]" in (ROOT / "CHANGELOG.md").read_text()
+    assert f"\n## {ccl_jax.__version__}" in (ROOT / "CHANGELOG.md").read_text()
     wanted = (ROOT / "requirements.txt").read_text().splitlines()
     count = sum(not line.startswith("#") for line in wanted)
     assert sum("extra ==" not in each for each in said.get_all("Requires-Dist")) == count

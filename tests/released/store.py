@@ -6,10 +6,12 @@ Writes these files to a folder that is named after the commit:
     NOTEBOOK.py        the code of a notebook
     examples/NAME.py   an example program
     api.json           the documented names with their arguments, and the commands with their flags
+    exports.json       the `__all__` of each package
 
 The first four releases have names.json instead of api.json. It lists every name without an underscore.
 """
 
+import ast
 import json
 import os
 import re
@@ -34,6 +36,7 @@ def store(commit: str, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
         store_programs(Path(directory), folder)
         store_api(Path(directory), folder)
+        store_exports(Path(directory), folder)
 
 
 def store_programs(release: Path, folder: Path) -> None:
@@ -61,6 +64,16 @@ def store_api(release: Path, folder: Path) -> None:
         lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in entries.items()]
         parts.append(f'"{title}": {{\n' + ",\n".join(lines) + "\n}")
     (folder / "api.json").write_text("{\n" + ",\n".join(parts) + "\n}\n")
+
+
+def store_exports(release: Path, folder: Path) -> None:
+    lines = []
+    for file in sorted(release.glob("*/**/__init__.py")):
+        package = ".".join(file.relative_to(release).parent.parts)
+        for node in ast.parse(file.read_text()).body:
+            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+                lines.append(f'"{package}": {json.dumps(ast.literal_eval(node.value))}')
+    (folder / "exports.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 if __name__ == "__main__":
