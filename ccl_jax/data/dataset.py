@@ -7,12 +7,15 @@ way to its images, which are decoded while training runs (`feeds`).
 import dataclasses
 import operator
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 
 from ccl_jax.randomness import Stream, generator
+
+IMAGE, PATIENT = "image", "patient"
+"""Values of `Origins.units`: an image without a known patient, and a patient."""
 
 
 class Origins(NamedTuple):
@@ -22,16 +25,46 @@ class Origins(NamedTuple):
       files: `[n]` the path of each image file.
       groups: `[n]` the group of each image, for example the patient; None if there are no groups.
       drawn: Whether these test images were held out at random because the data had no test split.
+      units: `[n]` what each image's group is, for example "patient" or "study"; None for patients.
+      identifiers: `[n]` each group's identifier at its own site, which a private split hashes; None for
+        the names of the groups. Unlike these names, it may come from a DICOM header, so never show it.
     """
 
     files: np.ndarray
     groups: np.ndarray | None = None
     drawn: bool = False
+    units: np.ndarray | None = None
+    identifiers: np.ndarray | None = None
+
+    def __repr__(self) -> str:
+        return f"Origins(files={self.files!r}, groups={self.groups!r}, drawn={self.drawn})"
 
     def select(self, positions: np.ndarray) -> "Origins":
         """Returns the origins of the images at some positions."""
-        groups = None if self.groups is None else self.groups[positions]
-        return Origins(self.files[positions], groups, self.drawn)
+        groups, units, identifiers = (
+            None if column is None else column[positions]
+            for column in (self.groups, self.units, self.identifiers)
+        )
+        return Origins(self.files[positions], groups, self.drawn, units, identifiers)
+
+    def group_columns(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Returns the groups, units and identifiers. Without groups, each file is its own group."""
+        size = len(self.files)
+        if self.groups is None:
+            return self.files, np.full(size, IMAGE), np.full(size, "")
+        units = np.full(size, PATIENT) if self.units is None else self.units
+        return self.groups, units, self.groups if self.identifiers is None else self.identifiers
+
+    @staticmethod
+    def concatenate(parts: Sequence["Origins"]) -> "Origins":
+        """Returns the origins of several sets of images, one after another."""
+        files = np.concatenate([part.files for part in parts])
+        drawn = all(part.drawn for part in parts)
+        if all(part.groups is None for part in parts):
+            return Origins(files, None, drawn)
+        columns = zip(*(part.group_columns() for part in parts), strict=True)
+        groups, units, identifiers = map(np.concatenate, columns)
+        return Origins(files, groups, drawn, units, identifiers)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -124,6 +157,11 @@ class Dataset:
     def train_groups(self) -> np.ndarray | None:
         """`[n]` strings, the group (for example the patient) of each training image; None if unknown."""
         return None if self.train_origins is None else self.train_origins.groups
+
+    @property
+    def train_units(self) -> np.ndarray | None:
+        """`[n]` what the group of each training image is, for example "study"; None for patients."""
+        return None if self.train_origins is None else self.train_origins.units
 
     def select(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
         """Keeps the training images at positions `train`; those at `test` replace the test images."""
@@ -247,6 +285,7 @@ class StreamedDataset:
     notes: tuple[str, ...] = ()
     users: np.ndarray | None = None
     train_groups: np.ndarray | None = None
+    train_units: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         _check(self, len(self.train_labels), len(self.test_labels))
@@ -272,8 +311,9 @@ class StreamedDataset:
         users = None if self.users is None else self.users[train]
         kept = self.test if test is None else part(test)
         groups = None if self.train_groups is None else self.train_groups[train]
+        units = None if self.train_units is None else self.train_units[train]
         return dataclasses.replace(
-            self, train=part(train), test=kept, users=users, train_groups=groups
+            self, train=part(train), test=kept, users=users, train_groups=groups, train_units=units
         )
 
     def select_test(self, test: np.ndarray) -> Self:
@@ -378,6 +418,7 @@ class DatasetInfo(NamedTuple):
     Attributes:
       side: Height and width in pixels that image files are brought to, of which the model sees the
         middle `image_shape`.
+      has_grey_images: Whether some training images are greyscale; None if unknown.
       mean: As in `Dataset`, and so are the others.
     """
 
@@ -389,6 +430,7 @@ class DatasetInfo(NamedTuple):
     std: tuple[float, ...]
     scale: float
     round_crop_down: bool = False
+    has_grey_images: bool | None = None
 
     @property
     def num_classes(self) -> int:
@@ -403,8 +445,12 @@ class DatasetInfo(NamedTuple):
             side = dataset.stored_side
         constants = (tuple(dataset.mean), tuple(dataset.std), dataset.scale)
         info = cls(dataset.name, tuple(dataset.class_names), dataset.image_shape, side, *constants)
+        if not isinstance(dataset, Dataset):
+            return info
+        sample = dataset.train_images[:: max(1, len(dataset.train_images) // 200), ::4]
+        has_grey_images = any((image == image[..., :1]).all() for image in sample)
         return info._replace(
-            round_crop_down=isinstance(dataset, Dataset) and dataset.round_crop_down
+            round_crop_down=dataset.round_crop_down, has_grey_images=has_grey_images
         )
 
     @classmethod

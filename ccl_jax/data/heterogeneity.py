@@ -112,13 +112,14 @@ def _join_origins(datasets: Sequence[Dataset]) -> Origins | None:
     """The training origins, if any domain has groups. Other images are groups of their own."""
     if all(dataset.train_groups is None for dataset in datasets):
         return None
-    files, groups = [], []
+    parts = []
     for number, dataset in enumerate(datasets):
         positions = np.arange(len(dataset.train_labels)).astype(str)
-        files.append(positions if dataset.train_origins is None else dataset.train_origins.files)
-        own = positions if dataset.train_groups is None else dataset.train_groups
-        groups.append(np.char.add(f"{number}/", own))
-    return Origins(np.concatenate(files), np.concatenate(groups))
+        origins = dataset.train_origins or Origins(positions)
+        groups, units, identifiers = origins._replace(files=positions).group_columns()
+        groups = np.char.add(f"{number}/", groups)
+        parts.append(Origins(origins.files, groups, False, units, identifiers))
+    return Origins.concatenate(parts)
 
 
 def _numbers_of_classes(first: Dataset, other: Dataset) -> np.ndarray:
