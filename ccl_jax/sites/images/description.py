@@ -350,12 +350,7 @@ def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
     known = [each for each in origins if each is not None]
     if len(known) < len(origins):
         return None
-    files = np.concatenate([each.files for each in known])
-    drawn = all(each.drawn for each in known)
-    if all(each.groups is None for each in known):
-        return Origins(files, None, drawn)
-    groups = [each.files if each.groups is None else each.groups for each in known]
-    return Origins(files, np.concatenate(groups), drawn)
+    return Origins.concatenate(known)
 
 
 def epochs_between_evaluations(data: run_data.Data) -> int:
