@@ -32,6 +32,7 @@ import safetensors.numpy
 from flax import traverse_util
 
 import ccl_jax
+from ccl_jax.data import images
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub, to_torch
 from ccl_jax.models.finetuning import FineTuned
@@ -164,6 +165,7 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "train": run.config.train,
         "classes": info.class_names,
         **({} if form in ("pretrained", "onnx") else layout),  # These describe themselves.
+        "decoding": images.DECODING,
         "preprocessing": run.preprocessing._asdict(),
         "dataset": info.name,
         "whose": whose,
@@ -191,18 +193,12 @@ def _privacy(run: LoadedRun) -> dict[str, Any]:
     is_secret = config.dp_secret or (
         has_record and "privacy" in RunDirectory(run.directory).made_with()
     )
-    if not is_secret:
-        statement = (
-            "The model is not private, because its noise was derived from the seed. For a guarantee, "
-            "train with --dp_secret or at real sites."
-        )
-        return {"private": False, "statement": statement}
-    statement = (
-        f"The model is differentially private with epsilon {config.dp_epsilon:g} and delta "
-        f"{config.dp_delta:g} for each {config.dp_unit} in its training data."
+    guarantee = run.privacy or ccl_jax.privacy.unrecorded_guarantee(
+        is_secret, config.dp_epsilon, config.dp_delta, config.dp_unit
     )
-    guarantee = {"epsilon": config.dp_epsilon, "delta": config.dp_delta, "unit": config.dp_unit}
-    return {"private": True, **guarantee, "statement": statement}
+    if not guarantee.private:
+        return {"private": False, "statement": guarantee.statement}
+    return guarantee._asdict()
 
 
 def _metrics(run: LoadedRun, whose: str) -> dict[str, Any] | None:

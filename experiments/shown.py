@@ -12,7 +12,7 @@ from PIL import Image
 from ccl_jax.data import _dicom, augment, images
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.sets import arrays, folders, npz, published, tables
-from ccl_jax.data.sets.stock import suffixes
+from ccl_jax.data.sets._file_names import suffixes
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.runs.config import OWN
 
@@ -95,12 +95,11 @@ class Shown:
             )
             self._changed[what].add(index)
             pixels = augment.centre_crop(_square(pixels, facts), self._size)
-        if (pixels == pixels[..., :1]).all() != (channels == 1):
-            if channels == 1:
-                what = "were converted to greyscale"
-            else:
-                what = "are greyscale, but the model was trained on colour images"
-            self._changed[what].add(index)
+        is_grey = (pixels == pixels[..., :1]).all()
+        if channels == 1 and not is_grey:
+            self._changed["were converted to greyscale"].add(index)
+        elif channels > 1 and is_grey and _has_colour_images(facts):
+            self._changed["are greyscale, but the model was trained on colour images"].add(index)
         if channels == 1 < pixels.shape[2]:
             grey = (pixels @ np.array(Preprocessing.of(facts).grey_weights))[..., None]
             whole = pixels.dtype == np.uint8
@@ -125,6 +124,12 @@ class Shown:
                 f"pixel values were scaled to the training range, 0 to {self._facts.scale:g}"
             )
         return notes
+
+
+def _has_colour_images(facts: DatasetInfo) -> bool:
+    """Whether a dataset with three channels is known to be in colour. All files are decoded to RGB."""
+    is_from_files = facts.name.startswith(("folder", "table", "hub"))
+    return not is_from_files or facts.has_grey_images is False
 
 
 def test_set(dataset: Dataset | StreamedDataset, facts: DatasetInfo, max_unreadable: int) -> Shown:

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 from ccl_jax.data import fetch
-from ccl_jax.data.sets import elpv, reading
+from ccl_jax.data.sets import elpv, folders
 from ccl_jax.devices import hosts
 from ccl_jax.runs import sweep
 from ccl_jax.runs.config import Config
@@ -78,7 +78,7 @@ def _holds_regular_runs(config: Config) -> bool:
 
 def _compare_regular_runs(config: Config, given: frozenset[str]) -> None:
     if config.data_dir and "dataset" not in given:
-        sites = len(reading.site_folders(Path(config.data_dir))) or config.agents
+        sites = len(folders.site_folders(Path(config.data_dir))) or config.agents
         usual = {"dataset": "folder", "partition": "sites", "batch_size": 0, "agents": sites}
         config = config.replace(**{name: usual[name] for name in usual.keys() - given})
     if "dataset" in given or config.dataset != "elpv":

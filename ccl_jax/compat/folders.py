@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from ccl_jax.data.sets import folders, reading
+from ccl_jax.data.sets import folders
+from ccl_jax.data.sets._file_names import composed, is_image
 from ccl_jax.data.sets.folders import FolderImages
-from ccl_jax.data.sets.stock import composed, is_image
 
 TEST_FOLDERS = ("val", "validation", "test")
 
@@ -25,7 +25,7 @@ def is_undivided(root: pathlib.Path) -> bool:
 
 def list_images(root: pathlib.Path) -> tuple[FolderImages, FolderImages, tuple[str, ...]]:
     """Training images, test images and the names of the classes, by the names of folders."""
-    found = folders.find(root, reading.FOLDERS)
+    found = folders.find(root, folders.FOLDERS)
     return found.train, found.test, found.class_names
 
 

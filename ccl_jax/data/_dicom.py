@@ -4,20 +4,31 @@ import functools
 import importlib.util
 import io
 import os
+import re
+import warnings
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ccl_jax.data import _dicom_codecs, _dicom_display
+
 SUFFIXES = frozenset([".dcm", ".dicom"])
-INSTALL = "pip install pydicom"
+INSTALL = "pip install pydicom imagecodecs"
 
 _PREAMBLE_BYTES, _MAGIC = 128, b"DICM"
 # Files without a preamble start with a tag of the group 0002 or 0008.
 _FIRST_GROUPS = (b"\x02\x00", b"\x08\x00")
 _PIXEL_DATA = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 
-# Anonymisation may empty the first fields. A study still belongs to a single patient.
-_IDENTIFIERS = ("PatientID", "PatientName", "StudyInstanceUID")
+_IDENTIFIERS = (
+    *("PatientID", "PatientName", "StudyInstanceUID", "AccessionNumber", "StudyID", "StudyDate"),
+    *("SeriesInstanceUID", "SOPInstanceUID", "InstitutionName"),
+)
+# The SOP classes of images are called "... Image Storage", except for a few volumes and maps.
+_IMAGE_CLASS = re.compile("Image Storage|US Volume|Thickness Map|Topography Map")
+# Private SOP classes and secondary captures reveal such objects only by their modality.
+_OTHER_MODALITIES = ("SEG", "RTDOSE", "RTSTRUCT", "RTPLAN", "SR", "PR", "KO", "REG", "DOC")
 
 
 class Header(NamedTuple):
@@ -27,15 +38,17 @@ class Header(NamedTuple):
       rows: The height in pixels.
       columns: The width in pixels.
       frames: The number of frames.
-      identifiers: Values that identify the patient, best first. They may be empty.
+      identifiers: The attributes that identify the patient, study and site, by keyword.
       is_stretched: Whether the image is shown from its minimum to its maximum, for lack of a window.
+      other_object: The kind of object, such as "Segmentation", if it is not an image; otherwise "".
     """
 
     rows: int
     columns: int
     frames: int
-    identifiers: tuple[str, ...]
+    identifiers: Mapping[str, str]
     is_stretched: bool
+    other_object: str = ""
 
 
 @functools.cache
@@ -68,7 +81,7 @@ def is_dicom(path: str | os.PathLike) -> bool:
 
 
 def read_header(path: str | os.PathLike) -> Header | None:
-    """Returns the header of a DICOM image, or None for a report, an index or a damaged header."""
+    """Returns the header of a DICOM file, or None if it is damaged."""
     status = os.stat(path)
     return _read_header(os.path.abspath(path), status.st_mtime_ns, status.st_size)
 
@@ -81,16 +94,24 @@ def _read_header(path: str, *version: int) -> Header | None:
     del version  # Part of the cache key.
     try:
         dataset = pydicom.dcmread(path, stop_before_pixels=True, force=True)
-        _copy_functional_groups(dataset)
-        return Header(
-            int(dataset.Rows),
-            int(dataset.Columns),
-            int(dataset.get("NumberOfFrames") or 1),
-            tuple(str(dataset.get(name) or "").strip() for name in _IDENTIFIERS),
-            _is_stretched(dataset),
-        )
+        if other_object := _other_object(dataset):
+            return Header(0, 0, 0, {}, False, other_object)
+        _dicom_display.copy_functional_groups(dataset)
+        # pydicom's warnings about invalid identifiers would print them.
+        with warnings.catch_warnings(action="ignore"):
+            identifiers = {name: str(dataset.get(name) or "").strip() for name in _IDENTIFIERS}
+        frames = int(dataset.get("NumberOfFrames") or 1)
+        is_stretched = _dicom_display.is_stretched(dataset)
+        return Header(int(dataset.Rows), int(dataset.Columns), frames, identifiers, is_stretched)
     except Exception:  # pydicom's parser raises errors of many types.
         return None
+
+
+def _other_object(dataset: Any) -> str:
+    sop_class = dataset.get("SOPClassUID") or dataset.file_meta.get("MediaStorageSOPClassUID")
+    if sop_class and "Storage" in sop_class.name and not _IMAGE_CLASS.search(sop_class.name):
+        return sop_class.name.replace(" Storage", "")
+    return dataset.Modality if dataset.get("Modality") in _OTHER_MODALITIES else ""
 
 
 def decode(content: bytes) -> np.ndarray:
@@ -104,20 +125,14 @@ def decode(content: bytes) -> np.ndarray:
     import pydicom
 
     try:
-        fractions = _display(pydicom.dcmread(io.BytesIO(content), force=True))
+        dataset = pydicom.dcmread(io.BytesIO(content), force=True)
+        fractions = _dicom_display.display(_first_frame(dataset), dataset)
     except Exception as error:  # pydicom and its decoders raise errors of many types.
-        reason = " ".join(str(error).split())
-        if "plugins" in reason:
-            reason = (
-                "no installed decoder can read its compressed pixels; if the file is intact, run "
-                "`pip install python-gdcm 'pylibjpeg[all]'`"
-            )
-        raise ValueError(reason) from error
+        raise ValueError(" ".join(str(error).split())) from error
     return (255 * fractions.clip(0, 1)).round().astype(np.uint8)
 
 
-def _display(dataset: Any) -> np.ndarray:
-    """Returns the first frame with 0 for black and 1 for white."""
+def _first_frame(dataset: Any) -> np.ndarray:
     from pydicom import pixels, uid
 
     if not any(name in dataset for name in _PIXEL_DATA):
@@ -126,55 +141,15 @@ def _display(dataset: Any) -> np.ndarray:
         is_implicit = dataset.original_encoding[0]
         syntax = uid.ImplicitVRLittleEndian if is_implicit else uid.ExplicitVRLittleEndian
         dataset.file_meta.TransferSyntaxUID = syntax
-    stored = pixels.pixel_array(dataset, index=0)  # Converts YBR to RGB.
-    if dataset.PhotometricInterpretation == "PALETTE COLOR":
-        colours = pixels.apply_color_lut(stored, dataset)[..., :3]
-        return colours / np.iinfo(colours.dtype).max
-    if stored.ndim == 3:
-        return stored / (2.0**dataset.BitsStored - 1)
-    _copy_functional_groups(dataset)
-    grey = _apply_window(pixels.apply_modality_lut(stored, dataset), dataset)
-    return 1 - grey if dataset.PhotometricInterpretation == "MONOCHROME1" else grey
-
-
-def _apply_window(values: np.ndarray, dataset: Any) -> np.ndarray:
-    """Maps rescaled values to [0, 1] with the file's first lookup table or window."""
-    from pydicom import pixels
-
-    if dataset.get("VOILUTSequence"):
-        bits = dataset.VOILUTSequence[0].LUTDescriptor[2]
-        return pixels.apply_voi(values.round().astype(np.int64), dataset) / (2**bits - 1)
-    if _has_window(dataset):
-        # pydicom's output range depends on the bit depth and the rescaling.
-        black, white = pixels.apply_windowing(np.array([-np.inf, np.inf]), dataset)
-        values = pixels.apply_windowing(values, dataset)
-    elif _is_stretched(dataset):
-        black, white = float(values.min()), float(values.max())
-    else:
-        black, white = 0, 2**dataset.BitsStored - 1
-    return (values.astype(np.float64) - black) / ((white - black) or 1)
-
-
-def _has_window(dataset: Any) -> bool:
-    # Some devices write a width of 0 in place of no window.
-    return dataset.get("WindowCenter") is not None and bool(dataset.get("WindowWidth"))
-
-
-def _is_stretched(dataset: Any) -> bool:
-    """Whether nothing defines black and white. Plain 8-bit pixels are shown as they are."""
-    is_grey = str(dataset.get("PhotometricInterpretation")).startswith("MONOCHROME")
-    if not is_grey or dataset.get("VOILUTSequence") or _has_window(dataset):
-        return False
-    rescaling = (dataset.get("RescaleSlope", 1), dataset.get("RescaleIntercept", 0))
-    is_rescaled = rescaling != (1, 0) or "ModalityLUTSequence" in dataset
-    is_signed = bool(dataset.get("PixelRepresentation"))
-    return is_rescaled or is_signed or dataset.get("BitsStored", 32) > 8
-
-
-def _copy_functional_groups(dataset: Any) -> None:
-    """Copies the rescaling and window of an enhanced DICOM file to where pydicom looks for them."""
-    for groups in ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence"):
-        for group in dataset.get(groups, [])[:1]:
-            for name in ("PixelValueTransformationSequence", "FrameVOILUTSequence"):
-                for item in group.get(name, [])[:1]:
-                    dataset.update(item)
+    syntax = dataset.file_meta.TransferSyntaxUID
+    _dicom_codecs.register()
+    try:
+        return pixels.pixel_array(dataset, index=0)  # Converts YBR to RGB.
+    except NotImplementedError as error:
+        raise ValueError(
+            f"its compression, {syntax.name}, is not supported; export it uncompressed"
+        ) from error
+    except RuntimeError as error:
+        if syntax in _dicom_codecs.DECODER_DEPENDENCIES and not _dicom_codecs.is_available(syntax):
+            raise ValueError(f"its compression, {syntax.name}, requires `{INSTALL}`") from error
+        raise ValueError(f"its compressed pixels, {syntax.name}, are damaged") from error

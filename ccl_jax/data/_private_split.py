@@ -14,17 +14,20 @@ from ccl_jax.data.dataset import TEST_PART, Dataset, Origins, hold_out
 from ccl_jax.data.sets import _cells
 
 
-def redraw_test_images(dataset: Dataset) -> Dataset:
-    """Draws the test images again if they were held out automatically; a user's own split is kept."""
+def redraw_test_images(dataset: Dataset, truncate: bool = False) -> Dataset:
+    """Draws the test images again if they were held out automatically; a user's own split is kept.
+
+    With `truncate`, only the text after an identifier's last slash is hashed, as in runs of format 3.
+    """
     is_drawn = dataset.drawn_test or (dataset.test_origins and dataset.test_origins.drawn)
     if not is_drawn:
         return dataset
-    split = _split(_pool(dataset), TEST_PART, "test")
+    split = _split(_pool(dataset), TEST_PART, "test", truncate)
     if split is None:
         return _with_note(dataset, _too_few(dataset))
     if split.test_origins is not None:
         split = dataclasses.replace(split, test_origins=split.test_origins._replace(drawn=True))
-    unit = "image" if split.train_groups is None else "patient"
+    unit = "image" if split.train_groups is None else "group"
     return _with_note(
         split,
         f"Because the run is private, each {unit} is held out with probability {TEST_PART:.0%}, "
@@ -33,31 +36,30 @@ def redraw_test_images(dataset: Dataset) -> Dataset:
     )
 
 
-def hold_out_validation(dataset: Dataset, fraction: float, seed: int) -> Dataset:
+def hold_out_validation(
+    dataset: Dataset, fraction: float, seed: int, truncate: bool = False
+) -> Dataset:
     """Like `dataset.hold_out`, but holds out each image or group with the probability `fraction`."""
-    split = _split(dataset, fraction, f"validation {seed}")
+    split = _split(dataset, fraction, f"validation {seed}", truncate)
     return split or _with_note(hold_out(dataset, fraction, seed), _too_few(dataset))
 
 
-def _split(dataset: Dataset, fraction: float, salt: str) -> Dataset | None:
+def _split(dataset: Dataset, fraction: float, salt: str, truncate: bool) -> Dataset | None:
     """Divides the training images; returns None if one side would be empty."""
     identities = [image.tobytes() for image in dataset.train_images]
     # Sorted by content, the training images keep their order whatever other images there are.
     order = np.argsort(_uniform(identities, "order"), kind="stable")
-    if dataset.train_groups is not None:
-        for index, group in enumerate(dataset.train_groups.tolist()):
-            identities[index] = _identifier(group) or identities[index]
+    if dataset.train_origins is not None:
+        _, _, identifiers = dataset.train_origins.group_columns()
+        for index, identifier in enumerate(identifiers.tolist()):
+            if identifier:
+                # The usual spelling of an identifier depends on other images, but its key does not.
+                key = _cells.key(identifier.rpartition("/")[2] if truncate else identifier)
+                identities[index] = key.encode(errors="surrogatepass")
     is_held = _uniform(identities, salt)[order] < fraction
     if is_held.all() or not is_held.any():
         return None
     return dataset.select(order[~is_held], order[is_held])
-
-
-def _identifier(group: str) -> bytes | None:
-    """The name of a group as its own site knows it; None for an image that has no group."""
-    if group.startswith("file:") or "/file:" in group:
-        return None
-    return _cells.key(group.rpartition("/")[2]).encode(errors="surrogatepass")
 
 
 def _uniform(identities: list[bytes], salt: str) -> np.ndarray:
@@ -74,8 +76,7 @@ def _pool(dataset: Dataset) -> Dataset:
 
     origins, train, test = None, dataset.train_origins, dataset.test_origins
     if train is not None and test is not None:
-        files = np.concatenate([train.files, test.files])
-        origins = Origins(files, both(train.groups, test.groups))
+        origins = Origins.concatenate([train, test])
     return dataclasses.replace(
         dataset,
         train_images=np.concatenate([dataset.train_images, dataset.test_images]),

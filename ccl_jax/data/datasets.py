@@ -49,6 +49,7 @@ class Request:
     site_column: str | None = None
     round_crop_down: bool = False
     legacy: bool = False
+    folders_first: bool = False
 
 
 class TfdsName(NamedTuple):
@@ -176,6 +177,7 @@ def load(
     mirror: str | None = None,
     progress: bool = True,
     legacy: bool = False,
+    folders_first: bool = False,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -192,8 +194,8 @@ def load(
       group_column: The column of a label file whose groups are not divided between the training and
         test sets; or "folders", "dicom" or "none". By default, patients are detected in columns such
         as patient_id, in DICOM headers and in paths such as patient_01/.
-      site_column: The column of a label file that names the sites, or "none". The default is a column
-        such as site.
+      site_column: The column of a label file that names the sites, or "folders", "dicom" or "none".
+        The default is a column such as site.
       round_crop_down: Whether to round the offset of the centre crop down, as transformers does,
         instead of half to even. It applies to image folders that are loaded into memory.
       verify_checksums: Whether to compare the files with the published checksums.
@@ -202,6 +204,8 @@ def load(
       progress: Whether to show the progress of downloads on stderr.
       legacy: Whether to read your own images as for a stored run of format 1 or 2, which keeps its
         split: without DICOM and HEIC files, and with labels, sites and groups taken literally.
+      folders_first: Whether to read them as for a stored run of format 3, which uses the class folders
+        if a label file is unusable, and ignores tables of patients or studies.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -249,6 +253,7 @@ def load(
         site_column=site_column,
         round_crop_down=round_crop_down,
         legacy=legacy,
+        folders_first=folders_first,
     )
     found: Any = None
     try:

@@ -9,13 +9,22 @@ import io
 import os
 import pathlib
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.TiffImagePlugin import SAMPLESPERPIXEL
 
 from ccl_jax.data import _dicom, _heic
+
+DECODING = (
+    "Image files are first rotated by their EXIF orientation and converted to 8-bit RGB. "
+    "For DICOM, the first frame is rescaled (modality lookup table, or slope and intercept), mapped "
+    "with the first VOI lookup table or window, and inverted for MONOCHROME1 or the presentation shape "
+    "INVERSE. Without a window, all but plain 8-bit pixels are scaled from their minimum to their "
+    "maximum, excluding padding."
+)
+"""What `decode` does, for the description of an exported model."""
 
 
 class UnreadableImage(ValueError):
@@ -200,6 +209,23 @@ def _look_at_dicom(path: pathlib.Path) -> tuple[float, set[str]] | None:
     size = (header.rows, header.columns)
     changes = {_FRAMES: header.frames > 1, _STRETCHED: header.is_stretched}
     return min(size) / max(size), {what for what, applies in changes.items() if applies}
+
+
+_FEW_LEVELS = 16  # An image that spans fewer of the 256 levels looks blank.
+
+
+def constant_notes(
+    named: Iterable[tuple[object, np.ndarray]], noun: str = "images"
+) -> tuple[str, ...]:
+    """Warns about decoded images that are almost constant, given pairs of a name and its pixels."""
+    spans = [(name, np.ptp(pixels)) for name, pixels in named]
+    constant = [name for name, span in spans if span < _FEW_LEVELS]
+    if not constant:
+        return ()
+    return (
+        f"{len(constant):,} of {len(spans):,} {noun} are almost constant after decoding, for example "
+        f"{constant[0]}. Check their window or bit depth in an image viewer",
+    )
 
 
 def reading_notes(paths: Sequence[pathlib.Path], brightest: int = 255) -> tuple[str, ...]:

@@ -113,7 +113,7 @@ class DataSettings:
     )
     labels: str | None = setting(
         None,
-        "source of the labels of your own images: the path of a label file, folders (folder "
+        "source of the labels of your own images: a label file or manifest, folders (folder "
         "names), names (file name prefixes), or a folder layout such as site/class; default: "
         "auto-detect",
         may_differ=True,
@@ -131,8 +131,8 @@ class DataSettings:
     )
     site_column: str | None = setting(
         None,
-        "column of a label file that names the site of each image, or none; default: a column such as "
-        "site or hospital",
+        "column of a label file that names the site of each image, or folders, dicom or none; "
+        "default: a column such as site or hospital",
     )
     _: dataclasses.KW_ONLY
     class_names: str | None = setting(

@@ -9,6 +9,7 @@ settings of a run; in a loop of your own, use `calibrate`.
 """
 
 from ccl_jax.privacy._clipping import private_gradient
+from ccl_jax.privacy._guarantee import Guarantee, guarantee, unrecorded_guarantee
 from ccl_jax.privacy._mechanism import Mechanism, calibrate
 from ccl_jax.privacy._runs import for_run, notes, steps_per_epoch, with_secret
 from ccl_jax.privacy._sampling import (
@@ -21,6 +22,7 @@ from ccl_jax.privacy._sampling import (
 from ccl_jax.privacy._settings import PrivacySettings, check_settings
 
 __all__ = [
+    "Guarantee",
     "Mechanism",
     "PrivacySettings",
     "PrivateBatch",
@@ -29,9 +31,11 @@ __all__ = [
     "calibrate",
     "check_settings",
     "for_run",
+    "guarantee",
     "notes",
     "private_gradient",
     "steps_per_epoch",
+    "unrecorded_guarantee",
     "with_noise_key",
     "with_secret",
     "without_data",

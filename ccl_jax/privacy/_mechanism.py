@@ -116,20 +116,13 @@ class Mechanism:
         }
 
     def describe(self) -> str:
-        """Returns the guarantee as one sentence."""
+        """Returns the guarantee as one sentence, assuming that each group is a patient at one agent."""
         # Rounding must not understate epsilon.
         epsilon = self.epsilon()
         epsilon = math.ceil(1000 * epsilon) / 1000 if math.isfinite(epsilon) else epsilon
-        batches = (
-            "full batches" if self.sampling_rate == 1 else f"sampling rate {self.sampling_rate:.3g}"
-        )
-        if self.centring_steps:
-            batches += ", centred features"
         unit = "training image" if self.group_size is None else "patient"
-        guarantee = (
-            f"epsilon {epsilon:g} and delta {self.delta:g} for each {unit} ({self.steps:,} steps, "
-            f"{batches}, noise multiplier {self.noise_multiplier:g})"
-        )
+        parameters = describe_parameters(self)
+        guarantee = f"epsilon {epsilon:g} and delta {self.delta:g} for each {unit} ({parameters})"
         if self.secret:
             return f"Training is differentially private with {guarantee}."
         return (
@@ -140,6 +133,15 @@ class Mechanism:
     @property
     def _sampling(self) -> _accounting.Sampling:
         return _accounting.Sampling(self.sampling_rate, self.dataset_size, self._capacity)
+
+
+def describe_parameters(mechanism: Mechanism) -> str:
+    """Lists the steps, the sampling and the noise."""
+    rate = mechanism.sampling_rate
+    batches = "full batches" if rate == 1 else f"sampling rate {rate:.3g}"
+    if mechanism.centring_steps:
+        batches += ", centred features"
+    return f"{mechanism.steps:,} steps, {batches}, noise multiplier {mechanism.noise_multiplier:g}"
 
 
 def epoch_length(sampling_rate: float) -> int:

@@ -1,10 +1,10 @@
-"""The patients of a private run, and warnings if their guarantee is weaker than the stated one."""
+"""The patients of a private run, and advice on how to protect them better."""
 
-import math
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from ccl_jax.data.partition import Partition
+from ccl_jax.data.dataset import PATIENT
 from ccl_jax.privacy import _accounting
 from ccl_jax.privacy._mechanism import Mechanism
 
@@ -19,34 +19,34 @@ def require(groups: np.ndarray | None, owner: str) -> np.ndarray:
     return groups
 
 
+def most_agents(groups_by_agent: Sequence[np.ndarray]) -> int:
+    """Returns the largest number of agents that hold images of one group."""
+    return _largest_count([np.unique(groups) for groups in groups_by_agent])
+
+
+def _largest_count(groups: Sequence[np.ndarray]) -> int:
+    return int(np.unique(np.concatenate(groups), return_counts=True)[1].max()) if groups else 1
+
+
 def notes(
-    mechanism: Mechanism | None, partition: Partition, groups: np.ndarray | None
+    mechanism: Mechanism, groups_by_agent: Sequence[np.ndarray], units: Collection[str]
 ) -> list[str]:
-    """Returns a warning if some patients have a weaker guarantee than the mechanism states."""
-    if mechanism is None or groups is None:
-        return []
-
-    def epsilon_of(influence: float) -> str:
-        epsilon = _accounting.scaled_epsilon(mechanism.epsilon(), mechanism.delta, influence)
-        return f"{epsilon:,.1f}" if epsilon < 10 else f"{epsilon:,.0f}"
-
-    # The images of other real sites have positions beyond those that this process has read.
-    by_agent = [groups[shard] for shard in partition.indices if shard.max() < len(groups)]
+    """Returns advice if patients are less protected than the budget suggests."""
     if mechanism.group_size is None:
-        images = int(np.unique(np.concatenate(by_agent), return_counts=True)[1].max())
-        if images == 1:
+        images = _largest_count(groups_by_agent)
+        if images == 1 or PATIENT not in units:
             return []
+        epsilon = _accounting.scaled_epsilon(mechanism.epsilon(), mechanism.delta, images)
+        rounded = f"{epsilon:,.1f}" if epsilon < 10 else f"{epsilon:,.0f}"
         return [
             f"The guarantee is for single images. For the patient with the most training images "
-            f"({images:,}), epsilon is about {epsilon_of(images)}. To protect patients, pass "
-            "--dp_unit=patient."
+            f"({images:,}), epsilon is about {rounded}. To protect patients, pass --dp_unit=patient."
         ]
-    agents = np.unique(np.concatenate([np.unique(own) for own in by_agent]), return_counts=True)[1]
-    if (most := int(agents.max())) == 1:
-        return []
-    # Each agent adds its own noise, so the influences add in quadrature.
-    return [
-        f"{(agents > 1).sum():,} patients have images at several agents, which weakens their "
-        f"guarantee. For a patient at {most} agents, epsilon is about {epsilon_of(math.sqrt(most))}. "
-        "Keep each patient's images at one agent."
-    ]
+    advice = []
+    if set(units) != {PATIENT}:
+        advice.append(
+            "To protect all patients, name them in a column patient_id of the label file."
+        )
+    if most_agents(groups_by_agent) > 1:
+        advice.append("To meet the requested budget, keep each patient's images at one agent.")
+    return advice

@@ -6,7 +6,7 @@ from typing import Protocol, Self, TypeVar
 
 import numpy as np
 
-from ccl_jax.privacy._mechanism import Mechanism, calibrate, epoch_length
+from ccl_jax.privacy._mechanism import Mechanism, calibrate, describe_parameters, epoch_length
 from ccl_jax.privacy._settings import PATIENT, RunSettings, check_centring
 
 
@@ -88,9 +88,19 @@ def with_secret(run: Run) -> Run:
 
 def notes(mechanism: Mechanism | None) -> list[str]:
     """Returns the guarantee of a run and any warnings about it, one line each."""
-    if mechanism is None:
-        return []
-    lines = [mechanism.describe()]
+    return [] if mechanism is None else [mechanism.describe(), *_delta_warnings(mechanism)]
+
+
+def details(mechanism: Mechanism) -> list[str]:
+    """Returns the lines that follow a run's privacy statement: its parameters, and any warnings."""
+    lines = [f"Private training: {describe_parameters(mechanism)}."]
+    if not mechanism.secret:
+        lines.append("For a privacy guarantee, train with --dp_secret or at real sites.")
+    return lines + _delta_warnings(mechanism)
+
+
+def _delta_warnings(mechanism: Mechanism) -> list[str]:
+    lines = []
     if mechanism.delta * mechanism.dataset_size >= 1:
         units = "images" if mechanism.group_size is None else "patients"
         lines.append(

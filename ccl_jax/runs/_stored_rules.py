@@ -3,8 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from ccl_jax.data.sets import _annotations
-from ccl_jax.data.sets._sites import Layout
+from ccl_jax.data.sets.folders import NONE, Layout
 from ccl_jax.models import hub, pretrained
 from ccl_jax.runs import formats
 from ccl_jax.runs.config import OWN, Config
@@ -14,6 +13,7 @@ from ccl_jax.runs.directory import RunDirectory
 _FORMAT_WITH_PATIENTS = 3
 _FORMAT_WITH_SPREADING = 4
 _FORMAT_WITH_MATRIX_AXES = 4
+_FORMAT_WITH_MANIFEST = 4
 
 
 def layout(config: Config) -> Layout:
@@ -25,9 +25,17 @@ def layout(config: Config) -> Layout:
     group_column, site_column = config.group_column, config.site_column
     stored = _stored_settings(config)
     if stored and config.dataset.startswith("folder") and "group_column" not in stored:
-        group_column = site_column = _annotations.NONE
+        group_column = site_column = NONE
     legacy = bool(stored) and formats.of(stored) < _FORMAT_WITH_PATIENTS
-    return Layout(config.labels, config.label_column, group_column, site_column, legacy)
+    folders_first = legacy or (bool(stored) and predates_manifest(config))
+    return Layout(
+        config.labels, config.label_column, group_column, site_column, legacy, folders_first
+    )
+
+
+def predates_manifest(config: Config) -> bool:
+    """Whether a run keeps the earlier rules for label files and for hashing identifiers."""
+    return _format(config) < _FORMAT_WITH_MANIFEST
 
 
 def has_private_test_images(config: Config) -> bool:

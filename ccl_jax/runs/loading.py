@@ -29,6 +29,7 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
+from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import _arrays, _objects, _unsaved, console, preparation, run_data
 from ccl_jax.runs._model_kinds import kind_of
 from ccl_jax.runs.checkpoints import Checkpoints
@@ -61,6 +62,7 @@ class LoadedRun:
       site: The number of the real site whose directory this is; None for any other run.
       has_consensus: False if a real site has not stored the consensus model in this checkpoint.
         `consensus` is then the mean of the site's own agents.
+      privacy: The privacy statement that a private run has recorded; otherwise None.
 
     Example:
       >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, quiet=True)
@@ -80,6 +82,7 @@ class LoadedRun:
     consensus: dict[str, PyTree]
     site: int | None = None
     has_consensus: bool = True
+    privacy: Guarantee | None = None
 
     def model_name(self, agent: int | None = None) -> str:
         """Returns the name of the model that `variables(agent)` selects, such as "agent 3"."""
@@ -290,7 +293,17 @@ def load_run(
         run = LoadedRun(
             files.path, own, info, step, saved.row(step), model, agents, consensus(agents)
         )
+        run = dataclasses.replace(run, privacy=_guarantee(files))
         return run if held is None or config.process_id is None else _at_real_site(run, saved)
+
+
+def _guarantee(files: RunDirectory) -> Guarantee | None:
+    if not (files.path / "privacy.json").exists():
+        return None
+    try:
+        return Guarantee(**files.read_json("privacy.json"))
+    except (TypeError, ValueError):
+        raise ValueError(f"{files.path}/privacy.json is damaged. Restore or delete it.") from None
 
 
 def _at_real_site(run: LoadedRun, saved: Checkpoints) -> LoadedRun:

@@ -1,6 +1,7 @@
 """From a Config to its data: the dataset, who holds what of it, and how batches are fed."""
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -20,19 +21,18 @@ from ccl_jax.data import (
 )
 from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
-from ccl_jax.data.sets import _annotations, _legacy_columns, reading
-from ccl_jax.data.sets._sites import Layout, has_patient_folders
+from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
-from ccl_jax.data.sets.stock import take_stock
 from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
-from ccl_jax.privacy import Mechanism, PrivateFeed, Sampler, _patients, _runs
+from ccl_jax.privacy import Guarantee, Mechanism, PrivateFeed, Sampler, _patients, _runs, guarantee
 from ccl_jax.privacy._settings import PATIENT
 from ccl_jax.runs import formats
 from ccl_jax.runs._location import DataLocation
 from ccl_jax.runs._stored_rules import (
     has_private_test_images,
     layout,
+    predates_manifest,
     rounds_crop_down,
     spreads_samples,
 )
@@ -62,6 +62,7 @@ class Data:
       sites: The sites, if each has its own images to train and test on.
       privacy: The mechanism that samples the batches of a private run; see `with_privacy`.
       groups: `[n]` the patient of each training image; None if unknown.
+      budget: The epsilon for which `privacy` was calibrated.
     """
 
     dataset: AnyDataset
@@ -74,12 +75,48 @@ class Data:
     sites: DataLocation | None = None
     privacy: Mechanism | None = None
     groups: np.ndarray | None = None
+    budget: float | None = None
+
+    @functools.cached_property
+    def guarantee(self) -> Guarantee | None:
+        """The privacy statement of a private run; None for other runs."""
+        if self.privacy is None:
+            return None
+        budget = self.budget or self.privacy.epsilon()
+        agents = _patients.most_agents(self._groups_by_agent)
+        scope = ""
+        if self.sites is not None and len(self.partition.indices) > 1:
+            scope = "Unlinked records of one person at several sites each spend this budget."
+        if len(self._local_shards) < len(self.partition.indices):
+            scope += " Each of the other sites states the unit for its own images."
+        return guarantee(self.privacy, budget, self._units, agents, scope)
 
     @property
     def privacy_notes(self) -> list[str]:
         """The guarantee of a private run and any warnings about it, one line each."""
-        weaker = _patients.notes(self.privacy, self.partition, self.groups)
-        return [*_runs.notes(self.privacy), *weaker]
+        if self.privacy is None or self.guarantee is None:
+            return []
+        advice = _patients.notes(self.privacy, self._groups_by_agent, self._units)
+        return [self.guarantee.statement, *_runs.details(self.privacy), *advice]
+
+    @property
+    def _local_shards(self) -> list[np.ndarray]:
+        """The images of other real sites have positions beyond those that this process has read."""
+        size = len(self.dataset.train_labels)
+        return [shard for shard in self.partition.indices if (shard < size).all()]
+
+    @property
+    def _groups_by_agent(self) -> list[np.ndarray]:
+        return [] if self.groups is None else [self.groups[shard] for shard in self._local_shards]
+
+    @property
+    def _units(self) -> set[str]:
+        """What the groups of the training images are."""
+        if (units := self.dataset.train_units) is not None:
+            return set(units[np.concatenate(self._local_shards)].tolist())
+        # The users of a folder of images are its sites.
+        are_sites = self.dataset.train_groups is None and self.dataset.name.startswith("folder")
+        return {"site" if are_sites else PATIENT}
 
     @property
     def steps_per_epoch(self) -> int:
@@ -154,6 +191,7 @@ def with_privacy(config: Config, data: Data) -> Data:
         data,
         dataset=_without_measured_constants(config, data.dataset),
         privacy=_runs.for_run(config, count_protected(config, data), secret),
+        budget=config.dp_epsilon,
     )
 
 
@@ -190,7 +228,7 @@ def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDatas
 def with_test_images(config: Config, dataset: Any) -> Any:
     """In a private run, holds out each image independently of the others, if any are held out."""
     if has_private_test_images(config) and isinstance(dataset, Dataset):
-        return _private_split.redraw_test_images(dataset)
+        return _private_split.redraw_test_images(dataset, predates_manifest(config))
     return dataset
 
 
@@ -199,7 +237,9 @@ def with_validation(config: Config, dataset: Any) -> Any:
     if not config.validation:
         return dataset
     if has_private_test_images(config) and isinstance(dataset, Dataset):
-        return _private_split.hold_out_validation(dataset, config.validation, config.seed)
+        return _private_split.hold_out_validation(
+            dataset, config.validation, config.seed, predates_manifest(config)
+        )
     return hold_out(dataset, config.validation, config.seed)
 
 
@@ -272,7 +312,7 @@ def _sources(config: Config) -> list[_Source]:
     for text in config.domain:
         name, _, path = text.partition(":")
         # A folder may have one for each domain.
-        inside = reading.site_folders(Path(path), legacy) if name == "folder" and path else ()
+        inside = folders.site_folders(Path(path), legacy) if name == "folder" and path else ()
         alone = (text, None) if name == "hub" else (name, path or None)
         sources += [(name, str(place)) for place in inside] or [alone]
     if not sources or config.dataset != "folder" or config.data_dir is not None:
@@ -301,19 +341,17 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
         size = (size or pretrained.image_size(config.model)) if sized else None
     by_site = config.partition == "sites" and name.startswith("folder")
     columns = layout(config)
-    by_site_folders = by_site and not _has_site_column(place, columns)
-    if config.partition == "users" and name.startswith("folder") and place and not columns.legacy:
-        # Each person is then an agent's user, not a group that may be held out as a whole.
-        by_site_folders = has_patient_folders(Path(place))
+    if name.startswith("folder") and place and not beside:
+        columns = folders.for_partition(Path(place), columns, config.partition)
     of_first: dict[str, Any] = {
-        "labels": config.labels or (reading.SITES if by_site_folders else None),
+        "labels": columns.labels,
         "label_column": config.label_column,
         "group_column": columns.group_column,
         "site_column": columns.site_column,
         "verify_checksums": config.verify_checksums,
     }
     of_others: dict[str, Any] = {}
-    if name.startswith("folder") and columns.group_column == _annotations.NONE:
+    if name.startswith("folder") and columns.group_column == folders.NONE:
         of_others["group_column"] = columns.group_column
     try:
         dataset = datasets.load(
@@ -322,12 +360,13 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
             image_size=size,
             round_crop_down=rounds_crop_down(config),
             legacy=columns.legacy,
+            folders_first=columns.folders_first,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,
             **(of_others if beside else of_first),
         )
-    except reading.NothingSaid as error:
+    except folders.NothingSaid as error:
         if not by_site or config.labels:
             raise
         raise ValueError(
@@ -342,17 +381,6 @@ def _read(config: Config, source: _Source, beside: int | None = None) -> AnyData
         )
     # Sites compare their constants before a run is built.
     return _without_measured_constants(config, dataset)
-
-
-def _has_site_column(place: str | None, columns: Layout) -> bool:
-    """Whether a label file in a folder of images names the site of each image."""
-    if columns.site_column is not None:
-        return columns.site_column != _annotations.NONE
-    if place is None or not Path(place).is_dir():
-        return False
-    tables = list(columns.read_tables(take_stock(Path(place), columns.legacy)).values())
-    find_sites = _legacy_columns.find_sites if columns.legacy else _annotations.find_sites
-    return find_sites(tables, None, columns.label_column or "") is not None
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

@@ -54,6 +54,8 @@ def write_data(run: Run) -> None:
     config, counts = run.config, run.class_counts
     run.directory.write_json("dataset.json", DatasetInfo.of(run.dataset)._asdict())
     run.directory.write_json("partition.json", run.data.report)
+    if run.data.guarantee is not None:
+        run.directory.write_json("privacy.json", run.data.guarantee._asdict())
     title = f"{config.data_name}, {describe_partition(config)}"
     if run.data.sites is not None:
         title = f"{config.data_name}, images of each site"
@@ -118,8 +120,8 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
     )
     del summary["loss_fn"]  # Only the library sets it.
     del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
-    if run.privacy is not None:
-        summary["privacy"] = run.privacy.summary()
+    if run.privacy is not None and run.data.guarantee is not None:
+        summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()
     # Results are on disk before figures are drawn.
     run.directory.write_json("summary.json", summary)
     if epoch := guessing_since(rows, run.dataset.test_labels):

@@ -6,10 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data.sets._patients import FROM_HEADER
 from experiments import commands, csv_files
 from experiments.site_report import _results
-from experiments.site_report._images import Images
 from experiments.site_report._leakage import Copies
 from experiments.site_report._predictions import NO_PREDICTION, Predictions, Repetition
 from experiments.site_report._results import Comparison, PrivacyCost, Scores, SiteRow
@@ -115,12 +113,12 @@ def _prediction_records(
     names = {NO_PREDICTION: "", **dict(enumerate(images.class_names))}
     identical = {image: images.files[copy] for image, copy in copies.identical}
     similar = {image: images.files[copy] for image, copy in copies.similar}
-    tested, groups = images.tested, _group_names(images)
+    tested = images.tested
     return [
         {
             "file": images.files[image],
             "site": images.site_names[images.sites[image]],
-            "group": groups[image],
+            "group": "" if images.groups is None else images.groups[image],
             "fold": repetition.images.folds[image] if tested[image] else "",
             "seed": repetition.seed,
             "label": names[images.labels[image]],
@@ -132,16 +130,6 @@ def _prediction_records(
         for index, repetition in enumerate(repetitions)
         for image in np.lexsort((images.files, images.sites)).tolist()
     ]
-
-
-def _group_names(images: Images) -> list[str]:
-    """Reports are passed on, so identifiers from DICOM headers are replaced by running numbers."""
-    if images.groups is None:
-        return [""] * len(images.files)
-    names = images.groups.tolist()
-    hidden = dict.fromkeys(name for name in names if FROM_HEADER in name)
-    numbered = {name: f"DICOM patient {number}" for number, name in enumerate(hidden, 1)}
-    return [numbered.get(name, name) for name in names]
 
 
 def _percent(fraction: float) -> str:

@@ -14,6 +14,7 @@ import numpy as np
 from flax import traverse_util
 
 from ccl_jax import launcher
+from ccl_jax.privacy import Guarantee
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import LoadedRun, load_run
 from ccl_jax.settings import as_given
@@ -37,13 +38,19 @@ def is_report(directory: Path) -> bool:
 
 
 def write_index(report: Path, sites: tuple[str, ...], models: dict[str, dict[str, Any]]) -> None:
-    """Lists the finished models. Each has its "step", and the "settings" that differ from fold 0."""
+    """Lists the finished models. Each has its "step", "privacy", and "settings" unlike fold 0."""
     RunDirectory(report / FOLDER).write_json(INDEX, {"sites": sites, "models": models})
 
 
 def site_names(report: Path) -> list[str]:
     """Returns the sites of a report, in the order of the agents."""
     return _read_index(report)["sites"]
+
+
+def guarantee(report: Path, name: str = TOGETHER) -> Guarantee | None:
+    """Returns the privacy statement of a final model, if it has one."""
+    stored = _read_index(report)["models"][name].get("privacy")
+    return Guarantee(**stored) if stored else None
 
 
 def load(report: Path, name: str) -> LoadedRun:
@@ -68,6 +75,7 @@ def load(report: Path, name: str) -> LoadedRun:
             config=run.config.replace(**settings),
             step=entry["step"],
             row=None,
+            privacy=guarantee(report, name),
             agents=agents,
             consensus=evaluation.consensus(agents),
         )

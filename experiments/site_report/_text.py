@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from ccl_jax.privacy import Mechanism
 from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.summary import text_table
@@ -94,10 +93,8 @@ def method(config: Config, repetitions: Sequence[Repetition]) -> str:
     if len(images.site_names) > 1:
         sentences.append(f"Together: {config.label}, topology {config.topology}.")
     if config.dp_epsilon is not None:
-        subject = "Training together is" if len(images.site_names) > 1 else "Training is"
-        sentences.append(
-            f"{subject} simulated with differential privacy, epsilon {config.dp_epsilon:g}."
-        )
+        subject = "Training together" if len(images.site_names) > 1 else "Training"
+        sentences.append(f"{subject} uses DP-SGD with --dp_epsilon={config.dp_epsilon:g}.")
     sentences.append(f"Test images: {test_images(images)}.")
     if images.groups is None:
         sentences.append("No patients are known, so all images count as independent.")
@@ -179,10 +176,10 @@ def class_table(alone: Scores, together: Scores) -> str:
 
 
 def privacy(
-    mechanism: Mechanism, costs: Mapping[str, PrivacyCost], plain: Scores, private: Scores
+    statement: str, costs: Mapping[str, PrivacyCost], plain: Scores, private: Scores
 ) -> str:
     """Returns the privacy guarantee, and a table of its cost in accuracy."""
-    guarantee, titles = mechanism.describe(), {"own": "test images"}
+    guarantee, titles = statement, {"own": "test images"}
     if "other" in costs:
         titles = {"own": "the site's own test images", "other": "other sites' test images"}
         guarantee += (

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms, sites
-from ccl_jax.data.dataset import Dataset, DatasetInfo
+from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
 from ccl_jax.runs import preparation, run_data, trainer
@@ -56,12 +56,16 @@ class SubsetTrainer:
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
         assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, sites.Sites)
+        assert run.dataset.train_origins and run.dataset.test_origins
         self._sites = run.data.sites
         # A dataset needs a test image, but the runs here are evaluated by `predict`.
         self._dataset = dataclasses.replace(
             run.dataset.select_test(np.arange(1)),
             train_images=images.pixels,
             train_labels=images.labels,
+            train_origins=Origins.concatenate(
+                [run.dataset.train_origins, run.dataset.test_origins]
+            ),
         )
         data = dataclasses.replace(run.data, dataset=self._dataset)
         self._seen = run.kind.see(run.config, run.model, data)
@@ -93,11 +97,16 @@ class SubsetTrainer:
         return inputs.reshape(len(inputs), -1)
 
     def describe(self, shards: Sequence[np.ndarray], seed: int, *, plain: bool) -> dict[str, Any]:
-        """Returns the number of steps of `train`, and its settings that differ from the run's."""
+        """Returns the number of steps of `train`, its guarantee, and the settings that differ."""
         run = self._prepare(*self._settings_and_data(shards, seed, plain))
         usual = vars(self._run.config)
         settings = {name: value for name, value in vars(run.config).items() if value != usual[name]}
-        return {"step": run.steps, "images": sum(map(len, shards)), "settings": settings}
+        return {
+            "step": run.steps,
+            "images": sum(map(len, shards)),
+            "settings": settings,
+            "privacy": run.data.guarantee and run.data.guarantee._asdict(),
+        }
 
     def train(self, shards: Sequence[np.ndarray], seed: int, *, plain: bool = False) -> Variables:
         """Trains one agent on each shard of image indices, as `experiments.site` would.

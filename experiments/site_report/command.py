@@ -273,11 +273,11 @@ def _write_report(
         parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
         parts += [_text.class_table(alone, together), _text.conclusion(rows)]
         draw = functools.partial(_figure.sites, rows)
-    if run.privacy is not None:
+    if guarantee := _final.guarantee(workdir):
         costs = _results.privacy_costs(images, predictions)
-        _csv.write_privacy(workdir / "privacy.csv", round(run.privacy.epsilon(), 4), costs)
+        _csv.write_privacy(workdir / "privacy.csv", guarantee.epsilon, costs)
         plain = _results.scores(images, predictions.without_privacy)
-        parts.append(_text.privacy(run.privacy, costs, plain, together))
+        parts.append(_text.privacy(guarantee.statement, costs, plain, together))
     parts += [_text.paragraph(f"warning: {line}") for line in _leakage.warnings(images, copies)]
     parts += map(_text.paragraph, _text.advice(config, together))
     text = "\n\n".join(parts)

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from ccl_jax.data import _dicom, _heic, datasets, images
-from ccl_jax.data.sets._sites import Layout, find_sites
+from ccl_jax.data.sets.folders import Layout, find_sites
 from tests.data import dicom_files
 from tests.support import site_photos
 
@@ -93,6 +93,101 @@ def test_colour_samples_equal_pydicoms_result():
     np.testing.assert_allclose(found, expected, atol=0.501)
 
 
+def lookup_table(descriptor, entries):
+    table = pytest.importorskip("pydicom").Dataset()
+    table.add_new("LUTDescriptor", "US", descriptor)
+    table.add_new("LUTData", "OW", entries.tobytes())
+    return [table]
+
+
+@pytest.mark.parametrize("dtype", ["u1", "<u2"])
+def test_a_long_lookup_table_with_8_bit_entries(dtype, tmp_path):
+    table = lookup_table([4096, 0, 8], (np.arange(4096) // 16).astype(dtype))
+    path = dicom_files.write(tmp_path / "a", np.uint16([[0, 800, 4095]]), VOILUTSequence=table)
+    assert grey(path) == [0, 50, 255]
+
+
+def test_a_12_bit_modality_table(tmp_path):
+    table = lookup_table([3, 5, 12], np.array([4000, 800, 0], "<u2"))
+    path = dicom_files.write(tmp_path / "a", np.uint16([[0, 6, 9]]), ModalityLUTSequence=table)
+    assert grey(path) == [255, 51, 0]
+
+
+@pytest.mark.parametrize(
+    "fields, expected",
+    [
+        ({"RescaleSlope": None, "RescaleIntercept": None}, [0, 51, 102, 255]),
+        ({"PresentationLUTShape": "INVERSE"}, [255, 204, 153, 0]),
+        ({"PresentationLUTShape": "INVERSE", "interpretation": "MONOCHROME1"}, [255, 204, 153, 0]),
+        ({"PixelPaddingValue": 0}, [0, 0, 64, 255]),
+        ({"PixelPaddingValue": 50, "PixelPaddingRangeLimit": 20}, [0, 255, 0, 0]),
+        ({"RescaleSlope": 0.01, "WindowCenter": 0.125, "WindowWidth": 0.25}, [0, 102, 204, 255]),
+    ],
+)
+def test_unusual_headers(fields, expected, tmp_path):
+    assert (
+        grey(dicom_files.write(tmp_path / "a", np.uint16([[0, 10, 20, 50]]), **fields)) == expected
+    )
+
+
+def test_float_pixels_with_a_window(tmp_path):
+    path = dicom_files.write(tmp_path / "a", CT, WindowCenter=0.5, WindowWidth=1, BitsAllocated=32)
+    dataset = pytest.importorskip("pydicom").dcmread(path)
+    del dataset.PixelData, dataset.BitsStored, dataset.HighBit, dataset.PixelRepresentation
+    dataset.FloatPixelData = np.float32([-1, 0, 0.2, 0.4, 1, np.nan]).tobytes()
+    dataset.save_as(path)
+    assert grey(path) == [0, 0, 51, 102, 255, 0]
+
+
+def test_a_big_endian_palette(tmp_path):
+    pydicom = pytest.importorskip("pydicom")
+    path = dicom_files.write(tmp_path / "a", np.uint8([[0, 1]]), "", "PALETTE COLOR")
+    dataset = pydicom.dcmread(path)
+    for colour in ("Red", "Green", "Blue"):
+        dataset.add_new(f"{colour}PaletteColorLookupTableDescriptor", "US", [2, 0, 16])
+        dataset.add_new(f"{colour}PaletteColorLookupTableData", "OW", bytes([0x33, 0, 0xFF, 0]))
+    dataset.file_meta.TransferSyntaxUID = pydicom.uid.ExplicitVRBigEndian
+    pydicom.dcmwrite(path, dataset)
+    assert grey(path) == [51, 254]
+
+
+@pytest.mark.parametrize("shape, interpretation", [((32, 40), "MONOCHROME2"), ((32, 40, 3), "RGB")])
+@pytest.mark.parametrize(
+    "syntax, codec, options",
+    [
+        ("JPEGLosslessSV1", "jpeg8", {"lossless": True, "bitspersample": 16}),
+        ("JPEGLSLossless", "jpegls", {}),
+        ("HTJ2KLossless", "htj2k", {"reversible": True}),
+    ],
+)
+def test_lossless_compression_keeps_the_pixels(
+    syntax, codec, options, shape, interpretation, tmp_path
+):
+    codecs, pydicom = pytest.importorskip("imagecodecs"), pytest.importorskip("pydicom")
+    pixels = np.random.default_rng(0).integers(0, 4096, shape, np.uint16) * 8
+    path = dicom_files.write(tmp_path / "a", pixels, "", interpretation)
+    expected = images.decode(path.read_bytes())
+    dataset = pydicom.dcmread(path)
+    frame = getattr(codecs, f"{codec}_encode")(pixels, **options)
+    dataset.PixelData = pydicom.encaps.encapsulate([bytes(frame)])
+    dataset.file_meta.TransferSyntaxUID = getattr(pydicom.uid, syntax)
+    dataset.save_as(path)
+    np.testing.assert_array_equal(images.decode(path.read_bytes()), expected)
+    dataset.file_meta.TransferSyntaxUID = pydicom.uid.MPEG2MPML
+    dataset.save_as(path)
+    with pytest.raises(images.UnreadableImage, match=r"MPEG2.*not supported"):
+        images.decode(path.read_bytes())
+
+
+def test_objects_that_are_not_images_are_skipped_and_counted(tmp_path):
+    site_photos.folders(tmp_path, {"red": 5, "blue": 5})
+    for number, name in enumerate(["rtdose.dcm", "rtdose_1frame.dcm", "liver_1frame.dcm"]):
+        (tmp_path / f"red/IM{number}").write_bytes(sample(name).read_bytes())
+    notes = "\n".join(datasets.load("folder", tmp_path).notes)
+    assert "used 10 of 13 files" in notes
+    assert "(RT Dose): red/IM0 and 1 more" in notes and "(Segmentation): red/IM2" in notes
+
+
 def test_a_truncated_file_is_unreadable(tmp_path):
     content = dicom_files.write(tmp_path / "a", np.zeros((8, 8), np.uint16)).read_bytes()
     with pytest.raises(images.UnreadableImage, match="cannot be decoded"):
@@ -119,7 +214,7 @@ def test_patients_come_from_the_headers(identifiers, tmp_path):
     train, test = (each[:, 0, 0, 0] // 2 for each in (dataset.train_images, dataset.test_images))
     assert len(test) == 4 and not set(train) & set(test)
     assert len(set(zip(train, dataset.train_groups, strict=True))) == 8
-    assert any("Patients: the DICOM headers" in note for note in dataset.notes)
+    assert any("the DICOM headers stays on one side" in note for note in dataset.notes)
 
 
 def test_a_converted_copy_replaces_its_original(tmp_path):
@@ -138,7 +233,7 @@ def test_a_missing_package_is_named(module, suffix, package, tmp_path, monkeypat
     site_photos.folders(tmp_path, {"a/red": 5, "a/blue": 5, "b/red": 5, "b/blue": 5})
     (tmp_path / "west/red").mkdir(parents=True)
     (tmp_path / f"west/red/1{suffix}").write_bytes(b"")
-    notes = "\n".join(find_sites(tmp_path, Layout())["a"].account.notes())
+    notes = "\n".join(find_sites(tmp_path, Layout())["a"].manifest.account())
     assert f"pip install {package}" in notes and "neither sites nor classes: west." in notes
     with pytest.raises(ValueError, match=f"pip install {package}"):
         datasets.load("folder", tmp_path / "west")

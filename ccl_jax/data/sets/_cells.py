@@ -6,7 +6,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 
-from ccl_jax.data.sets.stock import File
+from ccl_jax.data.sets._file_names import File
 
 _SPREADSHEET_ERRORS = ("#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!", "#nv")
 _MISSING = frozenset(["", "n/a", "n.a.", "nan", "<na>", "\\n", *_SPREADSHEET_ERRORS])

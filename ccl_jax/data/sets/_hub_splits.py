@@ -13,7 +13,7 @@ from typing import Any
 
 from fsspec.utils import glob_translate
 
-from ccl_jax.data.sets.stock import words
+from ccl_jax.data.sets._file_names import words
 
 Splits = dict[str, list[str]]
 """File names or patterns by the name of their split, relative to the root of the repository."""

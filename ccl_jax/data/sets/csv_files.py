@@ -9,8 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ccl_jax.data.sets._file_names import composed, suffixes
 from ccl_jax.data.sets.archives import read_bytes
-from ccl_jax.data.sets.stock import composed, suffixes
 
 HEAD_BYTES, _HEAD_ROWS = 2**20, 50
 """What is looked at to tell a file's form."""

@@ -17,9 +17,9 @@ import numpy as np
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, FilesMissing, Request, TfdsName, in_memory, register
 from ccl_jax.data.fetch import Download, File, sha256
-from ccl_jax.data.sets import archives, folders, npz, reading, tables
+from ccl_jax.data.sets import archives, folders, npz, tables
+from ccl_jax.data.sets._file_names import nearest
 from ccl_jax.data.sets.arrays import Arrays
-from ccl_jax.data.sets.stock import nearest
 from ccl_jax.data.sets.tfds import prepared
 
 
@@ -217,7 +217,7 @@ class Published:
             if place.is_file():
                 raise
             # A folder can have files of other sets, too.
-            cause = None if isinstance(error, reading.NothingSaid) else error
+            cause = None if isinstance(error, folders.NothingSaid) else error
             raise self._nothing(place, cause) from cause
         return Arrays(*in_memory(train), *in_memory(test), names, divided=not test.drawn)
 

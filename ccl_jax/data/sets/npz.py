@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ccl_jax.data.sets import archives, arrays
+from ccl_jax.data.sets._file_names import words
 from ccl_jax.data.sets.arrays import Arrays, Shown
-from ccl_jax.data.sets.stock import words
 
 _IMAGES, _LABELS = ("x", "images", "image", "data"), ("y", "labels", "label", "targets", "target")
 _TEST = ("test", "val", "valid", "validation")

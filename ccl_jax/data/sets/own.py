@@ -52,7 +52,7 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
     if others:
         skipped += f" ({_cells.examples(str(file.relative_to(place)) for file in sorted(others))})"
     patients = (
-        "not read from arrays and tables" if dataset.users is None else "the users in the file"
+        "none found" if dataset.users is None else "the users in the file, for --dp_unit=patient"
     )
     note = (
         f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "

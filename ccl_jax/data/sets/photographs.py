@@ -17,9 +17,9 @@ from ccl_jax.data.datasets import (
     with_own_constants,
 )
 from ccl_jax.data.fetch import Download, File
-from ccl_jax.data.images import decode, reading_notes
-from ccl_jax.data.sets import _imagenette, folders, reading
-from ccl_jax.data.sets.stock import is_image
+from ccl_jax.data.images import constant_notes, decode, reading_notes
+from ccl_jax.data.sets import _imagenette, folders
+from ccl_jax.data.sets._file_names import is_image
 from ccl_jax.data.sets.tfds import prepared
 
 AnyKind = Dataset | StreamedDataset
@@ -31,6 +31,8 @@ IMAGENETTE_CLASSES = tuple(_imagenette.CLASS_NAMES)
 """The WordNet IDs of Imagenette's classes, which are the names of its folders."""
 
 IMAGENETTE_SIZES = (9_469, 3_925)  # Of its second version.
+
+_STREAMED_SAMPLE = 32  # About this many images of a stream are checked before training.
 
 # Address, size and checksum as in TensorFlow Datasets.
 _IMAGENETTE_FILE = File(
@@ -121,6 +123,7 @@ def load_folder(request: Request) -> AnyKind:
         group_column=request.group_column,
         site_column=request.site_column,
         legacy=request.legacy,
+        folders_first=request.folders_first,
     )
     dataset = decode_folder(request, found)
     if isinstance(dataset, Dataset):
@@ -132,7 +135,7 @@ def load_folder(request: Request) -> AnyKind:
 
 def decode_folder(request: Request, found: folders.Found) -> AnyKind:
     """Builds the dataset of a folder that has been listed, with ImageNet's normalisation."""
-    train, test, names, notes, account = found
+    train, test, names, notes, manifest = found
     dataset, brightest = _make(request, train, test, names), 255
     if isinstance(dataset, Dataset):
         dataset = dataclasses.replace(
@@ -140,11 +143,25 @@ def decode_folder(request: Request, found: folders.Found) -> AnyKind:
         )
         brightest = int(dataset.train_images.max())
     elif not request.legacy:  # Earlier runs held out validation images regardless of their groups.
-        dataset = dataclasses.replace(dataset, train_groups=train.groups)
+        dataset = dataclasses.replace(dataset, train_groups=train.groups, train_units=train.units)
     on_files = reading_notes(train.paths + test.paths, brightest)
     notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
-    notes += account.notes() if account else ()
+    notes += manifest.account() if manifest else ()
+    notes += tuple(f"{request.data_dir}: {note}." for note in _constant_notes(dataset, found))
     return dataclasses.replace(dataset, notes=notes, users=train.sites)
+
+
+def _constant_notes(dataset: AnyKind, found: folders.Found) -> tuple[str, ...]:
+    paths = found.train.paths + found.test.paths
+    if isinstance(dataset, Dataset):
+        return constant_notes(
+            zip(paths, [*dataset.train_images, *dataset.test_images], strict=True)
+        )
+    sample = []
+    for path in paths[:: max(1, len(paths) // _STREAMED_SAMPLE)]:
+        with contextlib.suppress(OSError, ValueError):  # The stream reports unreadable images.
+            sample.append((path, decode(path.read_bytes(), dataset.stored_side)))
+    return constant_notes(sample, "sampled images")
 
 
 load_folder_full = register("folder-full", sized=True)(load_folder)
@@ -159,7 +176,7 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
         )
     roots = [root for root in (place, *(place / b for b in below)) if (root / "train").is_dir()]
     if roots:
-        return folders.find(roots[0], reading.FOLDERS)[:3]
+        return folders.find(roots[0], folders.FOLDERS)[:3]
     if found := prepared(request):
         return found
     # Beside images, or a file given in place of a folder, none is downloaded.

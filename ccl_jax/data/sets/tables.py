@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ccl_jax.data.sets import arrays
-from ccl_jax.data.sets.stock import nearest, part_of, words
+from ccl_jax.data.sets._file_names import nearest, part_of, words
 
 
 def read(

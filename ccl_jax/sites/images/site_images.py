@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax.data import _declared_classes, datasets
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.data.sets import _sites, photographs
+from ccl_jax.data.sets import folders, photographs
 from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
@@ -22,7 +22,7 @@ from ccl_jax.runs.config import OWN, Config
 def read_site(config: Config, place: Path) -> Dataset:
     """Reads the folder or file of one site."""
     if config.dataset == "folder" and place.is_dir():
-        return _decode(config, place, run_data.layout(config).find(place))
+        return _decode(config, place, folders.find_site(place, run_data.layout(config)))
     dataset = run_data.first_set(config.replace(data_dir=str(place)))
     if not isinstance(dataset, Dataset):
         raise ValueError(
@@ -34,7 +34,7 @@ def read_site(config: Config, place: Path) -> Dataset:
 
 def read_folder(config: Config) -> dict[str, Dataset]:
     """Reads all sites in `config.data_dir`, by name. Images without sites form a single site."""
-    found = _sites.find_sites(Path(config.data_dir or ""), run_data.layout(config))
+    found = folders.find_sites(Path(config.data_dir or ""), run_data.layout(config))
     return _decode_all(config, found)
 
 
@@ -45,14 +45,14 @@ def read_several(config: Config) -> dict[str, Dataset]:
     if config.dataset != "folder":
         return {place.name: read_site(config, place) for place in places(config)}
     try:
-        found = _sites.find_sites(root, layout)
+        found = folders.find_sites(root, layout)
     except ValueError as error:
         # The caller knows that there are sites, so try each folder even if the layout is unusual.
         with contextlib.suppress(ValueError):
-            return _decode_all(config, _sites.find_in_folders(places(config), layout))
+            return _decode_all(config, folders.find_in_folders(places(config), layout))
         raise error
     if len(found) < 2:
-        found = _sites.find_in_folders(places(config), layout)
+        found = folders.find_in_folders(places(config), layout)
     return _decode_all(config, found)
 
 

@@ -37,7 +37,7 @@ def test_a_table_without_test_images(tmp_path):
     assert "no test images" in split and "20%" in split
 
 
-@pytest.mark.parametrize("column, said", [("user_id", "the users"), ("age", "not read")])
+@pytest.mark.parametrize("column, said", [("user_id", "the users"), ("age", "none found")])
 def test_the_note_says_whether_a_table_has_patients(column, said, tmp_path):
     table = {"image": [png(20 * k) for k in range(10)], "label": [0, 1] * 5, column: range(10)}
     pa.parquet.write_table(pa.table(table), tmp_path / "own.parquet")

@@ -11,25 +11,21 @@ import pytest
 from ccl_jax.data import datasets
 from ccl_jax.data.dataset import hold_out
 from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._sites import Layout, find_in_folders, find_sites
+from ccl_jax.data.sets.folders import Layout, find_in_folders, find_sites
 from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
 from tests.data import dicom_files
+from tests.data.sets.exports import touch
 from tests.support import site_photos
 
 COLOURS, SITES = ("red", "blue"), ("north", "south", "west")
 
 
-def touch(root, *names):
-    """Listing a folder does not decode its images, so they may be empty."""
-    for name in names:
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).touch()
-
-
 def notes_of(sites):
-    account = next(iter(sites.values())).account
-    return "\n".join([*(note for each in sites.values() for note in each.notes), *account.notes()])
+    manifest = next(iter(sites.values())).manifest
+    return "\n".join(
+        [*(note for each in sites.values() for note in each.notes), *manifest.account()]
+    )
 
 
 def groups_of(sites):
@@ -99,14 +95,14 @@ def test_every_file_is_accounted_for_and_no_patient_is_split(seed, tmp_path):
             find_sites(tmp_path, Layout())
         return
     sites = find_sites(tmp_path, Layout())
-    account, notes = next(iter(sites.values())).account, notes_of(sites)
-    skipped = [file for files in account.skipped.values() for file in files]
+    manifest, notes = next(iter(sites.values())).manifest, notes_of(sites)
+    skipped = [row for row in manifest.rows if row.skipped not in ("", "label file")]
     on_disk = [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()]
-    assert sorted(map(str, [*account.images, *account.label_files, *skipped])) == sorted(on_disk)
+    assert sorted(str(row.file) for row in manifest.rows) == sorted(on_disk)
     assert f"used {len(on_disk) - len(skipped)} of {len(on_disk)} files" in notes
     train = [str(path) for each in sites.values() for path in each.train.paths]
     test = [str(path) for each in sites.values() for path in each.test.paths]
-    assert sorted(train + test) == sorted(str(tmp_path / str(file)) for file in account.images)
+    assert sorted(train + test) == sorted(str(tmp_path / str(row.file)) for row in manifest.images)
     assert set(patients) <= set(train + test) and 2 <= len(sites) <= 3
     assert all(len(each.class_names) == 2 for each in sites.values())
     assert {patients.get(path) for path in train} & {patients.get(path) for path in test} <= {None}
@@ -224,11 +220,11 @@ def test_patients_in_a_second_file_are_used(tmp_path):
         assert dataset.class_names == ("blue", "red") and len(set(dataset.train_groups)) == 8
 
 
-def test_errors_in_label_files_are_reported_if_folders_have_the_labels(tmp_path):
+def test_a_stored_run_reports_the_error_of_a_label_file_and_uses_the_folders(tmp_path):
     site_photos.folders(tmp_path, {"red": 5, "blue": 5})
     rows = [f"red/{k:03}.png,{'ab'[k % 2] * (k > 0)}" for k in range(5)]
     (tmp_path / "grades.csv").write_text("\n".join(["image,label", *rows]))
-    notes = datasets.load("folder", tmp_path).notes
+    notes = datasets.load("folder", tmp_path, folders_first=True).notes
     assert any("grades.csv" in note and "have no label" in note for note in notes)
 
 
@@ -236,8 +232,8 @@ def test_a_shared_patient_file_is_not_ignored_by_separate_sites(tmp_path):
     site_photos.folders(tmp_path, {"a/red": 5, "b/red": 5})
     rows = [f"a/red/{k:03}.png,P{k}" for k in range(5)]
     (tmp_path / "patients.csv").write_text("\n".join(["image,patient_id", *rows]))
-    with pytest.raises(ValueError, match=r"patients\.csv names the patients"):
-        find_in_folders([tmp_path / "a", tmp_path / "b"], Layout())
+    sites = find_in_folders([tmp_path / "a", tmp_path / "b"], Layout())
+    assert list(sites) == ["a", "b"] and groups_of(sites) > {f"P{k}" for k in range(5)}
 
 
 @pytest.mark.parametrize("other", ["red.", "ｒｅｄ"])

@@ -11,7 +11,7 @@ from PIL import Image
 
 from ccl_jax.data import datasets, heterogeneity, images
 from ccl_jax.data.dataset import StreamedDataset
-from ccl_jax.data.sets import folders, photographs, published, reading
+from ccl_jax.data.sets import folders, photographs, published
 
 
 def test_folder_in_memory_to_exact_pixels(tmp_path, write_folder):
@@ -144,7 +144,8 @@ def test_images_end_as_pillow_has_it(tmp_path, ending):
         (tmp_path / split / name).mkdir(parents=True)
         Image.new("L", (8, 8), 7).save(tmp_path / split / name / f"1{ending}")
     dataset = datasets.load("folder", tmp_path, image_size=8)
-    assert len(dataset.notes) == 2 and (dataset.train_images == 7).all()
+    assert len(dataset.notes) == 3 and (dataset.train_images == 7).all()
+    assert "4 of 4 images are almost constant" in dataset.notes[2]
 
 
 @pytest.mark.parametrize("ending", [".pdf", ".eps", ".h5", ".cr2", ""])
@@ -162,10 +163,10 @@ def test_folders_of_domains(tmp_path, write_folder):
         Image.new("L", (8, 8), k).save(tmp_path / "photo" / name / f"{k}.png")
     (tmp_path / ".cache").mkdir()
     (tmp_path / "readme.txt").write_text("PACS")
-    assert reading.site_folders(tmp_path) == (tmp_path / "photo", tmp_path / "sketch")
+    assert folders.site_folders(tmp_path) == (tmp_path / "photo", tmp_path / "sketch")
     # Neither what is a domain itself, nor a folder of something else.
     for place in ("photo", "sketch", "sketch/train/ant", "nowhere"):
-        assert reading.site_folders(tmp_path / place) == ()
+        assert folders.site_folders(tmp_path / place) == ()
 
 
 def test_imagenette_and_imagenet_are_told_from_other_sets(tmp_path, write_folder):

@@ -224,7 +224,7 @@ SITES = several("north/{0}/{1}.png", "ant", "bee") | several("south/{0}/{1}.png"
     [
         (
             OTHERS,
-            {"a.csv": table(OTHERS)},
+            {"a.csv": table(OTHERS, "file,sort")},
             {"--labels=a.csv": {"ant": (4, 1), "cow": (4, 1)}, "--labels=folders": None},
         ),
         (

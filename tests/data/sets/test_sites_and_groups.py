@@ -7,7 +7,7 @@ import pytest
 
 from ccl_jax.data import _splits, datasets
 from ccl_jax.data.dataset import hold_out
-from ccl_jax.data.sets._sites import Layout, find_sites
+from ccl_jax.data.sets.folders import Layout, find_sites
 from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
 from ccl_jax.sites.images import site_classes

@@ -1,6 +1,5 @@
 """Recognises cells that hold several labels, such as `Effusion|Mass`."""
 
-import pathlib
 import re
 from collections.abc import Collection
 
@@ -27,18 +26,6 @@ def suspected(labels: Collection[str]) -> str | None:
         if (parts and parts <= classes) or _parts(label, "[|;]") or is_list:
             return label
     return None
-
-
-def check_legacy(path: pathlib.Path, labels: set[str]) -> None:
-    """Refuses the files that runs of format 2 refused; such a run used its folder names instead."""
-    for separator in "|;,":
-        several = [label for label in labels if separator in label]
-        parts = {part.strip() for label in several for part in label.split(separator)}
-        if several and parts <= labels:
-            raise ValueError(
-                f"{path} has several labels for an image, for example {several[0]}. Keep one label "
-                "per image."
-            )
 
 
 def _parts(label: str, separator: str) -> set[str]:

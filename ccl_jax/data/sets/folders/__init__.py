@@ -1,0 +1,47 @@
+"""Reads a folder of images into a `Manifest`, a table with one row for each file.
+
+There are three stages: `_facts` collects paths, headers and tables; `_resolve` chooses the label, site
+and patient of each image; `_validate` checks the result and completes the split. docs/data.md states
+the rules.
+
+`read_manifest` returns the table, and `write_csv` saves it. `find`, `find_site`, `find_sites` and
+`find_in_folders` convert it to training and test images, and `find_all` to images for prediction.
+"""
+
+from ccl_jax.data.sets.folders._files import CONTACT_SHEET
+from ccl_jax.data.sets.folders._images import FolderImages, Found
+from ccl_jax.data.sets.folders._manifest import Manifest, Row
+from ccl_jax.data.sets.folders._manifest_file import write_csv
+from ccl_jax.data.sets.folders._prediction import find_all
+from ccl_jax.data.sets.folders._reader import (
+    find,
+    find_in_folders,
+    find_site,
+    find_sites,
+    for_partition,
+    read_manifest,
+    site_folders,
+)
+from ccl_jax.data.sets.folders._settings import FOLDERS, NONE, Ambiguous, Layout, NothingSaid
+
+__all__ = [
+    "CONTACT_SHEET",
+    "FOLDERS",
+    "NONE",
+    "Ambiguous",
+    "FolderImages",
+    "Found",
+    "Layout",
+    "Manifest",
+    "NothingSaid",
+    "Row",
+    "find",
+    "find_all",
+    "find_in_folders",
+    "find_site",
+    "find_sites",
+    "for_partition",
+    "read_manifest",
+    "site_folders",
+    "write_csv",
+]

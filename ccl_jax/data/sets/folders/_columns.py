@@ -1,0 +1,75 @@
+"""What a column of a table means, judging by its name."""
+
+import re
+
+from ccl_jax.data.dataset import PATIENT
+from ccl_jax.data.sets import csv_files
+from ccl_jax.data.sets._file_names import words
+
+LABEL_WORDS = (
+    *csv_files.LABELS,
+    *("categories", "diagnosis", "dx", "finding", "findings", "disease", "condition"),
+    *("species", "breed", "grade"),
+)
+"""The usual names of a column of labels."""
+
+_ID = "(id|no|nr|num|number|name|key|uid|code)"
+_PATIENT = f"(patient|subject|participant|person){_ID}?"
+# Without a suffix, "lesion" and "group" often name a category.
+_PART_OF_PATIENT = f"(case|study|lesion|specimen|slide|group){_ID}"
+_HOSPITAL_TERMS = {
+    f"mrn|pid|pseudonym|(pat|pt|subj|medicalrecord){_ID}": PATIENT,
+    "pa[tcz]ient(e|en)?(id|nr|nummer)": PATIENT,
+    f"studyinstanceuid|accession{_ID}?": "study",
+    "series(instance)?uid": "series",
+}
+# In medicine, "site" often means the part of the body, so the unambiguous names come first.
+_SITES = (
+    f"(hospital|clinic|center|centre|institution){_ID}?",
+    f"(site|plant|client|domain){_ID}?",
+)
+_FILE_WORDS = {"file", "filename", "filepath", "path", "image", "img", "photo", "picture", "sop"}
+_METADATA_WORDS = {
+    *("age", "sex", "gender", "date", "time", "year", "width", "height", "weight", "size", "fold"),
+    *("view", "side", "laterality", "modality", "scanner", "camera", "device", "manufacturer"),
+    *("source", "license", "author", "photographer", "comment", "comments", "notes", "split"),
+}
+
+
+def group_unit(name: str, hospital_terms: bool = True) -> str | None:
+    """Returns what a column identifies, for example "patient" or "lesion"; None for other columns."""
+    if _match(_PATIENT, name):
+        return PATIENT
+    if match := _match(_PART_OF_PATIENT, name):
+        return match[1]
+    terms = _HOSPITAL_TERMS if hospital_terms else {}
+    return next((unit for pattern, unit in terms.items() if _match(pattern, name)), None)
+
+
+def site_rank(name: str) -> int:
+    """Returns 1 for the best names of a site column, 2 for the other usual names, and else 0."""
+    return next((rank for rank, pattern in enumerate(_SITES, 1) if _match(pattern, name)), 0)
+
+
+def is_origin(name: str) -> bool:
+    """Returns whether a column has groups or sites."""
+    return bool(group_unit(name) or site_rank(name))
+
+
+def is_file(name: str) -> bool:
+    """Returns whether a column is named like a column of file names."""
+    return bool(words(name) & _FILE_WORDS) and not words(name) & {"count", *_METADATA_WORDS}
+
+
+def is_label(name: str) -> bool:
+    """Returns whether a column has one of the usual names of labels."""
+    return name.lower() in LABEL_WORDS
+
+
+def is_metadata(name: str) -> bool:
+    """Returns whether a column usually accompanies labels, as the age and the site do."""
+    return is_origin(name) or bool(words(name) & _METADATA_WORDS)
+
+
+def _match(pattern: str, name: str) -> re.Match[str] | None:
+    return re.fullmatch(pattern, re.sub(r"[\W_]", "", name.lower()))

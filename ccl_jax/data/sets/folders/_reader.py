@@ -1,0 +1,225 @@
+"""Runs the three stages for a whole folder, or for the folder of each site."""
+
+import collections
+import dataclasses
+import pathlib
+from collections.abc import Mapping, Sequence
+
+from ccl_jax.data.sets import _cells
+from ccl_jax.data.sets._file_names import File, composed, part_of
+from ccl_jax.data.sets.folders import _columns, _images, _labels, _table_labels
+from ccl_jax.data.sets.folders._facts import Facts, collect
+from ccl_jax.data.sets.folders._files import take_stock
+from ccl_jax.data.sets.folders._images import Found
+from ccl_jax.data.sets.folders._join import Table
+from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, Tree
+from ccl_jax.data.sets.folders._manifest import LABEL_FILE, Manifest, Row, Value, number_classes
+from ccl_jax.data.sets.folders._resolve import resolve, site_column
+from ccl_jax.data.sets.folders._settings import (
+    DICOM,
+    FOLDERS,
+    NONE,
+    SITES,
+    Ambiguous,
+    Layout,
+    is_off,
+)
+from ccl_jax.data.sets.folders._validate import check_training_classes, validate
+
+_OUTSIDE = "files outside the site folders"
+
+
+def find(
+    root: pathlib.Path,
+    labels: str | None = None,
+    column: str | None = None,
+    names: Sequence[str] | None = None,
+    *,
+    group_column: str | None = NONE,
+    site_column: str | None = NONE,
+    legacy: bool = False,
+    folders_first: bool = False,
+) -> Found:
+    """Lists a folder as one dataset.
+
+    `names` are the classes of a published dataset. The other options are those of `Layout`.
+    """
+    layout = Layout(labels, column, group_column, site_column, legacy, folders_first or legacy)
+    manifest = resolve(collect(root, layout), fewest_classes=2)
+    check_training_classes(manifest)
+    manifest = validate(manifest, layout, names=names)
+    found = _images.pooled(manifest, names)
+    return found._replace(notes=(_images.summarize(manifest, found), *found.notes))
+
+
+def find_site(root: pathlib.Path, layout: Layout) -> Found:
+    """Lists the folder of one site, which may lack classes that other sites have."""
+    return _images.pooled(validate(resolve(collect(root, layout)), layout))
+
+
+def find_sites(root: pathlib.Path, layout: Layout) -> dict[str, Found]:
+    """Lists the images of a folder by site. Images without sites form a single site."""
+    return _images.of_sites(read_manifest(root, layout))
+
+
+def find_in_folders(folders: Sequence[pathlib.Path], layout: Layout) -> dict[str, Found]:
+    """Like `find_sites`, for adjacent folders that are known to be sites."""
+    facts = collect(folders[0].parent, layout)
+    names = [folder.name for folder in folders]
+    if _shared_files(facts, names) and not layout.folders_first:
+        return find_sites(facts.stock.root, dataclasses.replace(layout, site_column=FOLDERS))
+    return _images.of_sites(_read_separately(facts, names))
+
+
+def read_manifest(root: pathlib.Path, layout: Layout) -> Manifest:
+    """Returns the manifest of a folder, in which every site has training and test images."""
+    if not root.is_dir():
+        raise ValueError(f"{root} is not a folder. Pass the folder that contains your images.")
+    facts = collect(root, layout)
+    if folders := _separate_sites(facts):
+        return _read_separately(facts, folders)
+    return validate(resolve(facts, expect_sites=layout.labels is None), layout, per_site=True)
+
+
+def _separate_sites(facts: Facts) -> list[str]:
+    """The outermost folders if they are sites that share no label file; otherwise []."""
+    layout = facts.layout
+    paths = {tuple(image.folder.split("/")) for image in facts.stock.images if image.folder}
+    depth = 1
+    while len({path[:depth] for path in paths}) == 1 and min(map(len, paths)) > depth:
+        depth += 1  # Unpacking an archive adds a folder around everything.
+    tops = sorted({path[:depth] for path in paths})
+    folders = ["/".join(top) for top in tops]
+    if len(folders) < 2 or _shared_files(facts, folders):
+        return []
+    are_splits = len({part_of(top[-1]) for top in tops} - {None}) > 1
+    if are_splits or not (layout.site_column in (None, FOLDERS) or is_off(layout.site_column)):
+        return []
+    if layout.labels == SITES or layout.site_column == FOLDERS:
+        return folders
+    if layout.labels is None:
+        if facts.tree.has_patients_at(0):
+            return []
+        if len(patterns := facts.tree.patterns()) > 1 or SITES in patterns:
+            return folders
+    listing = {tuple(file.folder.split("/"))[:depth] for file in _label_files(facts)}
+    return folders if listing >= set(tops) else []
+
+
+def _label_files(facts: Facts) -> list[File]:
+    """The files that affect the reading, including those that will cause an error."""
+    if facts.manifests:
+        return list(facts.manifests)
+    files = [table.file for table in facts.tables if _is_informative(table, facts.layout)]
+    if facts.layout.folders_first:
+        return files
+    unmatched = [] if files else _labels.unmatched_label_files(facts)
+    return [*files, *facts.selected, *facts.problems, *unmatched]
+
+
+def _is_informative(table: Table, layout: Layout) -> bool:
+    """False for a table of patients that only has columns such as the age."""
+    has_origins = any(_columns.is_origin(name) for name in table.columns if name != table.key)
+    has_split = bool(_table_labels.split_column(table)[0] or part_of(table.file.name))
+    certainty = _table_labels.candidates(table, layout).certainty
+    return not table.key or has_origins or has_split or certainty > _table_labels.Certainty.METADATA
+
+
+def _shared_files(facts: Facts, folders: Sequence[str]) -> list[File]:
+    prefixes = tuple(f"{folder}/" for folder in folders)
+    return [file for file in _label_files(facts) if not str(file).startswith(prefixes)]
+
+
+def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
+    """Reads each folder as its site would, so that a simulation has the split of the real sites."""
+    sites = {folder: _read_site(facts, folder) for folder in folders}
+    rows = [_at_site(folder, row) for folder, site in sites.items() for row in site.rows]
+    inside = {row.file for row in rows}
+    for row in (*map(Row, facts.stock.images), *facts.other_rows()):
+        if row.file not in inside:
+            rows.append(row._replace(skipped=_OUTSIDE) if row.skipped in ("", LABEL_FILE) else row)
+    notes = [note for site in sites.values() for note in site.notes]
+    if not facts.layout.legacy:
+        _check_class_spellings(sites)
+    counts = collections.Counter(
+        identifier
+        for site in sites.values()
+        for identifier in {_cells.key(row.group.identifier) for row in site.images} - {""}
+    )
+    if shared := sum(count > 1 for count in counts.values()):
+        notes.append(
+            f"{shared:,} patient identifiers occur at several sites, and are treated as different "
+            "people. If they are the same people, list the images and patients of all sites in one "
+            "label file next to the site folders."
+        )
+    return Manifest(facts.stock.root, rows, tuple(notes), has_separate_sites=True)
+
+
+def _read_site(whole: Facts, folder: str) -> Manifest:
+    layout = dataclasses.replace(whole.layout, site_column=NONE)
+    if layout.labels == SITES:
+        layout = dataclasses.replace(layout, labels=None if layout.folders_first else FOLDERS)
+    facts = collect(whole.stock.root / folder, layout)
+    try:
+        return validate(resolve(facts), layout)
+    except Ambiguous:
+        # One site's <class>/<name>/ is ambiguous, but the sites share the names of the classes.
+        if _label_files(facts) or SITES not in whole.tree.patterns():
+            raise
+    facts.layout = dataclasses.replace(layout, labels="class")
+    return validate(resolve(facts), layout)
+
+
+def _at_site(folder: str, row: Row) -> Row:
+    site = folder.rpartition("/")[2]
+    # Separate sites number their patients independently.
+    group = row.group._replace(name=f"{site}/{row.group.name}") if row.group.name else row.group
+    file = File(f"{folder}/{row.file.folder}".rstrip("/"), row.file.name)
+    return row._replace(file=file, site=Value(composed(site), FOLDER_NAMES), group=group)
+
+
+def _check_class_spellings(sites: Mapping[str, Manifest]) -> None:
+    """Real sites cannot merge their spellings of a class, so their simulation does not either."""
+    first: dict[str, tuple[str, str]] = {}
+    for site, manifest in sites.items():
+        for name in number_classes(manifest.root, manifest.images)[1]:
+            other, other_site = first.setdefault(_cells.class_key(name), (name, site))
+            if other != name:
+                raise ValueError(
+                    f"Class names differ only in their spelling: {other!r} at {other_site} and "
+                    f"{name!r} at {site}. Use the same name at all sites."
+                )
+
+
+def site_folders(root: pathlib.Path, legacy: bool = False) -> tuple[pathlib.Path, ...]:
+    """Returns the site folders of the layout `<site>/<class>/`, by name; () for other layouts."""
+    if (
+        not root.is_dir()
+        or SITES not in (tree := Tree(take_stock(root, legacy), legacy)).patterns()
+    ):
+        return ()
+    found = set()
+    for image, site in tree.read(SITES).sites.items():
+        names = image.folder.split("/")
+        level = [*map(composed, names)].index(site)
+        found.add((site, "/".join(names[: level + 1])))
+    return tuple(root / folder for _, folder in sorted(found))
+
+
+def for_partition(root: pathlib.Path, layout: Layout, partition: str) -> Layout:
+    """Returns the layout in which the outer folders are sites, if a partition needs them to be."""
+    if not root.is_dir() or partition not in ("sites", "users") or layout.labels_from_paths:
+        return layout
+    facts = collect(root, layout)
+    if facts.manifests or layout.site_column in (FOLDERS, DICOM):
+        return layout
+    if site_column(facts, {layout.label_column or ""}, [])[0]:
+        return layout
+    # With "users", each person is an agent's user, not a group that may be held out as a whole.
+    if partition == "users" and not (
+        SITES in facts.tree.patterns() and facts.tree.has_patients_at(0)
+    ):
+        return layout
+    if layout.folders_first:
+        return dataclasses.replace(layout, labels=layout.labels or SITES)
+    return dataclasses.replace(layout, site_column=FOLDERS)

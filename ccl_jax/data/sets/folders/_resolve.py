@@ -1,0 +1,204 @@
+"""Stage 2: resolves the facts to a label, a site, a patient and any given split for each image."""
+
+import collections
+
+from ccl_jax.data.sets import _cells, imagenet
+from ccl_jax.data.sets._file_names import File, part_of
+from ccl_jax.data.sets.folders import (
+    _columns,
+    _identifiers,
+    _labels,
+    _manifest_file,
+    _patients,
+    _table_labels,
+)
+from ccl_jax.data.sets.folders._facts import Facts
+from ccl_jax.data.sets.folders._labels import Labels
+from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
+from ccl_jax.data.sets.folders._manifest import TRAIN, Group, Manifest, Row, Value
+from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NothingSaid, is_off
+
+
+def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -> Manifest:
+    """Returns the manifest before validation. For the options, see `_labels.resolve`."""
+    root = facts.stock.root
+    notes: list[str] = []
+    if facts.manifests:
+        rows = _manifest_file.read(facts.stock, facts.manifests, facts.layout, notes)
+    else:
+        _check_origins_are_readable(facts)
+        rows = _image_rows(
+            facts, _labels.resolve(facts, notes, fewest_classes, expect_sites), notes
+        )
+        notes += [note for table in facts.tables for note in table.notes]
+    lines = (note if note.startswith(f"{root}/") else f"{root}: {note}" for note in notes)
+    return Manifest(root, [*rows, *facts.other_rows()], tuple(dict.fromkeys(lines)))
+
+
+def _check_origins_are_readable(facts: Facts) -> None:
+    """Ignoring a table of patients would put images of one patient on both sides of the split."""
+    settings = (facts.layout.group_column, facts.layout.site_column)
+    if facts.layout.legacy or all(map(is_off, settings)):
+        return
+    selected = {setting.rpartition("/")[2].lower() for setting in settings if setting}
+    for file, (error, cells) in facts.problems.items():
+        has_origins = any(_columns.is_origin(cell) or cell.lower() in selected for cell in cells)
+        if has_origins and not facts.may_label(file):
+            raise ValueError(f"The patients or sites in {file} cannot be read: {error}")
+
+
+def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
+    source = next(iter(labels.values.values())).source
+    unlabelled = [image for image in facts.stock.images if image not in labels.values]
+    published = imagenet.find_labels(facts.stock.root, unlabelled)
+    values = labels.values | {i: Value(y, "ImageNet's label files") for i, y in published.items()}
+    splits = _given_splits(facts, notes)
+    names = _class_names(facts, values, splits, notes)
+    site_source, sites = _sites(facts, labels, notes)
+    groups = _patients.resolve(facts, labels, sites, notes)
+    notes += _notes_on_levels(facts, labels)
+    rows = []
+    for image in dict.fromkeys([*values, *unlabelled]):
+        split = splits.get(image, Value())
+        row = Row(
+            image,
+            Value(),
+            Value(sites.get(image, ""), site_source),
+            groups.get(image, Group()),
+            split,
+        )
+        if image in values:
+            rows.append(row._replace(label=Value(names[image], values[image].source)))
+        elif split.text in ("", TRAIN):
+            rows.append(row._replace(skipped=f"images without a label from {source}"))
+        else:
+            rows.append(row._replace(skipped="test images without a label"))
+    return rows
+
+
+def _given_splits(facts: Facts, notes: list[str]) -> dict[File, Value]:
+    """A column comes before a folder such as test/, and that before a file name such as test.csv."""
+    by_name: dict[File, Value] = {}
+    by_column: dict[File, Value] = {}
+    for table in facts.tables:
+        column, splits = _table_labels.split_column(table)
+        if facts.may_label(table.file):
+            if split := part_of(table.file.name):
+                by_name |= dict.fromkeys(table.images, Value(split, f"the name of {table.file}"))
+            source = f"{table.file}, column {column}"
+            by_column |= {image: Value(split, source) for image, split in splits.items()}
+        is_used = column and facts.may_label(table.file)
+        if (
+            not is_used
+            and not facts.tree.splits
+            and (name := column or table.column_named("split"))
+        ):
+            notes.append(
+                f"the column {name} of {table.file} is not used. A split must be in the label file, "
+                "with train, test or val in every row."
+            )
+    by_folder = {
+        image: Value(split, FOLDER_NAMES)
+        for image in facts.stock.images
+        if (split := facts.tree.splits.get(image.folder))
+    }
+    return by_name | by_folder | by_column
+
+
+def _class_names(
+    facts: Facts, labels: dict[File, Value], splits: dict[File, Value], notes: list[str]
+) -> dict[File, str]:
+    """The labels with one spelling for each class. The training images decide about the case."""
+    names = {image: label.text for image, label in labels.items()}
+    training = {names[image] for image in names if splits.get(image, Value(TRAIN)).text == TRAIN}
+    usual = {name.casefold(): name for name in training}
+    if len(usual) == len(training):
+        names = {image: usual.get(name.casefold(), name) for image, name in names.items()}
+    if facts.layout.legacy:
+        return names
+    source = next(iter(labels.values())).source
+    names, on_spellings = _cells.unify(names, source, "class")
+    notes += on_spellings
+    if source != FOLDER_NAMES:  # Nobody creates a folder for a missing value by accident.
+        notes += _cells.marker_notes(names.values(), source, "class")
+    return names
+
+
+def _sites(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[File, str]]:
+    """The source of the sites, and the site of each image that has one."""
+    layout, setting = facts.layout, facts.layout.site_column
+    institutions = _identifiers.from_headers(facts.stock, "InstitutionName")
+    if setting in (FOLDERS, DICOM) and not facts.has_column(setting):
+        source, sites = _identifiers.HEADERS, institutions
+        if setting == FOLDERS:
+            source = FOLDER_NAMES
+            sites = dict(labels.folders.sites) if labels.folders else facts.tree.names_at(0)
+        if not sites:
+            raise NothingSaid(
+                f"No sites were found in {source} of {facts.stock.root}. Add a column named site to the "
+                "label file."
+            )
+        return source, sites
+    column, sites = site_column(facts, labels.columns, notes)
+    if sites:
+        source = f"the column {column}"
+        if not layout.legacy:
+            known = {image: site for image, site in sites.items() if not _cells.is_missing(site)}
+            sites, on_spellings = _cells.unify(known, source, "site")
+            notes += (*on_spellings, *_cells.marker_notes(sites.values(), source, "site"))
+        return source, sites
+    by_folder = labels.folders.sites if labels.folders else {}
+    if by_folder and (layout.labels_from_paths or not facts.tree.has_patients_at(0)):
+        return FOLDER_NAMES, dict(by_folder)
+    if setting is None and len(set(institutions.values())) > 1:
+        notes.append(
+            f"the DICOM headers name several institutions. To use them as sites, pass "
+            f"--site_column={DICOM}."
+        )
+    return "", {}
+
+
+def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str, dict[File, str]]:
+    """Returns the name and the cells of the column of sites; both are empty without one."""
+    setting = facts.layout.site_column
+    if setting is not None:
+        return ("", {}) if is_off(setting) else facts.required_cells("--site_column", setting)
+    candidates = [
+        (table, name)
+        for table in reversed(facts.tables)
+        for name, cells in table.columns.items()
+        if _columns.site_rank(name)
+        and name not in excluded
+        and not all(map(_cells.is_missing, cells))
+    ]
+    if not facts.layout.legacy:
+        candidates.sort(key=lambda candidate: _columns.site_rank(candidate[1]))
+    chosen: dict[File, str] = {}
+    sites: dict[File, str] = {}
+    for table, name in candidates:
+        if chosen.setdefault(table.file, name) == name:
+            sites = table.cells(name) | sites
+        else:
+            notes.append(
+                f"the sites are read from the column {chosen[table.file]}, not from the column {name}. "
+                f"To change this, pass --site_column={name}."
+            )
+    return " or ".join(dict.fromkeys(chosen.values())), sites
+
+
+def _notes_on_levels(facts: Facts, labels: Labels) -> list[str]:
+    """Points out that `<class>/<patient>/<name>/` may also be `<site>/<patient>/<class>/`."""
+    if facts.layout.labels is not None or not labels.folders or labels.folders.flag != FOLDERS:
+        return []
+    paths = {names for names in facts.tree.levels.values() if len(names) == 3}
+    counts = collections.Counter(
+        path[2] for path in paths if _identifiers.PATIENT_FOLDER.match(path[1])
+    )
+    shared = sorted(name for name, count in counts.items() if count > 1)
+    if len(shared) < 2:
+        return []
+    return [
+        f"the classes are the outer folders ({_cells.examples(sorted(labels.folders.classes))}). If "
+        f"these are sites, and the folders inside the patient folders ({_cells.examples(shared)}) are "
+        "the classes, pass --labels=site/part/class."
+    ]

@@ -1,0 +1,63 @@
+"""The flags that select how a folder is read, and the errors that ask for them."""
+
+import dataclasses
+
+FOLDERS = "folders"
+"""Selects the folder names, as the value of --labels, --site_column or --group_column."""
+
+DICOM = "dicom"
+"""Selects the DICOM headers, as the value of --site_column or --group_column."""
+
+NONE = "none"
+"""Turns the detection off, as the value of --site_column or --group_column."""
+
+NAMES = "names"
+"""Selects the prefixes of file names, such as cat in cat.0.jpg, as the value of --labels."""
+
+SITES = "site/class"
+"""Selects class folders inside site folders, as the value of --labels."""
+
+
+class NothingSaid(ValueError):
+    """The folder has no images, or no labels were found."""
+
+
+class Ambiguous(ValueError):
+    """Several readings of a folder are plausible. The message has the flag for each."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Layout:
+    """How a folder is read. The first four attributes are those of `DataSettings`.
+
+    A stored run must keep its split, or it would be tested on images that it was trained on.
+
+    Attributes:
+      legacy: For runs of formats 1 and 2. DICOM and HEIC files are skipped, spellings are not merged,
+        and groups and sites come from the first matching column.
+      folders_first: For runs of formats 1 to 3. Tables are only joined by file name, and class folders
+        are used if a label file is unusable or doubtful.
+    """
+
+    labels: str | None = None
+    label_column: str | None = None
+    group_column: str | None = None
+    site_column: str | None = None
+    legacy: bool = False
+    folders_first: bool = False
+
+    @property
+    def pattern(self) -> str | None:
+        """The folder levels that --labels names, such as site/class, or None."""
+        words = set((self.labels or "").split("/"))
+        return self.labels if "class" in words and words <= {"class", "site", "part"} else None
+
+    @property
+    def labels_from_paths(self) -> bool:
+        """Whether --labels selects the names of folders or files instead of a label file."""
+        return self.labels in (FOLDERS, NAMES) or self.pattern is not None
+
+
+def is_off(setting: str | None) -> bool:
+    """Returns whether --site_column or --group_column turns the detection off."""
+    return (setting or "").lower() == NONE

@@ -1,0 +1,183 @@
+"""Finds the labels and the split among the columns of one table."""
+
+import enum
+import pathlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from ccl_jax.data.sets import _cells, csv_files
+from ccl_jax.data.sets._file_names import File, part_of, words
+from ccl_jax.data.sets.folders import _columns, _multi_label
+from ccl_jax.data.sets.folders._join import Table
+from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
+from ccl_jax.data.sets.folders._settings import Layout
+
+_ONE_HOT = "one-hot columns"
+_YES = {"1", "1.0", "true", "yes"}
+_NO = {"0", "0.0", "false", "no"}
+_NUMBER = re.compile(r"-?\d+(\.\d+)?")
+
+Columns = dict[str, Sequence[str]]
+
+
+class Certainty(enum.IntEnum):
+    """How certain it is that a column has the labels."""
+
+    METADATA = 0  # It is named like the age or the site, or is one of many unknown columns.
+    POSSIBLE = 1  # It is the only unknown column whose values repeat.
+    LIKELY = 2  # It is the only column, or its name contains a word such as "class".
+    NAMED = 3  # It has a usual name, or the user has selected it.
+
+
+class Candidates(NamedTuple):
+    """The columns of a table that may have the labels."""
+
+    table: Table
+    columns: Columns
+    certainty: Certainty
+
+    @property
+    def source(self) -> str:
+        """The file and the columns, for messages."""
+        kind = "" if _ONE_HOT in self.columns else "column "
+        return f"{self.table.file}, {kind}{' or '.join(self.columns)}"
+
+
+def candidates(table: Table, layout: Layout) -> Candidates:
+    """Returns the columns of a table that may have the labels."""
+    if layout.label_column is not None:
+        name = table.column_named(layout.label_column)
+        return Candidates(table, {name: table.columns[name]} if name else {}, Certainty.NAMED)
+    taken = (split_column(table)[0], table.key)
+    columns = {name: cells for name, cells in table.columns.items() if name not in taken}
+    varied = {name: cells for name, cells in columns.items() if len(set(cells)) > 1}
+    names = [name for word in csv_files.LABELS for name in varied if name.lower() == word][:1]
+    if not names and (one_hot := _from_one_hot(varied)):
+        return Candidates(table, {_ONE_HOT: one_hot}, Certainty.NAMED)
+    names = names or list(filter(_columns.is_label, varied))
+    names = names or [name for name in varied if words(name) & {*_columns.LABEL_WORDS}]
+    # A column that is named like labels has them, even if it is empty or has a single class.
+    names = names or list(filter(_columns.is_label, columns))[:1]
+    if names:
+        certainty = Certainty.NAMED if _columns.is_label(names[0]) else Certainty.LIKELY
+    else:
+        most_classes = max(2, len(table.images) // 2)
+        names = [name for name, cells in varied.items() if len(set(cells)) <= most_classes]
+        flags = (layout.group_column, layout.site_column)
+        origins = {table.column_named(flag.removeprefix("site/")) for flag in flags if flag}
+        if len(columns) > 1:
+            origins.update(name for name in names if _columns.is_origin(name))
+        names = [name for name in names if name not in origins]
+        certainty = Certainty.LIKELY if len(columns) == 1 else Certainty.POSSIBLE
+        if sum(not _columns.is_metadata(name) for name in names) != 1:
+            certainty = Certainty.METADATA
+    if names and all(correspond(zip(columns[names[0]], columns[n], strict=True)) for n in names):
+        # If the same classes have numbers and names, the names are used.
+        names = [min(names, key=lambda name: all(map(_NUMBER.fullmatch, columns[name])))]
+    return Candidates(table, {name: columns[name] for name in names}, certainty)
+
+
+def correspond(pairs: Iterable[tuple[str, str]]) -> bool:
+    """Returns whether pairs of labels are the same classes under two sets of names."""
+    distinct = set(pairs)
+    names = dict(distinct)
+    return 1 < len(distinct) == len(names) == len(set(names.values()))
+
+
+def read(
+    root: pathlib.Path, found: Candidates, layout: Layout, notes: list[str]
+) -> dict[File, str]:
+    """Returns the label of each image in a table, and appends to `notes`."""
+    table = found.table
+    path = root / str(table.file)
+    if len(found.columns) > 1:
+        raise ValueError(
+            f"{root}: the label column of {table.file} is ambiguous. Pass --label_column=NAME with "
+            f"one of: {', '.join(found.columns)}."
+        )
+    ((column, cells),) = found.columns.items()
+    if not layout.legacy:
+        cells = ["" if _cells.is_missing(cell) else cell for cell in cells]
+        notes += _check_single_labels(path, set(cells), layout.label_column is not None)
+    labels: dict[File, str] = {}
+    for image, label in zip(table.images, cells, strict=True):
+        if _cells.class_key(labels.setdefault(image, label)) != _cells.class_key(label):
+            raise ValueError(
+                f"{path}: {image} has several labels ({labels[image]}, {label}), but each image "
+                "must have exactly one. Correct the rows, or select another file with --labels=FILE or "
+                "another column with --label_column=NAME."
+            )
+    splits = split_column(table)[1]
+    unlabelled = [
+        image
+        for image, label in labels.items()
+        if not label and TEST not in (splits.get(image), *map(part_of, image.folder.split("/")))
+    ]
+    if unlabelled and any(cells):
+        raise ValueError(
+            f"{path}: {len(unlabelled)} of {len(labels)} images have no label, for example "
+            f"{unlabelled[0]}. Add the labels, or remove these rows. Markers such as n/a count as "
+            "empty cells."
+        )
+    if unlabelled and part_of(table.file.name) != TEST:
+        raise ValueError(
+            f"{root}: the column {column} of {table.file} is empty. Fill in the labels, or select "
+            "another column with --label_column=NAME."
+        )
+    foreign = next((label for label in cells if not label.isascii()), None)
+    if foreign and path.suffix != ".parquet" and not csv_files.is_unicode(path):
+        notes.append(
+            f"{table.file} is not valid UTF-8 and was decoded as Windows-1252. If the label {foreign} "
+            "looks wrong, save the file as UTF-8."
+        )
+    return {image: label for image, label in labels.items() if label}
+
+
+def _check_single_labels(path: pathlib.Path, labels: set[str], is_selected: bool) -> list[str]:
+    """Refuses cells with several labels. Returns a note if in doubt, or if the user chose the column."""
+    combined = _multi_label.certain(labels)
+    if combined and not is_selected:
+        raise ValueError(
+            f"{path} has several labels for an image, for example {combined}. Multi-label "
+            "classification is not supported: keep one label per image, or pass --label_column=NAME "
+            "to treat each distinct cell of that column as a class."
+        )
+    if combined := combined or _multi_label.suspected(labels):
+        return [
+            f"cells of {path.name} such as {combined} may hold several labels, but each distinct cell "
+            "is trained as one class. Multi-label classification is not supported."
+        ]
+    return []
+
+
+def _is_boolean(cells: Iterable[str]) -> bool:
+    return all(cell.lower() in _YES | _NO for cell in set(cells))
+
+
+def _from_one_hot(columns: Mapping[str, Sequence[str]]) -> list[str] | None:
+    """The labels if each class has a column and each row marks one of them; otherwise None."""
+    names = [name for name, cells in columns.items() if _is_boolean(cells)]
+    marked = [
+        [name for name, cell in zip(names, row, strict=True) if cell.lower() in _YES]
+        for row in zip(*(columns[name] for name in names), strict=True)
+    ]
+    is_one_hot = len(names) > 1 and all(len(each) == 1 for each in marked)
+    return [name for (name,) in marked] if is_one_hot else None
+
+
+def split_column(table: Table) -> tuple[str, dict[File, str]]:
+    """Returns the column that defines the split, and the split of each image; empty without one."""
+    for name, cells in table.columns.items():
+        marked = part_of(name) if "is" in words(name) else None  # For example is_train.
+        if marked and _is_boolean(cells):
+            other = TEST if marked == TRAIN else TRAIN
+            splits = {cell: marked if cell.lower() in _YES else other for cell in set(cells)}
+        elif all(map(part_of, set(cells))):
+            splits = {cell: part_of(cell) or "" for cell in set(cells)}
+            if not {TRAIN} < set(splits.values()):
+                continue
+        else:
+            continue
+        return name, {image: splits[cell] for image, cell in zip(table.images, cells, strict=True)}
+    return "", {}

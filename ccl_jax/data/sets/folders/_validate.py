@@ -1,0 +1,214 @@
+"""Stage 3: checks a manifest, orders its images, and holds out test images if none are given."""
+
+import contextlib
+import dataclasses
+import pathlib
+from collections.abc import Sequence
+
+import numpy as np
+
+from ccl_jax.data import _splits
+from ccl_jax.data.dataset import IMAGE, PATIENT, drawn_for_test
+from ccl_jax.data.sets import _cells
+from ccl_jax.data.sets._file_names import composed
+from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
+from ccl_jax.data.sets.folders._manifest import (
+    TEST,
+    TRAIN,
+    VALIDATION,
+    Group,
+    Manifest,
+    Row,
+    Value,
+    by_site,
+    drawn,
+    number_classes,
+    own_group,
+)
+from ccl_jax.data.sets.folders._settings import Layout
+
+
+def validate(
+    manifest: Manifest,
+    layout: Layout,
+    *,
+    per_site: bool = False,
+    names: Sequence[str] | None = None,
+) -> Manifest:
+    """Returns the manifest with each image in the training or the test split.
+
+    Args:
+      manifest: The result of resolving the facts.
+      layout: The user's flags.
+      per_site: Whether every site needs its own test images.
+      names: The classes of a published dataset, whose images keep the order of the label file.
+    """
+    root = manifest.root
+    rows = _with_two_splits(manifest)
+    images = [row for row in rows if not row.skipped]
+    if not any(row.split.text == TRAIN for row in images):
+        raise ValueError(
+            f"{root} has no labelled training images, only test or validation images. Add training "
+            "images and their labels."
+        )
+    if any(row.group.name for row in images):
+        images = [
+            row if row.group.name else row._replace(group=own_group(row.file)) for row in images
+        ]
+    if names is None:
+        images = _ordered(root, images)
+    needs_draw = not any(row.split.text == TEST for row in images)
+    if needs_draw:
+        images = _hold_out(root, images, layout, names)
+    if per_site and any(row.site.text for row in images):
+        images = _hold_out_by_site(root, images, needs_draw)
+    notes = [f"{root}: {note}" for note in _describe_groups(manifest.sources("group"), images)]
+    skipped = sorted((row for row in rows if row.skipped), key=lambda row: not row.label.text)
+    return dataclasses.replace(manifest, rows=images + skipped, notes=(*manifest.notes, *notes))
+
+
+def check_training_classes(manifest: Manifest) -> None:
+    """Refuses a class folder that only the test images have, which is usually a misspelling."""
+    training = {row.label.text for row in manifest.images if row.split.text in ("", TRAIN)}
+    tested = TEST if any(row.split.text == TEST for row in manifest.images) else VALIDATION
+    for row in manifest.images if training else ():
+        label = row.label
+        if row.split.text == tested and label.source == FOLDER_NAMES and label.text not in training:
+            raise ValueError(
+                f"{manifest.root}: class {label.text!r} is in {tested}/ but has no training images. Add "
+                f"training images of this class, or remove it from {tested}/."
+            )
+
+
+def _with_two_splits(manifest: Manifest) -> list[Row]:
+    """Validation images are the test images, unless there are others."""
+    has_test = any(row.split.text == TEST for row in manifest.images)
+    rows = []
+    for row in manifest.rows:
+        if row.skipped or row.split.text in (TRAIN, TEST):
+            rows.append(row)
+        elif not row.split.text:
+            rows.append(row._replace(split=Value(TRAIN, "default")))
+        elif has_test:
+            rows.append(row._replace(skipped="validation images, because test images exist"))
+        else:
+            rows.append(row._replace(split=Value(TEST, row.split.source)))
+    return rows
+
+
+def _ordered(root: pathlib.Path, rows: Sequence[Row]) -> list[Row]:
+    """Sorts by class and file name, so that class folders and a label file give the same run."""
+    labels = number_classes(root, rows)[0].tolist()
+    keys = [
+        (label, composed(row.file.name), row.split.text == TEST)
+        for label, row in zip(labels, rows, strict=True)
+    ]
+    return [rows[index] for index in sorted(range(len(rows)), key=keys.__getitem__)]
+
+
+def _draw(rows: Sequence[Row], strata: np.ndarray) -> list[Row]:
+    if rows[0].group.name:
+        is_test = _splits.draw_test_groups(strata, np.array([row.group.name for row in rows]))
+    else:
+        is_test = drawn_for_test(strata)
+    train, test = drawn(TRAIN), drawn(TEST)
+    return [
+        row._replace(split=test if held else train) for row, held in zip(rows, is_test, strict=True)
+    ]
+
+
+def _hold_out(
+    root: pathlib.Path, rows: Sequence[Row], layout: Layout, names: Sequence[str] | None
+) -> list[Row]:
+    """Draws the test images, by groups if there are enough of them."""
+    labels = number_classes(root, rows, names)[0]
+    if rows[0].group.name:
+        with contextlib.suppress(ValueError):
+            return _draw(rows, labels)
+        if layout.group_column is not None:
+            raise ValueError(
+                f"{root}: no class has two groups with --group_column={layout.group_column}, so none "
+                "can be held out for testing. Add images of other groups, or pass --group_column=none."
+            )
+        rows = [row._replace(group=Group()) for row in rows]
+    try:
+        return _draw(rows, labels)
+    except ValueError as error:
+        raise ValueError(f"{root}: {error}") from None
+
+
+def _hold_out_by_site(root: pathlib.Path, rows: list[Row], needs_draw: bool) -> list[Row]:
+    if missing := next((row for row in rows if not row.site.text), None):
+        raise ValueError(
+            f"{root}: {missing.file} has no value in {missing.site.source}; markers such as n/a count "
+            "as empty cells. Fill in its site, or pass --site_column=none to ignore the column."
+        )
+    rows = _ordered(root, rows)
+    has_groups = bool(rows[0].group.name)
+    if needs_draw and has_groups:
+        # One draw for all sites, because a patient can have images at several of them.
+        labels, classes = number_classes(root, rows)
+        sites = np.unique([row.site.text for row in rows], return_inverse=True)[1]
+        with contextlib.suppress(ValueError):  # The site with too few groups is named below.
+            rows = _draw(rows, sites * len(classes) + labels)
+    result = []
+    for site, own in by_site(rows).items():
+        splits = {row.split.text for row in own}
+        if TEST not in splits or (needs_draw and (not has_groups or TRAIN not in splits)):
+            own = _draw_at_site(root, site, own)
+        elif TRAIN not in splits:
+            raise ValueError(
+                f"Site {site} has only test images. Mark some of its images as training images, or "
+                "remove the site."
+            )
+        result += own
+    return result
+
+
+def _draw_at_site(root: pathlib.Path, site: str, rows: Sequence[Row]) -> list[Row]:
+    labels = np.unique(number_classes(root, rows)[0], return_inverse=True)[1]
+    with contextlib.suppress(ValueError):
+        return _draw(rows, labels)
+    if _cells.may_be_missing(site):
+        raise ValueError(
+            f"The site of {rows[0].file.name} is {site!r}, which looks like a missing value. Fill in "
+            "its site, or remove its row from the label file."
+        )
+    unit = "groups" if rows[0].group.name else "images"
+    needed = "images of other groups, such as patients" if rows[0].group.name else "images"
+    raise ValueError(
+        f"Site {site} has too few {unit} to hold some out for testing. At least one of its classes "
+        f"needs two {unit}: add {needed}, or remove the site."
+    )
+
+
+def _describe_groups(source: str, rows: Sequence[Row]) -> list[str]:
+    """Reports unknown patients, and whether the split keeps the groups together."""
+    if not source:
+        return []
+    if not rows[0].group.name:
+        return [
+            f"no class has two groups in {source}, so images of one group are used for both training "
+            "and testing. The test accuracy may be too optimistic."
+        ]
+    notes = []
+    for unit in sorted({row.group.unit for row in rows} - {PATIENT}):
+        files = [row.file for row in rows if row.group.unit == unit]
+        treatment = (
+            "Each forms its own group" if unit == IMAGE else f"They are kept together by {unit}"
+        )
+        notes.append(
+            f"{len(files):,} images, for example {files[0]}, have no patient. {treatment}."
+        )
+    train = {row.group.name for row in rows if row.split.text == TRAIN}
+    test = {row.group.name for row in rows if row.split.text == TEST}
+    if shared := train & test:
+        notes.append(
+            f"{len(shared):,} groups of {source}, for example {min(shared)}, have both training and "
+            "test images. The test accuracy may be too optimistic: move each group to one side."
+        )
+    else:
+        notes.append(
+            f"each of the {len(train | test):,} groups of {source} stays on one side of the split."
+        )
+    return notes
