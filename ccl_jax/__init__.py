@@ -7,10 +7,12 @@ There are three levels, each usable without the ones above it:
 2. A ready-made step for a training loop of your own: `make_train_step`, `batches` and `shard_step`.
 3. The trainer, which also handles data, evaluation and checkpoints: `Config`, `train` and `load_run`.
 
-docs/library.md is the tutorial, and docs/api.md lists the public API.
+`train_at_site` runs the step of level 2 at real sites. The trainer, the datasets and the sites are
+imported on first use. docs/library.md is the tutorial, and docs/api.md lists the public API.
 """
 
 import sys
+from typing import TYPE_CHECKING
 
 if sys.platform == "win32":  # Runs are locked, ended and forked as on POSIX systems.
     raise ImportError("ccl_jax runs on Linux and macOS; on Windows use it in WSL")
@@ -24,18 +26,17 @@ except ValueError as error:
     raise SystemExit(2) from None
 
 from ccl_jax import (
+    _lazy,
     algorithms,
     compat,
     data,
     devices,
-    fine_tuning,  # noqa: F401 (registers itself with the trainer)
     graphs,
     launcher,
     losses,
     models,
     network,
     privacy,
-    runs,
     training,
 )
 from ccl_jax._library.batching import Batch, batches, private_batches
@@ -56,21 +57,24 @@ from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
 from ccl_jax.graphs import Topology
 from ccl_jax.network import Faults
-from ccl_jax.runs import (
-    Config,
-    LoadedRun,
-    Run,
-    TrainResult,
-    execute,
-    load_run,
-    prepare,
-    train,
-    train_seeds,
-)
-from ccl_jax.sites.arrays import SiteResult, load_site_model, train_at_site
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training import FunctionalModel
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
+
+if TYPE_CHECKING:
+    from ccl_jax import runs
+    from ccl_jax.runs import (
+        Config,
+        LoadedRun,
+        Run,
+        TrainResult,
+        execute,
+        load_run,
+        prepare,
+        train,
+        train_seeds,
+    )
+    from ccl_jax.sites.arrays import SiteResult, load_site_model, train_at_site
 
 __all__ = [
     "Batch",
@@ -120,5 +124,22 @@ __all__ = [
     "with_fast_convolutions",
 ]
 
+_TRAINER = [
+    "Config",
+    "LoadedRun",
+    "Run",
+    "TrainResult",
+    "execute",
+    "load_run",
+    "prepare",
+    "train",
+    "train_seeds",
+]
+_SITES = ["SiteResult", "load_site_model", "train_at_site"]
+
+_lazy.attach(
+    __name__,
+    dict.fromkeys(_TRAINER, "ccl_jax.runs") | dict.fromkeys(_SITES, "ccl_jax.sites.arrays"),
+)
 compat.install()
 sys.meta_path.append(launcher.Finder)

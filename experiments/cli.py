@@ -11,9 +11,11 @@ from absl import flags
 
 from ccl_jax import compat, launcher, settings
 from ccl_jax.devices import hosts
-from ccl_jax.runs import _resume, console, preparation, trackers
+from ccl_jax.runs import preparation, trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.reporting import console
+from ccl_jax.runs.storage import saved_settings
 from experiments import slurm
 from experiments.commands import FlagValues, define_common, flag_list, guard, parse
 
@@ -85,8 +87,8 @@ def run_main(
 def _stored_settings(workdir: str | None, defaults: Config) -> dict[str, Any]:
     """Returns the saved settings of the run that `--resume` continues."""
     if workdir is not None:
-        return _resume.stored_settings(Path(workdir), defaults)
-    recent = _resume.most_recent_run()
+        return saved_settings.stored_settings(Path(workdir), defaults)
+    recent = saved_settings.most_recent_run()
     hint = f"To continue the most recent run, pass --workdir={recent}." if recent else ""
     raise ValueError(f"--resume requires --workdir, the directory of the run to continue. {hint}")
 

@@ -26,8 +26,9 @@ from absl import flags
 from ccl_jax import compat
 from ccl_jax.devices import hosts
 from ccl_jax.names import nearest
-from ccl_jax.runs import console, signals
+from ccl_jax.runs import signals
 from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.reporting import console
 from ccl_jax.settings import local_path
 from ccl_jax.training.loop import Diverged
 from experiments import extensions

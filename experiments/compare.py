@@ -28,9 +28,11 @@ from absl import flags
 
 from ccl_jax import plots, sites
 from ccl_jax.names import shortest_ends
-from ccl_jax.runs import _resume, curves, summary
+from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.reporting import curves
+from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
 from experiments import commands, csv_files
@@ -97,7 +99,7 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
 
 def _in_order(workdir: Path, runs: Sequence[Path]) -> list[Path]:
     """Sorts the runs in a directory as the command that trained them did, otherwise by name."""
-    folders = _resume.read_sweep(workdir).get("methods", [])
+    folders = saved_settings.read_sweep(workdir).get("methods", [])
 
     def position(run: Path) -> int:
         known = (k for k, folder in enumerate(folders) if run.is_relative_to(workdir / folder))

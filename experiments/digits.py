@@ -12,8 +12,9 @@ runs a single method, and --dataset=folder trains on your own images in folders 
 import sys
 
 from ccl_jax.data.dataset import Dataset, StreamedDataset
-from ccl_jax.runs import own_images, sweep
+from ccl_jax.runs import sweep
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import own_images
 from experiments import cli
 
 DEFAULTS = Config(dataset="digits", agents=8, alpha=0.1, model="digits-cnn", lr=0.1, epochs=60)

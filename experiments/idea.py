@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import FancyBboxPatch
 
 from ccl_jax.plots import COLORS
-from ccl_jax.runs import run_data
+from ccl_jax.runs.preparation import run_data
 from experiments import commands
 from experiments.commands import FlagValues
 from experiments.digits import DEFAULTS

@@ -23,10 +23,10 @@ from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots, sites
 from ccl_jax.models import finetuning
-from ccl_jax.runs import _arrays, run_data
-from ccl_jax.runs._intervals import accuracy_interval
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.preparation import in_memory, run_data
+from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.summary import describe_test_images, text_table
 from experiments import commands, csv_files, shown, site_models, trained
 from experiments.shown import Shown
@@ -197,7 +197,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 f"The final models of {values.run} were trained on all images, so they have no test "
                 "set; report.txt estimates their accuracy. Pass new images as --images=FOLDER."
             )
-        if _arrays.has_float_inputs(run.config, run.dataset):
+        if in_memory.has_float_inputs(run.config, run.dataset):
             raise ValueError(
                 f"{run.directory} was trained on float arrays, whose preprocessing is not stored. "
                 "Preprocess the images in the same way, and call ccl_jax.load_run(DIR).predict(images)."
@@ -213,7 +213,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
     # Earlier releases stored the default dataset's name for a run on arrays.
-    if run.config.dataset == IN_MEMORY or _arrays.names_other_data(run.config, run.dataset.name):
+    if run.config.dataset == IN_MEMORY or in_memory.names_other_data(run.config, run.dataset.name):
         raise ValueError(
             f"{run.directory} was trained on arrays in memory, so its test images are not stored. Pass "
             "--images with a folder of images or a .npz file."

@@ -24,7 +24,7 @@ import jax
 
 from ccl_jax import algorithms, graphs, models, signatures
 from ccl_jax.names import look_up
-from ccl_jax.runs import console
+from ccl_jax.runs.reporting import console
 from experiments import _tuned_presets, commands, flops, published
 from experiments.commands import FlagValues
 

@@ -9,10 +9,11 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from ccl_jax.data import _dicom, augment, images
+from ccl_jax.data import augment, dicom, images
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
-from ccl_jax.data.sets import arrays, folders, npz, published, tables
-from ccl_jax.data.sets._file_names import suffixes
+from ccl_jax.data.sets import folders, published
+from ccl_jax.data.sets.file_names import suffixes
+from ccl_jax.data.sets.formats import arrays, npz, tables
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.runs.config import OWN
 
@@ -179,7 +180,7 @@ def _read_given(path: Path, facts: DatasetInfo, label_column: str | None) -> Sho
     if path.is_dir():
         store, known, notes = folders.find_all(path, facts.class_names)
         names, labels = [str(file.relative_to(path)) for file in store.paths], store.labels
-    elif path.suffix.lower() in suffixes() or _dicom.is_dicom(path):
+    elif path.suffix.lower() in suffixes() or dicom.is_dicom(path):
         store, known, notes = folders.FolderImages((path,), np.zeros(1, np.int32)), False, ()
         names, labels = [path.name], None
     else:

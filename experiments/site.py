@@ -34,10 +34,12 @@ from ccl_jax.compat import joined_sites
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
-from ccl_jax.runs import _resume, console, preparation, signals, sweep
+from ccl_jax.runs import preparation, signals, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting import console
+from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import authority, identity
 from ccl_jax.sites.driver import absences
@@ -136,7 +138,7 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     directory = RunDirectory(workdir)
     if not (workdir / "config.json").exists():
         return {}, False
-    stored = _resume.stored_settings(workdir)
+    stored = saved_settings.stored_settings(workdir)
     settings = {name: stored[name] for name in SETTINGS if name in stored and name != "agents"}
     was_simulation = directory.settings().get("process_id") is None
     if agents := directory.own_agents():  # The stored setting counts the agents of all sites.

@@ -8,7 +8,7 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import LoadedRun
 from experiments import trained
 from experiments.commands import FlagValues
-from experiments.site_report import _final
+from experiments.site_report import final_models
 
 ALONE = "alone:"
 HELP = f"a site's name, or {ALONE}SITE for the model that a site of a report trains alone"
@@ -34,7 +34,7 @@ def select(values: FlagValues, allow_all: bool = False) -> Selection:
     """Loads the model that the flags name. With `allow_all`, --agent=all is accepted."""
     name = values.agent
     is_joint = name == trained.CONSENSUS or (allow_all and name == trained.ALL)
-    if values.run is not None and _final.is_report(Path(values.run)):
+    if values.run is not None and final_models.is_report(Path(values.run)):
         if values.checkpoint != "last":
             raise ValueError("The final models of a report have no checkpoints. Omit --checkpoint.")
         return _from_report(Path(values.run), None if is_joint else name)
@@ -59,9 +59,11 @@ def select(values: FlagValues, allow_all: bool = False) -> Selection:
 
 
 def _from_report(report: Path, name: str | None) -> Selection:
-    sites = _final.site_names(report)
+    sites = final_models.site_names(report)
     if name is None:
-        return Selection(_final.load(report, _final.TOGETHER), None, "final consensus model", True)
+        return Selection(
+            final_models.load(report, final_models.TOGETHER), None, "final consensus model", True
+        )
     site = name if name in sites else name.removeprefix(ALONE)
     if site not in sites:
         raise ValueError(
@@ -70,9 +72,9 @@ def _from_report(report: Path, name: str | None) -> Selection:
         )
     number = sites.index(site)
     if site == name or len(sites) == 1:
-        run = _final.load(report, _final.TOGETHER)
+        run = final_models.load(report, final_models.TOGETHER)
         return Selection(run, number, f"final model of {site}", True)
-    run = _final.load(report, _final.alone(number))
+    run = final_models.load(report, final_models.alone(number))
     return Selection(run, 0, f"final model of {site}, trained alone", True)
 
 

@@ -16,10 +16,11 @@ import sys
 from collections.abc import Collection
 from pathlib import Path
 
-from ccl_jax.graphs._spanning_tree import shallowest_tree
-from ccl_jax.runs import preparation, run_data, sweep
+from ccl_jax.graphs import shallowest_tree
+from ccl_jax.runs import preparation, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import run_data
 from experiments import _tuned_presets, cifar10, cli
 
 _TASK = _tuned_presets.get("small")

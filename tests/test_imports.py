@@ -3,6 +3,8 @@
 import ast
 import graphlib
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -59,13 +61,43 @@ def test_each_layer_of_sites_imports_only_the_layers_below_it():
         }
 
     assert imported_by("_transport") == set()
-    storage = ("runs.checkpoints", "runs.directory", "runs.formats", "runs.signals")
+    storage = ("runs.checkpoints", "runs.directory", "runs.storage", "runs.signals")
     higher = {
         x for x in imported_by("driver") if x.startswith(("sites", "runs", "data", "fine_tuning"))
     }
     assert higher and all(x.startswith(("sites._transport", *storage)) for x in higher), higher
     assert not [x for x in imported_by("arrays") if x.startswith(("sites.images", "runs.config"))]
     assert not [x for x in imported_by("images") if x.startswith("sites.arrays")]
+
+
+def test_private_modules_stay_inside_their_package():
+    def is_visible(module, importer):
+        package, separator, _ = module.rpartition("._")
+        return not separator or f"{importer}.".startswith(f"{package}.")
+
+    # `compat` rebuilds old functions from the parts of new ones.
+    importers = [module for module in FILES.keys() - DOORS if room(module) != "compat"]
+    assert [(a, b) for a in importers for b in IMPORTS[a] if not is_visible(b, a)] == []
+
+
+def test_the_trainer_datasets_and_sites_load_on_first_use():
+    program = """
+import sys, ccl_jax
+late = ["runs", "sites", "fine_tuning", "data.sets", "data.datasets"]
+assert not [name for name in late if f"ccl_jax.{name}" in sys.modules]
+assert "cifar10" in ccl_jax.data.datasets.REGISTRY and ccl_jax.training.loop.fit
+assert ccl_jax.runs.preparation.model_kinds.kind_of("hub:x").handles("resnet8") is False
+assert "grpc" not in sys.modules and "train_at_site" in dir(ccl_jax)
+from ccl_jax import *
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_the_page_lists_every_package():
+    listed = set(re.findall(r"`([\w/]+)/`", (ROOT / "docs/code.md").read_text()))
+    package = ROOT / "ccl_jax"
+    found = {str(file.parent.relative_to(package)) for file in package.glob("*/**/__init__.py")}
+    assert listed - {"ccl_jax", "experiments", "tests"} == found
 
 
 def test_none_goes_in_a_circle():

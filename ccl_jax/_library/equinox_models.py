@@ -7,8 +7,8 @@ from typing import Any
 import jax
 
 from ccl_jax import trees
-from ccl_jax.models._modes import IsFrozen, evaluation_mode_problems, nothing_frozen
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.models.modes import IsFrozen, evaluation_mode_problems, nothing_frozen
+from ccl_jax.training import FunctionalModel
 
 PyTree = Any
 

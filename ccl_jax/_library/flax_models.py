@@ -9,9 +9,9 @@ import jax
 from flax import linen as nn
 
 from ccl_jax._library.arguments import Outputs
-from ccl_jax.models._modes import IsFrozen, nothing_frozen
-from ccl_jax.models._nnx import call, in_training_mode
-from ccl_jax.training._model import FunctionalModel, as_functional
+from ccl_jax.models.modes import IsFrozen, nothing_frozen
+from ccl_jax.models.nnx_models import call, in_training_mode
+from ccl_jax.training import FunctionalModel, as_functional
 
 if TYPE_CHECKING:
     from flax import nnx

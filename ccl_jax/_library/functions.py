@@ -16,8 +16,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses.base import Distance
 from ccl_jax.losses.cross_features import data_variant_loss, model_variant_loss
 from ccl_jax.names import look_up
-from ccl_jax.network import Network, Round, mixing
-from ccl_jax.network._links import Links, graph_rows
+from ccl_jax.network import Links, Network, Round, graph_rows, mixing
 from ccl_jax.network.device_blocks import AXIS, Block, make_schedule
 
 PyTree = Any

@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import _messages, ranges, signatures
-from ccl_jax.training import _custom_loss
-from ccl_jax.training._custom_loss import LossFn
+from ccl_jax.training import custom_loss
+from ccl_jax.training.custom_loss import LossFn
 
 PyTree = Any
 
@@ -16,7 +16,7 @@ _TRIAL_EXAMPLES = 8
 
 def check_task(loss_fn: LossFn | None, num_classes: int | None) -> None:
     """Raises ValueError unless the arguments of `make_train_step` describe a loss."""
-    if loss_fn is not None and not _custom_loss.takes_mask(loss_fn):
+    if loss_fn is not None and not custom_loss.takes_mask(loss_fn):
         signatures.check_callable("loss_fn", loss_fn, "outputs", "targets")
     if num_classes is not None:
         ranges.check_range("num_classes", num_classes, ranges.COUNT)
@@ -39,7 +39,7 @@ def warn_about_privacy(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> Non
 
 def warn_about_padding(loss_fn: LossFn, outputs: PyTree, targets: PyTree, batch_size: int) -> None:
     """Warns if padding would enter a loss over the batch. Only shapes are used."""
-    if _custom_loss.takes_mask(loss_fn):
+    if custom_loss.takes_mask(loss_fn):
         return
     if _compares_examples(loss_fn, (outputs, targets), batch_size):
         _messages.warn(
@@ -65,7 +65,7 @@ def _compares_examples(loss_fn: LossFn, shapes: tuple[PyTree, PyTree], size: int
     def losses_of(is_replaced: bool) -> jax.Array:
         arrays = [draw(position, like, is_replaced) for position, like in enumerate(leaves)]
         outputs, targets = jax.tree.unflatten(structure, arrays)
-        return _custom_loss.call(loss_fn, outputs, targets, jnp.ones(size, bool))[0][:half]
+        return custom_loss.call(loss_fn, outputs, targets, jnp.ones(size, bool))[0][:half]
 
     def is_unchanged() -> jax.Array:
         return jnp.allclose(losses_of(False), losses_of(True), rtol=1e-4, atol=1e-6, equal_nan=True)

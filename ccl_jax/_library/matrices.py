@@ -7,9 +7,8 @@ import jax
 
 from ccl_jax._library import model_checks
 from ccl_jax._library.arguments import ApplyFn
-from ccl_jax.algorithms import _matrix_tracing
-from ccl_jax.algorithms._matrix_axes import MatrixAxes
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.algorithms import MatrixAxes, trace_matrix_axes
+from ccl_jax.training import FunctionalModel
 
 PyTree = Any
 
@@ -58,4 +57,4 @@ def matrix_axes(
     arguments = (params, {} if model_state is None else model_state, inputs)
     shapes = jax.eval_shape(lambda tree: tree, arguments)
     train = model_checks.as_functional(model).train
-    return _matrix_tracing.trace(train, *shapes).override(overrides)
+    return trace_matrix_axes(train, *shapes).override(overrides)

@@ -11,8 +11,8 @@ from flax import linen as nn
 from ccl_jax import _jaxprs, models, trees
 from ccl_jax._library import arguments, equinox_models
 from ccl_jax._library.speed import with_fast_convolutions
-from ccl_jax.models import _modes, _nnx
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.models import modes, nnx_models
+from ccl_jax.training import FunctionalModel
 
 PyTree = Any
 
@@ -80,7 +80,7 @@ def mode_problems(model: Any) -> Iterator[str]:
     if not isinstance(module, nn.Module) or not callable(module) or models.is_built_in(module):
         return
     name = type(module).__name__
-    mode_arguments = _modes.mode_arguments(type(module).__call__, train=True)
+    mode_arguments = modes.mode_arguments(type(module).__call__, train=True)
     if mode_arguments and not isinstance(model, FunctionalModel):
         yield (
             f"{name}.apply is called without its argument {next(iter(mode_arguments))}, so it is "
@@ -90,15 +90,15 @@ def mode_problems(model: Any) -> Iterator[str]:
     yield from models._mode_attribute_problems(module)
 
 
-def evaluation_mode_problems(module: Any, is_frozen: _modes.IsFrozen) -> Iterator[str]:
+def evaluation_mode_problems(module: Any, is_frozen: modes.IsFrozen) -> Iterator[str]:
     """Yields a warning if an NNX or Equinox module seems to have been left in evaluation mode."""
     if _is_module_of("flax.nnx", module):
-        yield from _nnx.mode_problems(module, is_frozen)
+        yield from nnx_models.mode_problems(module, is_frozen)
     elif _is_module_of("equinox", module):
         yield from equinox_models.mode_problems(module, is_frozen)
 
 
-def frozen_statistics_problems(statistics: list[str], is_frozen: _modes.IsFrozen) -> Iterator[str]:
+def frozen_statistics_problems(statistics: list[str], is_frozen: modes.IsFrozen) -> Iterator[str]:
     """Yields a warning if a frozen layer of an unknown type still updates its statistics."""
     for name in statistics:
         *layer, _ = name.removeprefix("batch_stats/").split("/")

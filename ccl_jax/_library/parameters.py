@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training import FunctionalModel
 from ccl_jax.training.step import TrainState
 
 PyTree = Any

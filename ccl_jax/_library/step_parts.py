@@ -9,7 +9,7 @@ import optax
 
 from ccl_jax.algorithms import Algorithm, Method
 from ccl_jax.network import Network
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training import FunctionalModel
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState
 

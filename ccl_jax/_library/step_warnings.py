@@ -10,9 +10,8 @@ from ccl_jax._library import model_checks
 from ccl_jax._library.parameters import Layout
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.training import _custom_loss, _known_problems, _statistics
-from ccl_jax.training._known_problems import Choices
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training import FunctionalModel, batch_statistics, custom_loss, known_problems
+from ccl_jax.training.known_problems import Choices
 
 PyTree = Any
 
@@ -20,8 +19,8 @@ PyTree = Any
 def of_arguments(choices: Choices, algorithm: Algorithm, topology: Topology, model: Any) -> None:
     """Issues the warnings that follow from the arguments of `make_train_step`."""
     for problem in (
-        *_known_problems.of_graph(choices, algorithm, topology),
-        *_known_problems.of_settings(choices),
+        *known_problems.of_graph(choices, algorithm, topology),
+        *known_problems.of_settings(choices),
         *_loop_problems(choices, topology),
         *model_checks.mode_problems(model),
     ):
@@ -42,14 +41,14 @@ def of_model(
         return layout.bind(model, params).train(trained, model_state, inputs, jax.random.key(0))[0]
 
     def features_of(*arguments: PyTree) -> jax.Array:
-        return _custom_loss.features_and_logits(outputs_of(*arguments), frozenset())[0]
+        return custom_loss.features_and_logits(outputs_of(*arguments), frozenset())[0]
 
     trained = jax.eval_shape(layout.trained, variables[0])
     problems = list(model_checks.state_problems(variables[0]))
     problems += model_checks.evaluation_mode_problems(model.module, layout.is_frozen)
-    if statistics := _statistics.batch_statistics(layout.freeze(model), *variables, inputs):
+    if statistics := batch_statistics.batch_statistics(layout.freeze(model), *variables, inputs):
         problems += model_checks.frozen_statistics_problems(statistics, layout.is_frozen)
-        problems += _known_problems.batch_statistics(choices, agents)
+        problems += known_problems.batch_statistics(choices, agents)
     if choices.settings.get("weight_decay"):
         problems += model_checks.decay_problems(outputs_of, trained, *variables, inputs)
     has_frozen = len(jax.tree.leaves(trained)) < len(jax.tree.leaves(variables[0]))
@@ -60,7 +59,7 @@ def of_model(
         and not any(model_checks.reach_outputs(features_of, trained, *variables, inputs))
     ):
         problems.append(
-            f"The features depend only on frozen parameters: {_known_problems.FROZEN_FEATURES} Also "
+            f"The features depend only on frozen parameters: {known_problems.FROZEN_FEATURES} Also "
             "train the layer that computes the features."
         )
     for problem in problems:

@@ -15,16 +15,21 @@ from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_
 from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.parameters import Layout
-from ccl_jax.algorithms import Algorithm, Method, _optax, capabilities, contracts, optimizers
+from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import _custom_loss, _known_problems, _private, _weights
-from ccl_jax.training._assembly import assemble
-from ccl_jax.training._custom_loss import LossFn
-from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training import (
+    FunctionalModel,
+    assemble,
+    custom_loss,
+    example_weights,
+    known_problems,
+    private_step,
+)
+from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
 
@@ -178,9 +183,11 @@ def make_train_step(
     source = model_checks.as_functional(model)
     for_step = functools.partial(model_checks.for_step, is_classifier=loss_fn is None)
     trainable = source.trainable if trainable is None else trainable
-    algorithm = _optax.unwrap(algorithm)
+    algorithm = algorithms.unwrap_optimizer(algorithm)
     method = algorithms.get(algorithm) if isinstance(algorithm, str) else None
-    options = {name: _optax.unwrap(value) for name, value in (hyperparameters or {}).items()}
+    options = {
+        name: algorithms.unwrap_optimizer(value) for name, value in (hyperparameters or {}).items()
+    }
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
     built_algorithm = _build_algorithm(algorithm, options)
@@ -231,13 +238,13 @@ def make_train_step(
     )
     network, objective = assemble_for(devices=1, checking=checking)
     if privacy is not None:
-        _private.check_algorithm(built_algorithm)
+        private_step.check_algorithm(built_algorithm)
     if method and method.capabilities and method.capabilities.float64:
         with checking():
             capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
 
     is_optax = isinstance(algorithm, optax.GradientTransformation)
-    choices = _known_problems.Choices(
+    choices = known_problems.Choices(
         algorithm=method.name if method else "optax" if is_optax else None,
         hyperparameters=options,
         learning_rate=learning_rate if isinstance(learning_rate, (int, float)) else None,
@@ -362,9 +369,9 @@ def _count_classes(outputs: PyTree, objective: Objective) -> int:
     """Returns the size of the logits' last axis; 0 if a custom loss has no use for classes."""
     if objective.loss_fn is None:
         return outputs[1].shape[-1]
-    if not _custom_loss.uses_classes(objective.reported_needs):
+    if not custom_loss.uses_classes(objective.reported_needs):
         return 0
-    logits = _custom_loss.logits_in(outputs)
+    logits = custom_loss.logits_in(outputs)
     if logits is None or logits.shape[-1] < 2:
         raise ValueError(
             "The data-variant and prototype losses need class labels, but the model returns no logits "
@@ -496,7 +503,7 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
                 "Differential privacy clips the gradient of each example, so the weights in the mask "
                 "only select the examples. Pass the weights in the targets, and apply them in loss_fn."
             )
-            mask = jax.vmap(_weights.counted)(mask)
+            mask = jax.vmap(example_weights.counted)(mask)
         return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(

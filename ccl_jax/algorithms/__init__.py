@@ -1,4 +1,8 @@
-"""Published decentralized methods behind one contract; one method a file, `base` the contract."""
+"""Decentralized algorithms, with one published method or family per module.
+
+`create` builds a method by name, and `register` adds one. `base` has the registry and shared parts,
+`phases` the interface `Algorithm`, and `capabilities` the checks of graphs and networks.
+"""
 
 # First, so that a method written as an extension also works as a module of this package.
 from ccl_jax.algorithms.base import (
@@ -46,6 +50,17 @@ from ccl_jax.algorithms import (
     tree_all_reduce,
 )
 from ccl_jax.algorithms._soap import soap
+
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.algorithms._exact import ExactUpdate  # noqa: F401
+from ccl_jax.algorithms._matrix_axes import MatrixAxes  # noqa: F401
+from ccl_jax.algorithms._matrix_options import FLATTEN  # noqa: F401
+from ccl_jax.algorithms._matrix_options import without_model as matrix_options_without_model  # noqa: F401
+from ccl_jax.algorithms._matrix_tracing import trace as trace_matrix_axes  # noqa: F401
+from ccl_jax.algorithms._named_optimizers import defaults_of as optimizer_defaults  # noqa: F401
+from ccl_jax.algorithms._optax import needs_loss  # noqa: F401
+from ccl_jax.algorithms._optax import unwrap as unwrap_optimizer  # noqa: F401
 
 __all__ = [
     "REGISTRY",

@@ -6,7 +6,7 @@ renames something public adds a line to `MODULES` or `NAMES`.
 
 `functions` has the functions that the current package no longer needs, and `old_forms` translates old
 arguments. `install` only adds old names: it replaces no object of the current API.
-What earlier releases stored is read by `ccl_jax.runs.formats`.
+What earlier releases stored is read by `ccl_jax.runs.storage.formats`.
 """
 
 import functools
@@ -23,11 +23,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax._deprecation import TRANSLATORS
+from ccl_jax import _lazy
+from ccl_jax._deprecation import TRANSLATORS, accepts_old_form  # noqa: F401 (for experiments)
 from ccl_jax.compat import joined_sites, old_forms
 from ccl_jax.compat.old_forms import warn
-from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.preparation import Run
 from ccl_jax.training import StepMetrics, TrainState
 
 # Modules that are gone: where their names are looked for now, in this order.
@@ -38,7 +37,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.blocks": ("ccl_jax.network.device_blocks",),
     "ccl_jax.checkpoint": ("ccl_jax.runs.checkpoints",),
     "ccl_jax.compression": ("ccl_jax.network.compression",),
-    "ccl_jax.compat.formats": ("ccl_jax.runs.formats",),
+    "ccl_jax.compat.formats": ("ccl_jax.runs.storage.formats",),
     "ccl_jax.cross_features": (
         "ccl_jax.losses.cross_features",
         "ccl_jax.losses.base",
@@ -48,23 +47,23 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.data.batches": ("ccl_jax.data.feeds",),
     "ccl_jax.data.cifar": (
         "ccl_jax.data.sets.published",
-        "ccl_jax.data.sets.arrays",
+        "ccl_jax.data.sets.formats.arrays",
         "ccl_jax.data.datasets",
     ),
     "ccl_jax.data.folders": (
         "ccl_jax.data.sets.folders",
-        "ccl_jax.data.sets._file_names",
+        "ccl_jax.data.sets.file_names",
         "ccl_jax.compat.folders",
     ),
-    "ccl_jax.data.idx": ("ccl_jax.data.sets.idx",),
+    "ccl_jax.data.idx": ("ccl_jax.data.sets.formats.idx",),
     "ccl_jax.data.loading": ("ccl_jax.data.datasets", "ccl_jax.data.sets.tfds"),
-    "ccl_jax.data.npz": ("ccl_jax.data.sets.npz", "ccl_jax.data.sets.own"),
+    "ccl_jax.data.npz": ("ccl_jax.data.sets.formats.npz", "ccl_jax.data.sets.own"),
     "ccl_jax.data.photographs": ("ccl_jax.data.sets.photographs",),
     "ccl_jax.data.published_dirichlet": ("ccl_jax.data.partition",),
     "ccl_jax.data.streaming": ("ccl_jax.data.feeds",),
     "ccl_jax.data.tfds_sets": ("ccl_jax.data.sets.tfds",),
     "ccl_jax.data.sets.cifar": ("ccl_jax.data.cifar",),
-    "ccl_jax.data.sets.fmnist": ("ccl_jax.data.sets.idx", "ccl_jax.data.datasets"),
+    "ccl_jax.data.sets.fmnist": ("ccl_jax.data.sets.formats.idx", "ccl_jax.data.datasets"),
     "ccl_jax.data.sets.label_files": (
         "ccl_jax.compat.label_files",
         "ccl_jax.data.sets.folders._columns",
@@ -75,7 +74,7 @@ MODULES: dict[str, tuple[str, ...]] = {
         "ccl_jax.data.sets.folders._layout",
     ),
     "ccl_jax.data.sets.stock": (
-        "ccl_jax.data.sets._file_names",
+        "ccl_jax.data.sets.file_names",
         "ccl_jax.data.sets.folders._files",
     ),
     "ccl_jax.data.users": ("ccl_jax.data.partition",),
@@ -96,17 +95,34 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.network.blocks": ("ccl_jax.network.device_blocks",),
     "ccl_jax.parallel": ("ccl_jax.devices.parallel",),
     "ccl_jax.progress": ("ccl_jax.training.progress",),
+    "ccl_jax.runs.run_data": ("ccl_jax.runs.preparation.run_data",),
+    "ccl_jax.runs.provenance": ("ccl_jax.runs.preparation.provenance",),
+    "ccl_jax.runs.own_images": ("ccl_jax.runs.preparation.own_images",),
+    "ccl_jax.runs.known_problems": ("ccl_jax.runs.preparation.known_problems",),
+    "ccl_jax.runs.formats": ("ccl_jax.runs.storage.formats",),
+    "ccl_jax.runs.console": ("ccl_jax.runs.reporting.console",),
+    "ccl_jax.runs.curves": ("ccl_jax.runs.reporting.curves",),
+    "ccl_jax.runs.drawing": ("ccl_jax.runs.reporting.drawing",),
+    "ccl_jax.runs.statistics": ("ccl_jax.runs.reporting.statistics",),
+    "ccl_jax.data.sets.archives": ("ccl_jax.data.sets.formats.archives",),
+    "ccl_jax.data.sets.arrays": ("ccl_jax.data.sets.formats.arrays",),
+    "ccl_jax.data.sets.columns": ("ccl_jax.data.sets.formats.columns",),
+    "ccl_jax.data.sets.csv_files": ("ccl_jax.data.sets.formats.csv_files",),
+    "ccl_jax.data.sets.idx": ("ccl_jax.data.sets.formats.idx",),
+    "ccl_jax.data.sets.npz": ("ccl_jax.data.sets.formats.npz",),
+    "ccl_jax.data.sets.records": ("ccl_jax.data.sets.formats.records",),
+    "ccl_jax.data.sets.tables": ("ccl_jax.data.sets.formats.tables",),
     "ccl_jax.runs.activations": ("ccl_jax.fine_tuning.activations",),
-    "ccl_jax.runs.cautions": ("ccl_jax.runs.known_problems",),
-    "ccl_jax.runs.checksums": ("ccl_jax.runs.provenance",),
+    "ccl_jax.runs.cautions": ("ccl_jax.runs.preparation.known_problems",),
+    "ccl_jax.runs.checksums": ("ccl_jax.runs.preparation.provenance",),
     "ccl_jax.runs.data_settings": ("ccl_jax.runs.config",),
     "ccl_jax.runs.environment": ("ccl_jax.devices.environment",),
     "ccl_jax.runs.facts": ("ccl_jax.data.dataset",),
     "ccl_jax.runs.fine_tuning": ("ccl_jax.fine_tuning.backbones",),
     "ccl_jax.runs.forecast": ("ccl_jax.compat.forecast",),
     "ccl_jax.runs.forward": ("ccl_jax.training.evaluation",),
-    "ccl_jax.runs.inputs": ("ccl_jax.runs.run_data",),
-    "ccl_jax.runs.own_code": ("ccl_jax.runs.provenance",),
+    "ccl_jax.runs.inputs": ("ccl_jax.runs.preparation.run_data",),
+    "ccl_jax.runs.own_code": ("ccl_jax.runs.preparation.provenance",),
     "ccl_jax.runs.packed": ("ccl_jax.runs.sweep", "ccl_jax.runs.trainer"),
     "ccl_jax.runs.fields": ("ccl_jax.settings",),
     "ccl_jax.runs.paths": ("ccl_jax.settings", "ccl_jax.runs.checkpoints"),
@@ -118,7 +134,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     ),
     "ccl_jax.devices.watch": ("ccl_jax.compat.watch",),
     "ccl_jax.runs.programs": ("ccl_jax.devices.environment",),
-    "ccl_jax.runs.reporter": ("ccl_jax.runs.console",),
+    "ccl_jax.runs.reporter": ("ccl_jax.runs.reporting.console",),
     "ccl_jax.runs.runner": (
         "ccl_jax.runs.preparation",
         "ccl_jax.runs.trainer",
@@ -128,7 +144,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.runs.settings": ("ccl_jax.settings",),
     "ccl_jax.runs.sites": ("ccl_jax.sites",),
     "ccl_jax.runs.tensorboard": ("ccl_jax.compat.functions",),
-    "ccl_jax.runs.terminal": ("ccl_jax.runs.console",),
+    "ccl_jax.runs.terminal": ("ccl_jax.runs.reporting.console",),
     "ccl_jax.schedules": ("ccl_jax.training.schedules",),
     "ccl_jax.signals": ("ccl_jax.runs.signals",),
     "ccl_jax.streams": ("ccl_jax.randomness",),
@@ -138,9 +154,9 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.training.hearing": ("ccl_jax.training.feature_exchange",),
     "ccl_jax.training.ledger": ("ccl_jax.training.divergence",),
     "ccl_jax.training.pack": (),
-    "experiments.cautions": ("ccl_jax.runs.known_problems",),
+    "experiments.cautions": ("ccl_jax.runs.preparation.known_problems",),
     "experiments.config": ("ccl_jax.runs.config",),
-    "experiments.data": ("ccl_jax.runs.run_data",),
+    "experiments.data": ("ccl_jax.runs.preparation.run_data",),
     "experiments.flag_values": ("experiments.commands",),
     "experiments.make_presets": ("experiments.presets",),
     "experiments.outcome": ("experiments.study.outcome",),
@@ -158,18 +174,18 @@ MODULES: dict[str, tuple[str, ...]] = {
     "experiments.report.beside_published": ("experiments.study.beside_published",),
     "experiments.report.command": ("experiments.study.report",),
     "experiments.report.outcome": ("experiments.study.outcome",),
-    "experiments.report.statistics": ("ccl_jax.runs.statistics",),
+    "experiments.report.statistics": ("ccl_jax.runs.reporting.statistics",),
     "experiments.report.wall_clock": ("experiments.study.wall_clock",),
     "experiments.runner": (
         "ccl_jax.runs.preparation",
         "ccl_jax.runs.trainer",
         "ccl_jax.runs.sweep",
     ),
-    "experiments.statistics": ("ccl_jax.runs.statistics",),
+    "experiments.statistics": ("ccl_jax.runs.reporting.statistics",),
     "experiments.studies": ("experiments.study.catalogue", "experiments.study.plan"),
     "experiments.studies.plan": ("experiments.study.plan",),
     "experiments.study.pool": ("ccl_jax.runs.pool",),
-    "experiments.study.statistics": ("ccl_jax.runs.statistics",),
+    "experiments.study.statistics": ("ccl_jax.runs.reporting.statistics",),
     "experiments.summary": ("ccl_jax.runs.summary",),
     "experiments.torch_loop": ("experiments.benchmark.torch_loop",),
     "experiments.tuning": ("experiments.study.tuning",),
@@ -220,7 +236,7 @@ NAMES: dict[str, str] = {
     **_moved("ccl_jax.data.datasets", "ccl_jax.data.sets.digits", "load_digits load_mnist1800"),
     **_moved("ccl_jax.data.datasets", "ccl_jax.data.sets.own", "load_npz"),
     **_moved("ccl_jax.data.folders", "ccl_jax.data.dataset", "TEST_PART TEST_SEED"),
-    **_moved("ccl_jax.data.sets.folders", "ccl_jax.data.sets._file_names", "NO_PICTURES suffixes"),
+    **_moved("ccl_jax.data.sets.folders", "ccl_jax.data.sets.file_names", "NO_PICTURES suffixes"),
     **_moved(
         "ccl_jax.data.sets.folders",
         "ccl_jax.compat.folders",
@@ -230,7 +246,7 @@ NAMES: dict[str, str] = {
     **_moved("ccl_jax.data.sets.fmnist", "ccl_jax.compat.functions", "load_fmnist load_mnist"),
     "ccl_jax.data.sets.reading.read": "ccl_jax.compat.label_files.read_folder",
     "ccl_jax.data.sets.fmnist.SYSTEM_DIR": "ccl_jax.compat.functions.FMNIST_SYSTEM_DIR",
-    "ccl_jax.data.folders.SUFFIXES": "ccl_jax.data.sets._file_names.suffixes()",
+    "ccl_jax.data.folders.SUFFIXES": "ccl_jax.data.sets.file_names.suffixes()",
     "ccl_jax.data.folders.domains": "ccl_jax.data.sets.folders.site_folders",
     **_moved("ccl_jax.data.idx", "ccl_jax.compat.functions", "read_images_and_labels"),
     **_moved("ccl_jax.data.sets.fmnist", "ccl_jax.compat.functions", "read_images_and_labels"),
@@ -252,10 +268,14 @@ NAMES: dict[str, str] = {
     **_moved("ccl_jax.network", "ccl_jax.trees", "PyTree where"),
     **_moved("ccl_jax.network.network", "ccl_jax.trees", "PyTree"),
     **_moved("ccl_jax.network.network", "ccl_jax.network.setup", "Channels"),
-    **_moved("ccl_jax.runs.directory", "ccl_jax.runs.provenance", "made_with git_commit PACKAGES"),
+    **_moved(
+        "ccl_jax.runs.directory",
+        "ccl_jax.runs.preparation.provenance",
+        "made_with git_commit PACKAGES",
+    ),
     **_moved(
         "ccl_jax.runs.environment",
-        "ccl_jax.runs.provenance",
+        "ccl_jax.runs.preparation.provenance",
         "differences instruction_set jax_settings",
     ),
     "ccl_jax.runs.programs.keep": "ccl_jax.devices.environment.keep_programs",
@@ -263,7 +283,7 @@ NAMES: dict[str, str] = {
     "ccl_jax.runs.data_settings.DataSettings": "ccl_jax.runs.config.Config",
     "ccl_jax.runs.facts.Facts": "ccl_jax.data.dataset.DatasetInfo",
     "ccl_jax.runs.forward.batch_size": "ccl_jax.training.evaluation.images_per_pass",
-    "ccl_jax.runs.own_code.checksums": "ccl_jax.runs.provenance.extension_checksums",
+    "ccl_jax.runs.own_code.checksums": "ccl_jax.runs.preparation.provenance.extension_checksums",
     "ccl_jax.runs.paths.local": "ccl_jax.settings.local_path",
     "ccl_jax.runs.packed.execute": "ccl_jax.compat.functions.execute_seeds",
     "ccl_jax.runs.checksums.of": "ccl_jax.compat.functions.made_of",
@@ -283,7 +303,7 @@ NAMES: dict[str, str] = {
     "ccl_jax.ranges.check": "ccl_jax.ranges.check_range",
     "ccl_jax.signatures.check": "ccl_jax.signatures.check_callable",
     "ccl_jax.runs.preparation.check": "ccl_jax.runs.preparation.check_settings",
-    "ccl_jax.runs.inputs.check": "ccl_jax.runs.run_data.check_data_settings",
+    "ccl_jax.runs.inputs.check": "ccl_jax.runs.preparation.run_data.check_data_settings",
     "ccl_jax.runs.tensorboard.check": "ccl_jax.compat.functions.check_tensorboard",
     "ccl_jax.tensorboard.check": "ccl_jax.compat.functions.check_tensorboard",
     "ccl_jax.algorithms.capabilities.check": "ccl_jax.algorithms.capabilities.check_network",
@@ -299,7 +319,7 @@ NAMES: dict[str, str] = {
     **_moved("ccl_jax.training", "ccl_jax.trees", "PyTree stack where_agent"),
     **_moved("ccl_jax.training", "ccl_jax.compat.functions", "with_network_memory clip_per_agent"),
     **_moved("experiments.cli", "experiments.commands", "page output whole refusal lacking"),
-    **_moved("experiments.data", "ccl_jax.runs.run_data", "throughput describe"),
+    **_moved("experiments.data", "ccl_jax.runs.preparation.run_data", "throughput describe"),
     **_moved(
         "experiments.config",
         "ccl_jax.settings",
@@ -318,7 +338,7 @@ NAMES: dict[str, str] = {
         "ccl_jax.runs.trainer",
         "CHUNK_STEPS ROLLBACKS chunk_steps make_data_step",
     ),
-    **_moved("experiments.runner", "ccl_jax.runs.console", "progress_bar"),
+    **_moved("experiments.runner", "ccl_jax.runs.reporting.console", "progress_bar"),
     **_moved("experiments.parity", "experiments.parity.command", "main replay"),
     **_moved("experiments.parity", "experiments.parity.command", "LOSS_TOLERANCE NORM_TOLERANCE"),
     "experiments.parity_algorithms.TOLERANCE": "experiments.parity.quadratics.TOLERANCE",
@@ -353,18 +373,18 @@ NAMES: dict[str, str] = {
 
 # What stands for those of `functions`.
 _INSTEAD = {
-    "agree": "ccl_jax.runs.provenance.agree",
+    "agree": "ccl_jax.runs.preparation.provenance.agree",
     "board_of": "ccl_jax.runs.trackers.Trackers",
     "check_faults": "ccl_jax.algorithms.capabilities.check_network",
     "check_tensorboard": "ccl_jax.runs.trackers.check_installed",
     "check_settings": "ccl_jax.algorithms.capabilities.check_network",
-    "check_unchanged": "ccl_jax.runs.provenance.check_unchanged",
+    "check_unchanged": "ccl_jax.runs.preparation.provenance.check_unchanged",
     "claim": "ccl_jax.runs.sweep.train_all",
     "clip_per_agent": "ccl_jax.algorithms.base.clip",
     "CrossFeatures": "the result of ccl_jax.losses.collect",
     "dense": "ccl_jax.network.mixing.dense",
     "exchange": "ccl_jax.losses.collect",
-    "read_images_and_labels": "ccl_jax.data.sets.idx.read",
+    "read_images_and_labels": "ccl_jax.data.sets.formats.idx.read",
     **dict.fromkeys(
         ("find", "read", "check_md5", "load_cifar10", "load_cifar100", "load_fmnist"),
         "ccl_jax.data.datasets.load",
@@ -372,7 +392,7 @@ _INSTEAD = {
     "made_of": "Run.checksums",
     "of_convolution": "ccl_jax.lowering.way_of_convolution",
     **dict.fromkeys(("SMALL", "MOST_UNROLLED"), "ccl_jax.lowering.over_agents"),
-    "opening": "ccl_jax.runs.console.opening",
+    "opening": "ccl_jax.runs.reporting.console.opening",
     "scalars": "ccl_jax.runs.trackers.EventFile",
     **dict.fromkeys(
         ("prepare_seeds", "prepare_all", "execute_seeds"), "ccl_jax.runs.sweep.train_all"
@@ -397,9 +417,22 @@ class _Module(types.ModuleType):
     """A module that is gone, by its old name."""
 
     def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return _public_names(self.__name__)
         if name.startswith("__"):
             raise AttributeError(name)
         return _find(self.__name__, name, MODULES[self.__name__])
+
+
+def _public_names(module: str) -> list[str]:
+    """Returns the names that a star import from a moved module provides."""
+    found = {old.rpartition(".")[2] for old in NAMES if old.rpartition(".")[0] == module}
+    for place in MODULES[module]:
+        target = importlib.import_module(place)
+        found |= {name for name, value in vars(target).items() if value is not None}
+        found |= {old.rpartition(".")[2] for old in NAMES if old.rpartition(".")[0] == place}
+        found |= set(getattr(target, "__all__", ()))
+    return sorted(name for name in found if not name.startswith("_"))
 
 
 def names(module: str) -> Callable[[str], Any]:
@@ -457,16 +490,16 @@ def install() -> None:
     """Makes the old names known to Python: of modules, and in the modules of ccl_jax."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.append(_Finder())
-    for home in {old.rpartition(".")[0] for old in (*NAMES, *MODULES)}:
+    # A module that is imported later calls `attach` itself.
+    homes = {old.rpartition(".")[0] for old in (*NAMES, *MODULES)}
+    for home in homes & sys.modules.keys():
         if home.startswith("ccl_jax") and home not in MODULES:
-            setattr(sys.modules[home], "__getattr__", names(home))  # noqa: B010
+            _lazy.attach(home)
     old_forms.install()
-    TRANSLATORS.update(join_sites=joined_sites.join)
+    TRANSLATORS.update(join_sites=joined_sites.join, old_name=_find)
     for name in ("model_variant", "data_variant"):
         setattr(StepMetrics, name, property(functools.partial(_loss, name)))
     setattr(TrainState, "network", property(lambda state: state.memory))  # noqa: B010
-    setattr(Checkpoints, "keep_common", joined_sites.keep_common)  # noqa: B010
-    setattr(Run, "partition", property(lambda run: run.data.partition))  # noqa: B010
 
 
 def _loss(name: str, metrics: StepMetrics) -> jax.Array:

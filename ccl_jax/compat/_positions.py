@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ccl_jax import settings
-from ccl_jax.runs.config import Config
 
 # In 66217f7 and 26427b1. The other releases have a prefix of it.
 OBJECTIVE = (
@@ -111,6 +110,8 @@ def name_config_arguments(
 
 
 def _have_valid_types(named: Mapping[str, Any]) -> bool:
+    from ccl_jax.runs import Config  # The library does not load the trainer.
+
     try:
         for name, value in named.items():
             settings.read(Config, name, value)

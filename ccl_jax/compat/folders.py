@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from ccl_jax.data.sets import folders
-from ccl_jax.data.sets._file_names import composed, is_image
+from ccl_jax.data.sets.file_names import composed, is_image
 from ccl_jax.data.sets.folders import FolderImages
 
 TEST_FOLDERS = ("val", "validation", "test")

@@ -17,18 +17,19 @@ from ccl_jax.compat import forecast
 from ccl_jax.compat.old_forms import Round
 from ccl_jax.data import datasets
 from ccl_jax.data.datasets import Request
-from ccl_jax.data.sets import idx
-from ccl_jax.data.sets.arrays import Arrays
 from ccl_jax.data.sets.declaration import Published
+from ccl_jax.data.sets.formats import idx
+from ccl_jax.data.sets.formats.arrays import Arrays
 from ccl_jax.data.sets.published import CIFAR10, CIFAR100, FMNIST, MNIST
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import Batch
 from ccl_jax.network import Faults, Memory, Network, mixing
 from ccl_jax.network.messages import Message
-from ccl_jax.runs import console, provenance, sweep, trackers, trainer
+from ccl_jax.runs import sweep, trackers, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import Run, prepare
+from ccl_jax.runs.preparation import Run, prepare, provenance
+from ccl_jax.runs.reporting import console
 from ccl_jax.training import TrainState
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Row
@@ -269,7 +270,7 @@ def read_images_and_labels(
     image_shape: tuple[int, int],
     num_classes: int,
 ) -> tuple[Any, Any]:
-    """An IDX file of grey images and the one of their labels; today `ccl_jax.data.sets.idx.read`."""
+    """An IDX file of grey images and the one of their labels; today `idx.read`."""
     return idx.read([images_path, labels_path], (*image_shape, 1), num_classes)
 
 

@@ -50,10 +50,6 @@ def are_sites() -> bool:
     return connection is not None
 
 
-def keep_common(checkpoints: Any) -> None:
-    """Does nothing, because sites choose a common checkpoint when they connect."""
-
-
 def meet(coordinator: str, certificates: Any) -> None:
     """Waits until the coordinator listens. The certificates are verified when the site connects."""
     host, _, port = coordinator.rpartition(":")

@@ -4,7 +4,7 @@ import pathlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ccl_jax.data.sets._file_names import File
+from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders import (
     FOLDERS,
     NONE,

@@ -10,6 +10,7 @@ values.
 
 import dis
 import functools
+import inspect
 import sys
 import types
 import warnings
@@ -25,8 +26,6 @@ from ccl_jax.compat import _positions
 from ccl_jax.network import Memory, Network
 from ccl_jax.network import round as today
 from ccl_jax.network.messages import Message
-from ccl_jax.runs import trainer
-from ccl_jax.runs.preparation import Run
 from ccl_jax.training import Objective
 
 PyTree = Any
@@ -320,12 +319,25 @@ def _positional_config(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[s
     return {**named, **kwargs}
 
 
-def _prepared_run(current: Callable[..., Any], run: Run, stop: Callable[[], int]) -> Any:
+def _prepared_run(current: Callable[..., Any], run: Any, stop: Callable[[], int]) -> Any:
     """Translates `trainer.train` of 66217f7, which trained a run whose directory was already open."""
+    from ccl_jax.runs import Run, trainer  # The library does not load the trainer.
+
     if not isinstance(run, Run):
         return current(run, stop)
     warn("trainer.train(run, stop)", "ccl_jax.execute(run)")
     return trainer._train(run, stop)
+
+
+def _one_target(current: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Translates `Study` of 2e3e69d, whose 15th argument was one `target` or None."""
+    names = list(inspect.signature(current).parameters)
+    arguments = dict(zip(names, args, strict=False)) | kwargs
+    target = arguments.pop("target") if "target" in arguments else arguments.get("targets", ())
+    if isinstance(target, int | float | None):
+        warn("Study(target=...)", "targets=(...)")
+        arguments["targets"] = () if target is None else (target,)
+    return current(**arguments)
 
 
 def install() -> None:
@@ -335,6 +347,7 @@ def install() -> None:
         empty_memory=_empty_memory,
         gossip_keywords=_gossip_keywords,
         heard=_heard,
+        one_target=_one_target,
         positional_config=_positional_config,
         positional_objective=_positional_objective,
         prepared_run=_prepared_run,

@@ -12,6 +12,7 @@ gives a name; those of the package (`sets`) are entered as a user's own are:
 import collections
 import concurrent.futures
 import dataclasses
+import importlib
 import os
 import pathlib
 from collections.abc import Callable, Sequence, Sized
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax import _messages, signatures
+from ccl_jax import _lazy, _messages, signatures
 from ccl_jax.data import fetch, images
 from ccl_jax.data._downsampling import downsample
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
@@ -421,3 +422,8 @@ def shared_files(train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]) ->
     possible = set(map(size, train)) & set(map(size, test))
     known = {fetch.sha256(path) for path in train if size(path) in possible}
     return sum(size(path) in possible and fetch.sha256(path) in known for path in test)
+
+
+_lazy.attach(__name__)
+# The built-in datasets register themselves, like those of a user.
+importlib.import_module("ccl_jax.data.sets")

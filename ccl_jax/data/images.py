@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.TiffImagePlugin import SAMPLESPERPIXEL
 
-from ccl_jax.data import _dicom, _heic
+from ccl_jax.data import _heic, dicom
 
 DECODING = (
     "Image files are first rotated by their EXIF orientation and converted to 8-bit RGB. "
@@ -67,15 +67,15 @@ def decode(
 
 def _open(content: bytes) -> Image.Image:
     # The preamble of a DICOM file may be a TIFF header, which describes the pixels without a window.
-    if _dicom.has_magic(content):
-        return Image.fromarray(_dicom.decode(content))
+    if dicom.has_magic(content):
+        return Image.fromarray(dicom.decode(content))
     if _heic.has_magic(content):
         _heic.register()
     try:
         return Image.open(io.BytesIO(content))
     except UnidentifiedImageError:
-        if _dicom.lacks_preamble(content):
-            return Image.fromarray(_dicom.decode(content))
+        if dicom.lacks_preamble(content):
+            return Image.fromarray(dicom.decode(content))
         if _heic.has_magic(content) and not _heic.is_installed():
             raise ValueError(f"HEIC files require pillow-heif; run `{_heic.INSTALL}`") from None
         raise
@@ -189,7 +189,7 @@ _CHANGED: dict[str, Callable[[Image.Image], bool]] = {
 
 def _look_at(path: pathlib.Path) -> tuple[float, set[str]] | None:
     """The middle square's part of an image, and which of `_CHANGED` hold; None if it is damaged."""
-    if _dicom.is_dicom(path):
+    if dicom.is_dicom(path):
         return _look_at_dicom(path)
     if path.suffix.lower() in _heic.SUFFIXES:
         _heic.register()
@@ -203,7 +203,7 @@ def _look_at(path: pathlib.Path) -> tuple[float, set[str]] | None:
 
 
 def _look_at_dicom(path: pathlib.Path) -> tuple[float, set[str]] | None:
-    header = _dicom.read_header(path) if _dicom.is_installed() else None
+    header = dicom.read_header(path) if dicom.is_installed() else None
     if header is None or not header.rows * header.columns:
         return None
     size = (header.rows, header.columns)

@@ -1,1 +1,6 @@
-"""Devices: the same step over many devices and hosts."""
+"""Runs the same step on many devices and hosts.
+
+parallel             the `Plan` that divides the agents among devices
+hosts, gpus          several processes, and the GPUs of each
+environment, memory  JAX's settings, the compilation cache and the allocator
+"""

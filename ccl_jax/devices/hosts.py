@@ -27,7 +27,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxlib import _jax
 
-from ccl_jax import _messages
+from ccl_jax import _lazy, _messages
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.devices import environment, gpus
 
@@ -453,3 +453,6 @@ def _one_device_a_process() -> Mesh:
 @functools.cache
 def _replicate(mesh: Mesh) -> Any:
     return jax.jit(lambda tree: tree, out_shardings=NamedSharding(mesh, PartitionSpec()))
+
+
+_lazy.attach(__name__)

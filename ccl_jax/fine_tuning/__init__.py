@@ -1,6 +1,6 @@
 """Fine-tuning of pretrained models in a run.
 
-The trainer does not import this package. Importing it registers a `ModelKind`, which the trainer uses
+The trainer knows this package only as a `ModelKind`, which importing it registers, and which is used
 for every model name with a source, such as "hub:NAME". The architectures and the readers of their
 checkpoints are in `ccl_jax.models`.
 """

@@ -6,11 +6,10 @@ from ccl_jax.devices import hosts
 from ccl_jax.fine_tuning.backbones import Activations
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.network.traffic import all_reduce_bytes
-from ccl_jax.privacy import _centring
-from ccl_jax.privacy._settings import PATIENT
-from ccl_jax.runs._model_kinds import Seen
+from ccl_jax.privacy import PATIENT, centring
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.run_data import Data
+from ccl_jax.runs.preparation.model_kinds import Seen
+from ccl_jax.runs.preparation.run_data import Data
 
 
 def compute(config: Config, seen: Seen, data: Data) -> np.ndarray:
@@ -27,10 +26,10 @@ def compute(config: Config, seen: Seen, data: Data) -> np.ndarray:
             groups = data.groups[shard]
         units = len(shard if groups is None else np.unique(groups))
         views = features[shard]
-        total = _centring.noisy_sum(mechanism, views.mean(axis=1), groups, config.seed, agent)
+        total = centring.noisy_sum(mechanism, views.mean(axis=1), groups, config.seed, agent)
         parts[agent] = [total, np.array([units, 1], np.int32)]
     total, (units, agents) = data.location.add_private_sums(parts)
-    return _centring.centre(mechanism, total, int(units), int(agents))
+    return centring.centre(mechanism, total, int(units), int(agents))
 
 
 def message_bytes(config: Config, seen: Seen) -> int:

@@ -8,12 +8,12 @@ from ccl_jax.data.feeds import Feed
 from ccl_jax.fine_tuning import _centre, _pinning, backbones
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.models.finetuning import Model
-from ccl_jax.privacy._centring import CENTRE
-from ccl_jax.runs import _model_kinds
-from ccl_jax.runs._model_kinds import ModelKind, Seen
+from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.run_data import Data
+from ccl_jax.runs.preparation import model_kinds
+from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen
+from ccl_jax.runs.preparation.run_data import Data
 
 PyTree = Any
 
@@ -85,4 +85,4 @@ class FineTuning(ModelKind):
         return finetuning.join(model, *step_arguments) if step_arguments else model
 
 
-_model_kinds.register(FineTuning())
+model_kinds.register(FineTuning())

@@ -25,8 +25,8 @@ from ccl_jax import models
 from ccl_jax.devices import environment, hosts
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.pretrained import Checkpoint
-from ccl_jax.runs import _progress
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.reporting import console
 
 # The size limit of the cache in bytes. The least recently used files are deleted first.
 MOST_KEPT = 10 << 30
@@ -158,7 +158,7 @@ def _pass(
     variables = jax.device_put(checkpoint.variables, whole)
     batch = len(devices) * (8 if devices[0].platform == "cpu" else 64)
     results = []
-    with _progress.counting(len(images), "image", shown=not quiet) as advance:
+    with console.counting(len(images), "image", shown=not quiet) as advance:
         for start in range(0, len(images), batch):
             part = images[start : start + batch]
             padded = np.pad(part, [(0, batch - len(part)), (0, 0), (0, 0), (0, 0)])

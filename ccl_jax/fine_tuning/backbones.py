@@ -14,13 +14,13 @@ from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
-from ccl_jax.fine_tuning import _near_duplicates, activations
+from ccl_jax.fine_tuning import activations, near_duplicates
 from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Model, Pixels
 from ccl_jax.network.traffic import all_reduce_bytes
-from ccl_jax.runs._model_kinds import Seen
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.run_data import Data
+from ccl_jax.runs.preparation.model_kinds import Seen
+from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.training import evaluation, ridge
 
 PyTree = Any
@@ -198,7 +198,7 @@ def see(config: Config, model: nn.Module | FineTuned, data: Data) -> Seen:
     if not layers or 4 * number * math.prod(activations.trace(network, layers)[1]) > MOST_BYTES:
         return Seen(model, dataset)
     features = _compute(config, model.pixels, dataset, layers)
-    if config.train == finetuning.HEAD and (warning := _near_duplicates.describe(features)):
+    if config.train == finetuning.HEAD and (warning := near_duplicates.describe(features)):
         hosts.note(f"warning: {warning}")
     return Seen(model.above(), features)
 

@@ -4,6 +4,14 @@ from ccl_jax.graphs.named import GRAPHS, Graph, catalogue, describe, from_networ
 from ccl_jax.graphs.topology import Edges, Topology, from_matrix
 from ccl_jax.graphs.weights import WEIGHTS
 
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.graphs._spanning_tree import (
+    SpanningTree,  # noqa: F401
+    centre,  # noqa: F401
+    shallowest_tree,  # noqa: F401
+)
+
 __all__ = [
     "GRAPHS",
     "WEIGHTS",

@@ -27,7 +27,7 @@ from ccl_jax import _messages, _plain_layers, trees
 from ccl_jax._plain_layers import plain_layers
 from ccl_jax.kernels import with_own_convolutions
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
-from ccl_jax.models import _modes, _nnx, hub
+from ccl_jax.models import hub, modes, nnx_models
 from ccl_jax.models.convert import from_torch, to_torch
 from ccl_jax.models.finetuning import FineTuned, Model
 from ccl_jax.models.lenet import LeNet5
@@ -145,7 +145,7 @@ def make(
         raise ValueError(f"num_classes is {num_classes}, but must be at least 1.")
     options: dict[str, Any] = {"num_classes": num_classes, "dtype": dtype}
     options |= {} if norm is None else {"norm": norm}
-    is_nnx_class = _nnx.is_module_class(build)
+    is_nnx_class = nnx_models.is_module_class(build)
     # The metaclass of NNX hides the signature of the constructor.
     constructor = build.__init__ if is_nnx_class else build  # type: ignore[misc]
     takes = inspect.signature(constructor, follow_wrapped=is_nnx_class).parameters
@@ -159,7 +159,9 @@ def make(
             fix = "Remove --norm" if field == "norm" else "Add it to the module"
             raise ValueError(f"model {name} has no field {field}. {fix}.")
     if is_nnx:
-        model: Any = _nnx.NnxModel(lambda rngs: build(**options, rngs=rngs), name, num_classes)
+        model: Any = nnx_models.NnxModel(
+            lambda rngs: build(**options, rngs=rngs), name, num_classes
+        )
         return model
     return build(**options)
 
@@ -167,7 +169,7 @@ def make(
 def is_built_in(model: Model) -> bool:
     """Whether a model's class is one of this package, and not a user's own."""
     in_package = type(model).__module__.startswith(f"{__name__}.")
-    return in_package and not isinstance(model, _nnx.NnxModel)
+    return in_package and not isinstance(model, nnx_models.NnxModel)
 
 
 def _name(model: Any) -> str:
@@ -371,16 +373,16 @@ def _apply(model: Model, variables: dict, images: jax.Array, options: dict[str, 
 def _train(model: Model, train: bool) -> dict[str, bool]:
     """The argument that selects the mode, such as `train`, for modules that take one."""
     call = type(model).__call__ if callable(model) else type(model).apply  # Adapters have no call.
-    return _modes.mode_arguments(call, train)
+    return modes.mode_arguments(call, train)
 
 
 def _mode_attribute_problems(model: Model) -> Iterator[str]:
     """Yields a warning if the mode of a module is set by attributes, and never changes."""
-    if isinstance(model, _nnx.NnxModel):
+    if isinstance(model, nnx_models.NnxModel):
         yield from model.mode_problems()
     if not isinstance(model, nn.Module) or _train(model, True):
         return
-    for name in _modes.IN_TRAINING:
+    for name in modes.IN_TRAINING:
         if isinstance(value := vars(model).get(name), bool):
             yield (
                 f"{_name(model)} has the attribute {name}={value}, so it is in the same mode in "

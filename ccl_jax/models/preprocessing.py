@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-from ccl_jax.data import datasets
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.models.finetuning import Pixels
 
@@ -48,6 +47,8 @@ class Preprocessing(NamedTuple):
         """The preprocessing of a model trained on `dataset`; `pixels` belongs to a pretrained model."""
         height, width, channels = dataset.image_shape
         has_domains = " + " in dataset.name
+        from ccl_jax.data import datasets  # The library does not load the datasets.
+
         from_files = has_domains or dataset.name.partition(":")[0] in datasets.sized()
         return cls(
             shorter_side=dataset.side,

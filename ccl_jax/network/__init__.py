@@ -7,4 +7,11 @@ from ccl_jax.network.network import Network
 from ccl_jax.network.round import Round
 from ccl_jax.network.traffic import Traffic
 
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.network._links import (
+    Links,  # noqa: F401
+    graph_rows,  # noqa: F401
+)
+
 __all__ = ["Faults", "Memory", "Message", "Network", "Round", "Traffic"]

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import randomness
-from ccl_jax.graphs._spanning_tree import SpanningTree
+from ccl_jax.graphs import SpanningTree
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.faults import Faults
 

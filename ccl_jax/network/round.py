@@ -34,7 +34,7 @@ import optax
 
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.graphs._spanning_tree import shallowest_tree
+from ccl_jax.graphs import shallowest_tree
 from ccl_jax.network import _tree_sums
 from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows

@@ -21,6 +21,21 @@ from ccl_jax.privacy._sampling import (
 )
 from ccl_jax.privacy._settings import PrivacySettings, check_settings
 
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.privacy._clipping import noisy_mean  # noqa: F401
+from ccl_jax.privacy._patients import most_agents  # noqa: F401
+from ccl_jax.privacy._patients import notes as patient_notes  # noqa: F401
+from ccl_jax.privacy._patients import require as require_patients  # noqa: F401
+from ccl_jax.privacy._runs import details as mechanism_details  # noqa: F401
+from ccl_jax.privacy._settings import (
+    BATCH_NORM,  # noqa: F401
+    PATIENT,  # noqa: F401
+    check_centring,  # noqa: F401
+    check_objective,  # noqa: F401
+    unmet_centring_requirement,  # noqa: F401
+)
+
 __all__ = [
     "Guarantee",
     "Mechanism",

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from ccl_jax import losses, ranges
-from ccl_jax.data._class_weights import BALANCED
 from ccl_jax.data.augment import FLIP_TURN
+from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.settings import in_group
 

@@ -1,5 +1,14 @@
-"""Runs: from settings to a trained model and the directory that tells of it."""
+"""The trainer: from a `Config` to trained models and a run directory.
 
+config, preparation/              the settings, and the `Run` that is built from them
+trainer, fitting, signals         train one run
+sweep, pool                       train several seeds or methods
+directory, checkpoints, storage/  the files of a run, and their formats
+summary, reporting/, trackers/    results, progress and figures
+loading, warm_start               use the models of a stored run
+"""
+
+from ccl_jax import _lazy
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.loading import LoadedRun, load_run
@@ -18,3 +27,6 @@ __all__ = [
     "train",
     "train_seeds",
 ]
+
+
+_lazy.attach(__name__)

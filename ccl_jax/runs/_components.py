@@ -16,9 +16,9 @@ from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Step
 from ccl_jax.losses import Batch
-from ccl_jax.runs import _warm_start, run_data
+from ccl_jax.runs import warm_start
 from ccl_jax.runs.config import AUTO
-from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.training import evaluation, loop, programs
 from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
 from ccl_jax.training.merge import make_merge
@@ -51,7 +51,7 @@ def first_state(run: Run) -> training.TrainState:
     state = init_state(params=run.kind.initial_params(run.config, run.seen, run.data))
     if run.config.init_from:
         drawn = jax.tree.map(lambda x: x[0], {"params": state.params, **state.model_state})
-        variables = _warm_start.load(run.config.init_from, drawn, dataset.class_names)
+        variables = warm_start.load(run.config.init_from, drawn, dataset.class_names)
         state = init_state(params=variables.pop("params"))
         state = state._replace(model_state=trees.stack(variables, run.config.agents))
     kept = run.kind.initial_kept(run.config, run.seen, run.data)

@@ -26,7 +26,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.data import fetch
 from ccl_jax.devices import hosts
-from ccl_jax.runs import formats
+from ccl_jax.runs.storage import formats
 from ccl_jax.training import TrainState
 from ccl_jax.training.progress import Progress, Row
 
@@ -141,6 +141,9 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         with hosts.together():
             if hosts.is_first():
                 shutil.rmtree(self.path / str(step))
+
+    def keep_common(self) -> None:
+        """Does nothing; it remains for earlier programs. Sites choose a checkpoint when they connect."""
 
     def restore(self, like: TrainState) -> tuple[TrainState, Progress] | None:
         """The newest checkpoint that is not damaged; None where there are no checkpoints at all.

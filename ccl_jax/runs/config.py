@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import _messages, privacy, ranges, settings
+from ccl_jax import _lazy, _messages, privacy, ranges, settings
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
@@ -271,3 +271,6 @@ Config.__init__ = _checked_init
 
 # Settings that a resumed run may be given others of.
 MAY_DIFFER = frozenset(f.name for f in dataclasses.fields(Config) if f.metadata["may_differ"])
+
+
+_lazy.attach(__name__)

@@ -19,8 +19,9 @@ from typing import Any
 
 import jax
 
+from ccl_jax import _lazy
 from ccl_jax.devices import hosts
-from ccl_jax.runs import formats
+from ccl_jax.runs.storage import formats
 
 # What a lock answers that somebody else holds.
 BUSY = (errno.EWOULDBLOCK, errno.EAGAIN, errno.EACCES)
@@ -68,7 +69,7 @@ class RunDirectory:
 
     @property
     def format(self) -> int:
-        """The format of its files; see `ccl_jax.runs.formats`."""
+        """The format of its files; see `ccl_jax.runs.storage.formats`."""
         return formats.of(self.settings())
 
     def made_with(self) -> dict[str, Any]:
@@ -261,3 +262,6 @@ def plain(value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     return value
+
+
+_lazy.attach(__name__)

@@ -30,11 +30,14 @@ from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
 from ccl_jax.privacy import Guarantee
-from ccl_jax.runs import _arrays, _objects, _unsaved, console, preparation, run_data
-from ccl_jax.runs._model_kinds import kind_of
+from ccl_jax.runs import preparation
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import IN_MEMORY, Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import in_memory, python_objects, run_data
+from ccl_jax.runs.preparation.model_kinds import kind_of
+from ccl_jax.runs.reporting import console
+from ccl_jax.runs.storage import unsaved
 from ccl_jax.training import TrainState, evaluation
 from ccl_jax.training.evaluation import consensus
 from ccl_jax.training.progress import Row
@@ -178,11 +181,11 @@ class LoadedRun:
     @property
     def _name(self) -> str:
         """What messages call the run."""
-        return "the run" if self.directory == _unsaved.NOWHERE else str(self.directory)
+        return "the run" if self.directory == unsaved.NOWHERE else str(self.directory)
 
     def _checked(self, images: Any) -> Any:
         """The images as `[n, H, W, C]`. A run on arrays accepts the layouts that `train` does."""
-        if isinstance(self.model, _arrays.VectorModel):
+        if isinstance(self.model, in_memory.VectorModel):
             width = self.dataset.image_shape[-1]
             if images.shape[1:] not in ((width,), self.dataset.image_shape):
                 raise ValueError(
@@ -190,7 +193,7 @@ class LoadedRun:
                     f"vectors. Pass an array of shape [n, {width}]."
                 )
         if self.config.dataset == IN_MEMORY and images.shape[1:] != self.dataset.image_shape:
-            images = _arrays.to_image_layout(images)
+            images = in_memory.to_image_layout(images)
         *size, channels = self.dataset.image_shape
         shapes = [(*size, channels), (self.dataset.side, self.dataset.side, channels)]
         if images.ndim != 4 or images.shape[1:] not in shapes:
@@ -204,9 +207,9 @@ class LoadedRun:
     def _predict_hint(self) -> str:
         """Suggests the command that converts images, if it can load this run."""
         if (
-            self.directory == _unsaved.NOWHERE
-            or "model" in _objects.placeholders(self.config)
-            or _arrays.has_float_inputs(self.config, self.dataset)
+            self.directory == unsaved.NOWHERE
+            or "model" in python_objects.placeholders(self.config)
+            or in_memory.has_float_inputs(self.config, self.dataset)
         ):
             return ""
         command = shlex.join([*launcher.words("predict"), f"--run={self.directory}"])
@@ -232,7 +235,7 @@ class LoadedRun:
         """
         images, scale = jnp.asarray(images), self.dataset.scale
         logits = self.logits(images, agent)  # First, as it checks the shape.
-        are_pixels = not _arrays.has_float_inputs(self.config, self.dataset)
+        are_pixels = not in_memory.has_float_inputs(self.config, self.dataset)
         if are_pixels and images.size and not isinstance(images, jax.core.Tracer):
             low, high = float(images.min()), float(images.max())
             if low < 0 or high > scale or 0 < high <= 1 < scale:
@@ -282,7 +285,7 @@ def load_run(
     info = _info(files, config)
     kind = kind_of(config.model)
     config = kind.locate(config, files)
-    model = _arrays.fit_model(_make_model(files, config, info, model), config, info)
+    model = in_memory.fit_model(_make_model(files, config, info, model), config, info)
     kind.check_unchanged(files, kind.identity(config, info.num_classes))
     model = kind.as_recorded(model, config, files)
     evaluation.forget_own(model)
@@ -319,7 +322,7 @@ def _at_real_site(run: LoadedRun, saved: Checkpoints) -> LoadedRun:
 
 def _make_model(files: RunDirectory, config: Config, info: DatasetInfo, given: Any) -> Any:
     """The model that the settings name, or the module that the caller has `given` in its place."""
-    if "model" not in _objects.placeholders(config):
+    if "model" not in python_objects.placeholders(config):
         if given is not None:
             raise ValueError(
                 f"{files.path} was trained with the registered model {config.model}. Omit `model`."
@@ -331,7 +334,7 @@ def _make_model(files: RunDirectory, config: Config, info: DatasetInfo, given: A
             "it with ccl_jax.load_run(directory, model=module). To use the commands, train with a "
             "model that is registered with ccl_jax.models.register."
         )
-    return _objects.as_model(given)
+    return python_objects.as_model(given)
 
 
 def _config(files: RunDirectory) -> Config:
@@ -342,7 +345,9 @@ def _config(files: RunDirectory) -> Config:
         # No path of the machine that made it is asked for, and no processes are joined.
         config = Config(**there | {"workdir": str(files.path), "resume": False})
         algorithms.get(config.algorithm)
-        if not pretrained.source_of(config.model) and "model" not in _objects.placeholders(config):
+        if not pretrained.source_of(config.model) and "model" not in python_objects.placeholders(
+            config
+        ):
             look_up_own("model", config.model, models.MODELS)
         return config
     except (TypeError, ValueError) as error:
@@ -374,7 +379,7 @@ def _models(
         params=stack(params, held), model_state=stack(model_state, held)
     )
     # Which models an algorithm uses depends neither on an Optax optimizer nor on the edges of the graph.
-    placeholders = _objects.placeholders(config)
+    placeholders = python_objects.placeholders(config)
     config = config.replace(hparam=()) if "optimizer" in placeholders else config
     config = config.replace(topology="ring") if "topology" in placeholders else config
     algorithm = algorithms.get(config.algorithm).make(**config.hyperparameters())

@@ -17,10 +17,10 @@ from ccl_jax.data import partition
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.runs import drawing, run_data, statistics
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.preparation import Run
-from ccl_jax.runs.provenance import made_with
+from ccl_jax.runs.preparation import Run, run_data
+from ccl_jax.runs.preparation.provenance import made_with
+from ccl_jax.runs.reporting import drawing, statistics
 from ccl_jax.training import evaluation
 from ccl_jax.training.loop import Timing
 from ccl_jax.training.progress import Row

@@ -12,20 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ccl_jax import _messages, plots
+from ccl_jax import _lazy, _messages, plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import (
-    _partial_results,
-    console,
-    curves,
-    drawing,
-    pool,
-    run_data,
-    signals,
-    trainer,
-)
-from ccl_jax.runs._resume import SWEEP_FILE
+from ccl_jax.runs import pool, signals, trainer
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -37,7 +27,10 @@ from ccl_jax.runs.preparation import (
     new_workdir,
     prepare,
     request_devices,
+    run_data,
 )
+from ccl_jax.runs.reporting import console, curves, drawing, partial_results
+from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
     SEED_INTERVALS,
     accuracy_legend,
@@ -220,7 +213,7 @@ def _interruptible(workdir: RunDirectory, runs: Sequence[Config]) -> Iterator[No
             yield
     except Stopped as stopped:
         if stopped.signal == signal.SIGINT and signals.in_command() and hosts.is_first():
-            _partial_results.show(workdir, runs)
+            partial_results.show(workdir, runs)
         raise
 
 
@@ -384,3 +377,6 @@ def check_ended(results: Sequence[Result]) -> None:
     """
     if lost := [result for result in results if isinstance(result, Diverged)]:
         raise Diverged(f"{len(lost)} of {len(results)} runs diverged. The last one: {lost[-1]}")
+
+
+_lazy.attach(__name__)

@@ -9,22 +9,12 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import _messages, models, training
+from ccl_jax import _lazy, _messages, models, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
-from ccl_jax.runs import (
-    _arrays,
-    _objects,
-    _unsaved,
-    _warm_start,
-    console,
-    known_problems,
-    loading,
-    preparation,
-    provenance,
-)
+from ccl_jax.runs import loading, preparation, warm_start
 from ccl_jax.runs._components import (  # noqa: F401 (public names of this module)
     CHUNK_STEPS,
     SMALL_STEP,
@@ -40,15 +30,25 @@ from ccl_jax.runs._components import (  # noqa: F401 (public names of this modul
     make_models_of,
     make_step,
 )
-from ccl_jax.runs._fitting import Fitter
-from ccl_jax.runs._matrix_table import write_matrix_axes
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.console import Reporter
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.runs.preparation import Run, more_epochs, precision
+from ccl_jax.runs.fitting import Fitter
+from ccl_jax.runs.preparation import (
+    Run,
+    in_memory,
+    known_problems,
+    more_epochs,
+    precision,
+    provenance,
+    python_objects,
+)
+from ccl_jax.runs.reporting import console
+from ccl_jax.runs.reporting.console import Reporter
+from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
+from ccl_jax.runs.storage import unsaved
 from ccl_jax.runs.summary import Trained, write_data, write_results
 from ccl_jax.runs.trackers import Trackers
 from ccl_jax.training import evaluation
@@ -127,17 +127,17 @@ def train(
             "ccl_jax.train(ccl_jax.Config(epochs=10), data)."
         )
     with hosts.together():
-        config, objects = _objects.collect(config, model, optimizer, schedule, topology)
+        config, objects = python_objects.collect(config, model, optimizer, schedule, topology)
         dataset = None
         if data is not None:
-            config, dataset = _arrays.as_in_memory(config), _arrays.as_dataset(data)
-            _arrays.check_settings(config, dataset)
+            config, dataset = in_memory.as_in_memory(config), in_memory.as_dataset(data)
+            in_memory.check_settings(config, dataset)
         if save is None:
-            has_objects = data is not None or bool(_objects.placeholders(config))
-            save = not has_objects or bool(_unsaved.settings_that_need_files(config))
+            has_objects = data is not None or bool(python_objects.placeholders(config))
+            save = not has_objects or bool(unsaved.settings_that_need_files(config))
         if not save:
-            config = _unsaved.without_files(config)
-        run = preparation._build(config, dataset, None, None, objects, save)
+            config = unsaved.without_files(config)
+        run = preparation.build_with_objects(config, dataset, None, None, objects, save)
     if not save:
         return _execute_unsaved(run)
     try:
@@ -145,7 +145,7 @@ def train(
     except Stopped as error:
         # The caller has no flags, and may not have chosen the directory.
         settings = f"workdir={str(run.directory.path)!r}, resume=True"
-        rest = ", ..." if data is not None or _objects.placeholders(config) else ""
+        rest = ", ..." if data is not None or python_objects.placeholders(config) else ""
         error.args = (f"{error} To continue: ccl_jax.train(config.replace({settings}){rest})",)
         raise
     if config.workdir is None and not config.quiet:
@@ -283,7 +283,7 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
     write_data(run)
     write_matrix_axes(run)
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
-        with fitter.open_checkpoints() if run.is_saved else _unsaved.NoCheckpoints() as saved:
+        with fitter.open_checkpoints() if run.is_saved else unsaved.NoCheckpoints() as saved:
             trained = _fit(fitter, saved, trackers, stop)
         summary = write_results(run, trained, saved.best())
         trackers.finish(summary)
@@ -310,12 +310,12 @@ def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainRe
 def notes(run: Run) -> list[str]:
     """What a user should know of a run before it trains, one line each."""
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
-    model = run.model.model if isinstance(run.model, _arrays.VectorModel) else run.model
+    model = run.model.model if isinstance(run.model, in_memory.VectorModel) else run.model
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
     problems += known_problems.of_agents(run)
     if run.config.init_from:
-        problems.append(_warm_start.describe(run.config.init_from, run.dataset.class_names))
+        problems.append(warm_start.describe(run.config.init_from, run.dataset.class_names))
     return [*run.data.notes, *problems, *run.data.privacy_notes]
 
 
@@ -379,3 +379,6 @@ def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, 
     # A shared file system may show a new checkpoint to some of the processes later than to others.
     hosts.agree({"the step of the newest checkpoint": progress.step})
     return state, progress
+
+
+_lazy.attach(__name__)

@@ -1,4 +1,12 @@
-"""Training: one step of all agents, epochs of steps, and evaluation."""
+"""Training: one step of all agents, epochs of steps, and evaluation.
+
+step, objective, gradient, feature_exchange   the step, its losses and their gradient
+custom_loss, example_weights                  a user's `loss_fn`, and weighted examples
+private_step, batch_statistics, sam           variants of the gradient and the model state
+loop, programs, progress, schedules           epochs of compiled steps, and learning rates
+evaluation, metrics, merge, final_gossip      the accuracy of the agents' models
+divergence, known_problems                    explanations of failures, and warnings
+"""
 
 from ccl_jax.training.gradient import make_loss_fn
 from ccl_jax.training.objective import Objective
@@ -10,6 +18,14 @@ from ccl_jax.training.step import (
     make_features_fn,
     make_step,
     skip_non_finite,
+)
+
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.training._assembly import assemble  # noqa: F401
+from ccl_jax.training._model import (
+    FunctionalModel,  # noqa: F401
+    as_functional,  # noqa: F401
 )
 
 __all__ = [

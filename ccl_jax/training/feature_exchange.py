@@ -9,8 +9,8 @@ import jax.numpy as jnp
 from ccl_jax import trees
 from ccl_jax.losses import Batch, collect, needs
 from ccl_jax.network import Message, Round
-from ccl_jax.privacy._centring import CENTRE
-from ccl_jax.training import _custom_loss, _weights
+from ccl_jax.privacy.centring import CENTRE
+from ccl_jax.training import custom_loss, example_weights
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.objective import Objective
 
@@ -81,7 +81,7 @@ def forward_for_losses(model: FunctionalModel, objective: Objective) -> Callable
 
     def forward(variables: tuple[PyTree, PyTree], inputs: PyTree) -> tuple[jax.Array, jax.Array]:
         outputs = model.forward(variables, inputs)
-        return _custom_loss.features_and_logits(outputs, objective.reported_needs)
+        return custom_loss.features_and_logits(outputs, objective.reported_needs)
 
     return forward
 
@@ -90,7 +90,7 @@ def batch_for_losses(
     model: FunctionalModel, objective: Objective, variables: tuple[PyTree, PyTree], batch: Batch
 ) -> Batch:
     """Returns the agents' batches with one label and one mask entry for each row of features."""
-    is_counted = jax.vmap(_weights.counted)(batch.mask)
+    is_counted = jax.vmap(example_weights.counted)(batch.mask)
     if objective.loss_fn is None:
         return batch._replace(mask=is_counted)
     if not objective.reported:
@@ -100,7 +100,7 @@ def batch_for_losses(
         outputs = jax.eval_shape(model.forward, variables, batch.images)
         placeholders = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), outputs)
         needs = objective.reported_needs
-        return _custom_loss.labels_and_mask(placeholders, batch.labels, batch.mask, needs)
+        return custom_loss.labels_and_mask(placeholders, batch.labels, batch.mask, needs)
 
     return Batch(batch.images, *jax.vmap(of_agent)(variables, batch))
 

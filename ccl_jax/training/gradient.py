@@ -12,7 +12,7 @@ from ccl_jax import losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
-from ccl_jax.training import _custom_loss, _statistics, _weights
+from ccl_jax.training import batch_statistics, custom_loss, example_weights
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import Objective
 
@@ -87,7 +87,7 @@ def _classification(
     objective: Objective, outputs: tuple[jax.Array, jax.Array], batch: needs.Batch
 ) -> tuple[jax.Array, losses.Own, Seen]:
     """Returns the built-in loss, the input of the feature losses, and the loss's own metrics."""
-    own = losses.Own(*outputs, batch.labels, _weights.counted(batch.mask))
+    own = losses.Own(*outputs, batch.labels, example_weights.counted(batch.mask))
     per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(own.logits, own.labels)
     hit = (own.logits.argmax(axis=-1).astype(own.labels.dtype) == own.labels) & own.mask
     aux = Seen(losses.masked_mean(per_sample, batch.mask), {}, hit.sum(dtype=jnp.int32), None, {})
@@ -99,9 +99,9 @@ def _custom_task(
 ) -> tuple[jax.Array, losses.Own | None, Seen]:
     """Like `_classification`, for a `loss_fn`. Without feature losses, the model needs no features."""
     assert objective.loss_fn is not None
-    loss, metrics = _custom_loss.mean_loss(objective.loss_fn, outputs, batch)
+    loss, metrics = custom_loss.mean_loss(objective.loss_fn, outputs, batch)
     own = (
-        _custom_loss.as_rows(outputs, batch, objective.reported_needs)
+        custom_loss.as_rows(outputs, batch, objective.reported_needs)
         if objective.reported
         else None
     )
@@ -140,7 +140,7 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
 
     def count_parts(params: PyTree, model_state: PyTree, batch: needs.Batch) -> int:
         if objective.microbatch_size is not None:
-            if any(_statistics.updated_leaves(functions, params, model_state, batch.images)):
+            if any(batch_statistics.updated_leaves(functions, params, model_state, batch.images)):
                 raise ValueError(
                     "microbatch_size would change the model's batch statistics. Remove it, or use a "
                     "normalization without state, such as GroupNorm."

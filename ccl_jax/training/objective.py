@@ -12,8 +12,7 @@ from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import Method
 from ccl_jax.names import look_up
 from ccl_jax.network import Network
-from ccl_jax.privacy import Mechanism
-from ccl_jax.privacy._settings import check_objective
+from ccl_jax.privacy import Mechanism, check_objective
 from ccl_jax.settings import METHOD, check, in_group, listed
 
 # The losses of the paper, which have settings of their own.

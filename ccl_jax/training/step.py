@@ -16,11 +16,18 @@ import optax
 
 from ccl_jax import losses, lowering, models, randomness, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.algorithms import Algorithm, _exact, _matrix_tracing, base, contracts, phases
+from ccl_jax.algorithms import (
+    Algorithm,
+    ExactUpdate,
+    base,
+    contracts,
+    phases,
+    trace_matrix_axes,
+)
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, Round, Traffic
-from ccl_jax.training import _private, _statistics, _weights, sam
+from ccl_jax.training import batch_statistics, example_weights, private_step, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
     KnownModels,
@@ -211,7 +218,7 @@ def _start_state(
 
 def _lazy_matrix_axes(model: FunctionalModel, *arguments: PyTree) -> Callable[[], Any]:
     """Only matrix optimizers call the result, so other algorithms do not pay for another trace."""
-    return functools.cache(lambda: _matrix_tracing.trace(model.train, *arguments))
+    return functools.cache(lambda: trace_matrix_axes(model.train, *arguments))
 
 
 def _shapes_of_labels_and_mask(rows: PyTree) -> tuple[Any, Any]:
@@ -273,9 +280,9 @@ def make_step(
         )
     model, objective = as_functional(model), objective.on(network)
     if objective.privacy is not None:
-        _private.check_algorithm(algorithm)
-        model = _private.isolate_examples(model)
-    gossip_batch_stats = gossip_batch_stats and not isinstance(algorithm.update, _exact.ExactUpdate)
+        private_step.check_algorithm(algorithm)
+        model = private_step.isolate_examples(model)
+    gossip_batch_stats = gossip_batch_stats and not isinstance(algorithm.update, ExactUpdate)
     if objective.clip_norm is not None:
         algorithm = base.clip(algorithm, objective.clip_norm)
     local_gradients = _make_local_gradients(model, objective)
@@ -284,7 +291,7 @@ def make_step(
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
         comm = network.round(state.step, state.memory)
-        samples = jax.vmap(_weights.counted)(batch.mask).sum(axis=1, dtype=jnp.int32)
+        samples = jax.vmap(example_weights.counted)(batch.mask).sum(axis=1, dtype=jnp.int32)
         if objective.privacy is None:  # The size of a Poisson sample is private.
             comm.batch_sizes = samples
             comm.example_weights = None if batch.mask.dtype == bool else batch.mask
@@ -323,7 +330,9 @@ def make_step(
             )
 
         model_state, kept = _skip_empty_batches(samples, aux, known.own_stats, state.kept)
-        statistics = _statistics.select(model_state, _statistics.updated_leaves(model, *shapes))
+        statistics = batch_statistics.select(
+            model_state, batch_statistics.updated_leaves(model, *shapes)
+        )
         comm.statistics = statistics
 
         # 5. Apply the local update, for example Nesterov momentum.
@@ -331,7 +340,7 @@ def make_step(
             algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
         )
         if comm.statistics is not statistics:  # The algorithm has averaged them.
-            model_state = _statistics.insert(model_state, comm.statistics)
+            model_state = batch_statistics.insert(model_state, comm.statistics)
 
         metrics = _report(grads, aux, samples, comm, lr)
         new_state = TrainState(
@@ -352,7 +361,7 @@ def _make_local_gradients(
     model: FunctionalModel, objective: Objective
 ) -> Callable[..., tuple[PyTree, Seen]]:
     """Builds the function that computes every agent's gradient on its own batch."""
-    make = make_gradient_fn if objective.privacy is None else _private.make_gradient_fn
+    make = make_gradient_fn if objective.privacy is None else private_step.make_gradient_fn
     gradient_fn = sam.sharpness_aware(
         make(model, objective), objective.sam_rho, objective.sam_adaptive
     )

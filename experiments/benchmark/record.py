@@ -15,7 +15,7 @@ from absl import flags
 
 from ccl_jax.runs.directory import plain
 from ccl_jax.runs.preparation import Run
-from ccl_jax.runs.provenance import made_with
+from ccl_jax.runs.preparation.provenance import made_with
 from ccl_jax.runs.summary import text_table
 from experiments import commands
 

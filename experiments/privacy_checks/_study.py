@@ -5,13 +5,15 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ccl_jax.runs import statistics
+from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
-from experiments.site_report import _text
+from experiments.site_report import (
+    NO_PREDICTION,
+    Images,
+    SubsetTrainer,
+    describe_test_images,
+)
 from experiments.site_report import command as site_report
-from experiments.site_report._images import Images
-from experiments.site_report._predictions import NO_PREDICTION
-from experiments.site_report._training import SubsetTrainer
 
 _EPSILONS = (8.0, 3.0, 1.0)
 
@@ -41,7 +43,7 @@ def report(settings: dict[str, object], seeds: Sequence[int]) -> str:
     )
     return (
         f"{table}\nMean ± standard deviation over {len(seeds)} seeds. Test images: "
-        f"{_text.test_images(images)}."
+        f"{describe_test_images(images)}."
     )
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data import _splits
+from ccl_jax.data import grouped_splits
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images
@@ -69,7 +69,7 @@ class Images:
         if cross_validate:
             strata = train_sites * dataset.num_classes + dataset.train_labels
             units = np.arange(len(strata)) if train.groups is None else train.groups
-            folds = 1 + _splits.assign_folds(strata, units, FOLDS - 1)
+            folds = 1 + grouped_splits.assign_folds(strata, units, FOLDS - 1)
         return cls(
             site_names=names,
             class_names=dataset.class_names,
@@ -87,7 +87,9 @@ class Images:
             return self
         strata = self.sites * len(self.class_names) + self.labels
         units = np.arange(len(strata)) if self.groups is None else self.groups
-        return dataclasses.replace(self, folds=_splits.assign_folds(strata, units, FOLDS, draw))
+        return dataclasses.replace(
+            self, folds=grouped_splits.assign_folds(strata, units, FOLDS, draw)
+        )
 
     @property
     def tested(self) -> np.ndarray:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.fine_tuning import _near_duplicates
+from ccl_jax.fine_tuning import near_duplicates
 from experiments.site_report._images import Duplicate, Images
 from experiments.site_report._predictions import Repetition
 
@@ -31,7 +31,7 @@ def find_copies(repetitions: Sequence[Repetition], features: np.ndarray | None) 
         # Two images are on one side only if every draw puts them into the same fold.
         folds = np.stack([images.folds for images in draws], axis=1)
         sides = np.unique(folds, axis=0, return_inverse=True)[1].reshape(-1)
-        pairs = _near_duplicates.find(features, sides, np.flatnonzero(draws[0].tested))
+        pairs = near_duplicates.find(features, sides, np.flatnonzero(draws[0].tested))
         similar = [Duplicate(image, copy) for image, copy in pairs if image not in identical]
     return Copies(sorted(identical.values()), similar)
 
@@ -67,7 +67,7 @@ def _similar(images: Images, duplicates: Sequence[Duplicate]) -> list[str]:
         f"{len(duplicates):,} of the {images.tested.sum():,} test images have a near-duplicate in the "
         f"training data{_where(images, duplicates)}, so the accuracies may be too optimistic. For "
         f"example, {images.files[image]} resembles {images.files[copy]}. The column near_duplicate_of "
-        f"in predictions.csv lists the pairs. {_near_duplicates.REMEDY}"
+        f"in predictions.csv lists the pairs. {near_duplicates.REMEDY}"
     ]
 
 

@@ -12,7 +12,7 @@ from PIL import Image, ImageEnhance
 
 from ccl_jax.data import images as decoding
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.fine_tuning import _near_duplicates, activations, backbones
+from ccl_jax.fine_tuning import activations, backbones, near_duplicates
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.summary import text_table
@@ -60,13 +60,13 @@ def _edited_features(run: Run, files: np.ndarray, name: str) -> np.ndarray:
 def _flagged(features: np.ndarray) -> float:
     """The fraction of images that are flagged if every other image counts as training data."""
     every = np.arange(len(features))
-    return len(_near_duplicates.find(features, every, every)) / len(features)
+    return len(near_duplicates.find(features, every, every)) / len(features)
 
 
 def _detected(features: np.ndarray, copies: np.ndarray) -> float:
     """The fraction of copies that are matched with their originals, the first rows of `features`."""
     size, every = len(features), np.arange(len(features) + len(copies))
-    pairs = _near_duplicates.find(np.concatenate([features, copies]), every, every[size:])
+    pairs = near_duplicates.find(np.concatenate([features, copies]), every, every[size:])
     return sum(copy - size == original for copy, original in pairs) / len(copies)
 
 

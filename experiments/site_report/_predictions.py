@@ -9,7 +9,7 @@ import numpy as np
 from flax import traverse_util
 
 from experiments import commands
-from experiments.site_report import _final
+from experiments.site_report import final_models
 from experiments.site_report._images import Images
 from experiments.site_report._training import SubsetTrainer, Variables
 
@@ -111,15 +111,15 @@ class Predictor:
         """Trains the models to deploy on all images: together, and each site alone."""
         images = self._images
         shards = [np.flatnonzero(images.sites == site) for site in range(len(images.site_names))]
-        plans = {_final.TOGETHER: shards}
+        plans = {final_models.TOGETHER: shards}
         if len(shards) > 1:
-            plans |= {_final.alone(site): [shard] for site, shard in enumerate(shards)}
+            plans |= {final_models.alone(site): [shard] for site, shard in enumerate(shards)}
         index = {}
         for name, used in plans.items():
-            plain = name != _final.TOGETHER
-            self._models(self._workdir / _final.FOLDER / f"{name}.npz", used, seed, plain)
+            plain = name != final_models.TOGETHER
+            self._models(self._workdir / final_models.FOLDER / f"{name}.npz", used, seed, plain)
             index[name] = self._trainer.describe(used, seed, plain=plain)
-        _final.write_index(self._workdir, images.site_names, index)
+        final_models.write_index(self._workdir, images.site_names, index)
 
     def _predict_left_out(self, seed: int) -> np.ndarray:
         """These models see no image of the site that they are tested on, so they need no folds."""

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.runs import _intervals
-from ccl_jax.runs.statistics import CANNOT_TELL, NO_DIFFERENCE, Difference
+from ccl_jax.runs.reporting import statistics
+from ccl_jax.runs.reporting.statistics import CANNOT_TELL, NO_DIFFERENCE, Difference
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import NO_PREDICTION, Predictions
 
@@ -143,7 +143,7 @@ def _compare(
     before, after = (each[:, site, image] == images.labels[image] for each in (first, second))
     # An image that several models classify still counts once.
     groups = image if images.groups is None else images.groups[image]
-    difference = _intervals.paired_difference(after, before, groups)
+    difference = statistics.paired_difference(after, before, groups)
     return float(before.mean()), float(after.mean()), difference
 
 
@@ -161,7 +161,7 @@ def scores(images: Images, predictions: np.ndarray) -> Scores:
     correct = predicted == images.labels
 
     def interval(chosen: np.ndarray) -> tuple[float, float]:
-        return _intervals.accuracy_interval(
+        return statistics.accuracy_interval(
             correct[:, chosen].mean(axis=0), images.groups_of(chosen)
         )
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import Repetition

@@ -16,10 +16,10 @@ from ccl_jax import algorithms, sites
 from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
-from ccl_jax.runs import preparation, run_data, trainer
-from ccl_jax.runs._stored_rules import spreads_samples
+from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation import Run, run_data
+from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.sites.images import site_runs
 from ccl_jax.training import TrainState, evaluation
 from ccl_jax.training.divergence import Diverged

@@ -27,16 +27,25 @@ from ccl_jax import launcher, plots, privacy
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import _progress, console, preparation, signals, trainer
+from ccl_jax.runs import preparation, signals, trainer
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting import console
 from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images, site_runs
 from experiments import _saved_flags, _site_flags, commands, site_models
-from experiments.site_report import _csv, _figure, _final, _leakage, _predictions, _results, _text
+from experiments.site_report import (
+    _csv,
+    _figure,
+    _leakage,
+    _predictions,
+    _results,
+    _text,
+    final_models,
+)
 from experiments.site_report._images import Images
 from experiments.site_report._predictions import Predictions, Predictor, Repetition
 from experiments.site_report._training import SubsetTrainer
@@ -124,7 +133,7 @@ def report(
     )
     if not config.resume:
         workdir.check_free()
-    together = workdir.path / _final.FOLD_0_RUN
+    together = workdir.path / final_models.FOLD_0_RUN
     # A report may be interrupted before its first run has started.
     resume = config.resume and (not saved or (together / "config.json").exists())
     run, names = _prepare(config.replace(workdir=str(together), seeds=1, resume=resume), settings)
@@ -229,7 +238,7 @@ def _predict(
     if shown:
         print(f"Models to train: {total}", file=sys.stderr)
     first = repetitions[0]
-    with _progress.counting(total, "model", shown) as advance:
+    with console.counting(total, "model", shown) as advance:
         predictor = Predictor(subsets, first.images, workdir, advance)
         predictor.save_fold_0(first.seed, _train_fold_0(run, subsets))
         predictions = _predictions.stack([predictor.run(each) for each in repetitions])
@@ -273,7 +282,7 @@ def _write_report(
         parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
         parts += [_text.class_table(alone, together), _text.conclusion(rows)]
         draw = functools.partial(_figure.sites, rows)
-    if guarantee := _final.guarantee(workdir):
+    if guarantee := final_models.guarantee(workdir):
         costs = _results.privacy_costs(images, predictions)
         _csv.write_privacy(workdir / "privacy.csv", guarantee.epsilon, costs)
         plain = _results.scores(images, predictions.without_privacy)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ccl_jax import plots
-from ccl_jax.runs import statistics
+from ccl_jax.runs.reporting import statistics
 from experiments.study import figures, ranking
 from experiments.study.figures import (
     _BASELINE_COLOR,

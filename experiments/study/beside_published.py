@@ -5,8 +5,8 @@ import math
 
 import numpy as np
 
-from ccl_jax.runs import statistics
-from ccl_jax.runs.statistics import CANNOT_TELL, FEWEST_SEEDS, WIDEST_POINTS, Spread
+from ccl_jax.runs.reporting import statistics
+from ccl_jax.runs.reporting.statistics import CANNOT_TELL, FEWEST_SEEDS, WIDEST_POINTS, Spread
 from experiments import published
 from experiments.published import Accuracy
 from experiments.study.outcome import Outcome, Table, as_table, lost

@@ -35,8 +35,9 @@ from absl import flags
 
 from ccl_jax import launcher
 from ccl_jax.names import check_distinct, look_up
-from ccl_jax.runs import pool, provenance, trackers
+from ccl_jax.runs import pool, trackers
 from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.signals import stop_signals
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal

@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image
 
 from ccl_jax import plots
-from ccl_jax.runs import statistics
-from ccl_jax.runs.curves import shared_epochs
+from ccl_jax.runs.reporting import statistics
+from ccl_jax.runs.reporting.curves import shared_epochs
 from experiments.study.outcome import AXES, Outcome, Table, as_table, capital, heading, lost, scale
 from experiments.study.plan import Cell
 

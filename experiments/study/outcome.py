@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.runs import statistics
-from ccl_jax.runs.statistics import Difference, Spread
+from ccl_jax.runs.reporting import statistics
+from ccl_jax.runs.reporting.statistics import Difference, Spread
 from experiments.study import records
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record

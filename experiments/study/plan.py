@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import losses
+from ccl_jax import compat, losses
 from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.settings import AUTO
@@ -97,6 +97,7 @@ class Tune:
     added: dict[tuple[str, Cell], list[float]] = dataclasses.field(default_factory=dict)
 
 
+@compat.accepts_old_form("one_target", targets=tuple)
 @dataclasses.dataclass(frozen=True)
 class Study:
     """A plan on one of its datasets, as `catalogue` describes it.
@@ -141,6 +142,11 @@ class Study:
     overrides: dict[str, dict[str, Settings | None]] = dataclasses.field(default_factory=dict)
     ranking: bool = False
     added: tuple[str, ...] = ()
+
+    @property
+    def target(self) -> float | None:
+        """The first of the `targets`, or None."""
+        return next(iter(self.targets), None)
 
     @property
     def label(self) -> str:

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 
-from ccl_jax.runs import statistics
+from ccl_jax.runs.reporting import statistics
 from experiments.study import records, tuning
 from experiments.study.outcome import Outcome, Table, as_table, heading, lost, show_spread
 from experiments.study.plan import Cell

@@ -38,9 +38,11 @@ import jax
 
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.fine_tuning import backbones
-from ccl_jax.runs import formats, preparation, run_data, trainer
+from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain, write_through
+from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.storage import formats
 from ccl_jax.training.loop import Diverged
 from experiments.study import claims, plan, wall_clock
 

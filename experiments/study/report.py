@@ -20,7 +20,12 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax import plots
-from ccl_jax.runs.statistics import CANNOT_TELL, FEWEST_SEEDS, NO_DIFFERENCE, WIDEST_POINTS
+from ccl_jax.runs.reporting.statistics import (
+    CANNOT_TELL,
+    FEWEST_SEEDS,
+    NO_DIFFERENCE,
+    WIDEST_POINTS,
+)
 from ccl_jax.runs.summary import describe_test_set
 from experiments import commands, csv_files
 from experiments.study import (

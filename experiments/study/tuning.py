@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.runs import statistics
+from ccl_jax.runs.reporting import statistics
 from experiments.study import records, search
 from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of

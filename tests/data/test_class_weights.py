@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from ccl_jax.data._class_weights import class_weights
+from ccl_jax.data.class_weights import class_weights
 
 NAMES, COUNTS = ("ok", "cracked", "type:b"), np.array([90, 10, 0])
 

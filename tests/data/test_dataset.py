@@ -15,8 +15,8 @@ from ccl_jax.data.dataset import (
     take,
     take_test,
 )
-from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 
 TOY = Dataset(
     name="toy",

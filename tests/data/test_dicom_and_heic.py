@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.data import _dicom, _heic, datasets, images
+from ccl_jax.data import _heic, datasets, dicom, images
 from ccl_jax.data.sets.folders import Layout, find_sites
 from tests.data import dicom_files
 from tests.support import site_photos
@@ -226,7 +226,7 @@ def test_a_converted_copy_replaces_its_original(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "module, suffix, package", [(_dicom, ".dcm", "pydicom"), (_heic, ".HEIC", "pillow-heif")]
+    "module, suffix, package", [(dicom, ".dcm", "pydicom"), (_heic, ".HEIC", "pillow-heif")]
 )
 def test_a_missing_package_is_named(module, suffix, package, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "is_installed", lambda: False)

@@ -21,8 +21,8 @@ from PIL import Image
 
 from ccl_jax.data import datasets, fetch
 from ccl_jax.data.sets import photographs
-from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from tests.data.conftest import idx_bytes
 
 USUAL_PLACES = fetch.usual_places

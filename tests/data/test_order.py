@@ -9,7 +9,7 @@ import ccl_jax
 from ccl_jax.data import datasets, feeds
 from ccl_jax.data.partition import Partition
 from ccl_jax.randomness import Stream, generator
-from ccl_jax.runs import run_data
+from ccl_jax.runs.preparation import run_data
 
 
 def of_sizes(*sizes):

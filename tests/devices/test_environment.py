@@ -10,7 +10,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax.devices import environment
-from ccl_jax.runs import provenance
+from ccl_jax.runs.preparation import provenance
 from tests.support.messages import assert_mentions
 
 MADE = {

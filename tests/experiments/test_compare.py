@@ -12,9 +12,9 @@ import pytest
 from matplotlib import pyplot
 from matplotlib.figure import Figure
 
-from ccl_jax.runs import curves
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.reporting import curves
 from experiments import compare
 
 

@@ -18,8 +18,8 @@ import ccl_jax
 from ccl_jax import models
 from ccl_jax.models import hub, pretrained
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs import console
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.reporting import console
 from experiments import commands, export, extensions
 from tests.support import saved_run
 from tests.support.messages import assert_mentions

@@ -10,8 +10,8 @@ import pytest
 
 from ccl_jax import algorithms, graphs, losses
 from ccl_jax.data import datasets
-from ccl_jax.runs import console
 from ccl_jax.runs.checkpoints import Checkpoints
+from ccl_jax.runs.reporting import console
 from experiments import extensions, methods, predict, topologies
 from tests.support import tiny_main
 

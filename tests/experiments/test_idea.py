@@ -4,7 +4,7 @@ import matplotlib.image
 import numpy as np
 
 from ccl_jax.data import datasets
-from ccl_jax.runs import run_data
+from ccl_jax.runs.preparation import run_data
 from experiments import idea
 from experiments.digits import DEFAULTS
 

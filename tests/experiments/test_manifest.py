@@ -7,9 +7,9 @@ import pytest
 from PIL import Image
 
 import ccl_jax
-from ccl_jax.data import _private_split, datasets
-from ccl_jax.runs import run_data
+from ccl_jax.data import datasets, private_split
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from experiments import export, manifest, predict
 from tests.data import dicom_files
 
@@ -42,7 +42,7 @@ def test_the_command_writes_a_manifest_that_is_read_back(tmp_path, capsys, monke
 
 def test_a_private_split_hashes_whole_identifiers_and_not_their_pseudonyms(tmp_path):
     def test_files():
-        split = _private_split.redraw_test_images(datasets.load("folder", tmp_path, image_size=8))
+        split = private_split.redraw_test_images(datasets.load("folder", tmp_path, image_size=8))
         assert "independently of the others. This gives" in split.notes[-1]
         return {file for file in split.test_origins.files if not file.endswith("new")}
 

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from ccl_jax.runs import console, preparation
+from ccl_jax.runs import preparation
+from ccl_jax.runs.reporting import console
 from experiments import (
     _tuned_presets,
     cifar10,

@@ -16,8 +16,9 @@ from sklearn import metrics
 from ccl_jax.data.partition import Partition
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
-from ccl_jax.runs import _progress, run_data
 from ccl_jax.runs.loading import load_run
+from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.reporting import console
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.training import ridge
 from experiments import cli, export, predict, site, site_models, solar, trained
@@ -502,7 +503,7 @@ def test_an_interrupted_report_is_resumed_with_its_directory_alone(
         flags = ("--nofigures", "--nocross_validate", "--epochs=1", "--seed=4")
         assert report(root, root / "data", tmp_path, *flags) == 130
     assert f"--workdir={tmp_path} --resume" in capsys.readouterr().err.splitlines()[-1]
-    monkeypatch.setattr(_progress, "_LINE_SECONDS", 0)
+    monkeypatch.setattr(console, "_LINE_SECONDS", 0)
     assert command.main(["report", f"--workdir={tmp_path}", "--resume"]) == 0
     assert "\n12 of 12 models after " in capsys.readouterr().err
     assert [folder.name for folder in (tmp_path / "models").iterdir()] == ["seed-4"]

@@ -3,7 +3,7 @@
 import numpy as np
 from PIL import Image
 
-from ccl_jax.fine_tuning import _near_duplicates
+from ccl_jax.fine_tuning import near_duplicates
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from experiments.site_report import _leakage
@@ -21,9 +21,9 @@ def features_with_copies():
 
 
 def test_only_copies_on_another_side_are_found(monkeypatch):
-    monkeypatch.setattr(_near_duplicates, "_DISTANCES_PER_BLOCK", 300)
+    monkeypatch.setattr(near_duplicates, "_DISTANCES_PER_BLOCK", 300)
     sides = np.r_[0, 1, 0, 0, np.arange(96) % 2]
-    found = _near_duplicates.find(features_with_copies(), sides, np.arange(100)[::-1])
+    found = near_duplicates.find(features_with_copies(), sides, np.arange(100)[::-1])
     assert found == [(1, 0), (0, 1)]
 
 

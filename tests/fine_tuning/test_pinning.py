@@ -12,7 +12,8 @@ import ccl_jax
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import _checkpoint_files, hub, pretrained
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs import preparation, provenance
+from ccl_jax.runs import preparation
+from ccl_jax.runs.preparation import provenance
 from tests.models.test_checkpoint_forms import update
 from tests.support import saved_run
 from tests.support.tiny import drawn

@@ -10,7 +10,7 @@ import pytest
 import ccl_jax
 from ccl_jax import Faults, algorithms, graphs
 from ccl_jax.network import Network
-from ccl_jax.training import _known_problems
+from ccl_jax.training import known_problems
 
 RING = graphs.make("ring", 4)
 
@@ -88,9 +88,7 @@ def test_a_wrapped_update_cannot_be_clipped_after_the_average():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", sorted({*algorithms.REGISTRY} - {*_known_problems.MOVED_BY_GOSSIP})
-)
+@pytest.mark.parametrize("name", sorted({*algorithms.REGISTRY} - {*known_problems.MOVED_BY_GOSSIP}))
 def test_algorithms_that_skip_the_trial_do_not_drift(name):
     method = algorithms.get(name)
     for graph in ("torus", "one-peer-exponential"):
@@ -100,4 +98,4 @@ def test_algorithms_that_skip_the_trial_do_not_drift(name):
         except ValueError:
             continue
         algorithm = method.make()._replace(combine=None)
-        assert not _known_problems._drives_apart(algorithm, Network(topology))
+        assert not known_problems._drives_apart(algorithm, Network(topology))

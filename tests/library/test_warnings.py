@@ -11,7 +11,7 @@ import pytest
 import ccl_jax
 from ccl_jax import _messages, graphs, models
 from ccl_jax.runs import trainer
-from ccl_jax.training import _known_problems
+from ccl_jax.training import known_problems
 from experiments import cli, digits
 
 # By the function that finds a problem: part of its text, the settings of the trainer, and the arguments
@@ -47,7 +47,7 @@ def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", **optio
 
 
 def test_the_table_has_every_known_problem():
-    functions = inspect.getmembers(_known_problems, inspect.isgeneratorfunction)
+    functions = inspect.getmembers(known_problems, inspect.isgeneratorfunction)
     # The warning about batch statistics needs the model's state, and has tests of its own.
     assert {name for name, _ in functions} == {*PROBLEMS, "batch_statistics"}
 
@@ -86,7 +86,7 @@ def test_ccl_on_frozen_features_is_reported():
         lambda_m=0.1,
         trainable=(False, True),
     )
-    with pytest.warns(UserWarning, match=_known_problems.FROZEN_FEATURES):
+    with pytest.warns(UserWarning, match=known_problems.FROZEN_FEATURES):
         init((np.ones((2, 2), np.float32),) * 2, np.ones((1, 2), np.float32))
 
 

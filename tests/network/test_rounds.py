@@ -7,7 +7,7 @@ import pytest
 import ccl_jax
 from ccl_jax import graphs
 from ccl_jax.network import Network
-from ccl_jax.runs import formats
+from ccl_jax.runs.storage import formats
 from ccl_jax.training.progress import Progress
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}

@@ -9,7 +9,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax import privacy
-from ccl_jax.privacy import _centring
+from ccl_jax.privacy import centring
 from ccl_jax.training import schedules
 
 dp_accounting = pytest.importorskip("dp_accounting")
@@ -28,7 +28,7 @@ def test_the_mean_and_the_steps_together_spend_the_budget():
     assert (mechanism.steps, mechanism.centring_steps) == (40, 10)
     # The noise of the mean is measured, not read from the mechanism.
     width = 40_000
-    noise = _centring.noisy_sum(mechanism, np.zeros((1, width)), None, seed=0, agent=0)
+    noise = centring.noisy_sum(mechanism, np.zeros((1, width)), None, seed=0, agent=0)
     of_mean = dp_accounting.GaussianDpEvent(float(noise.std()) / (2 * np.sqrt(width)))
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     accountant.compose(of_mean).compose(
@@ -46,7 +46,7 @@ def test_one_patient_changes_the_sum_by_at_most_the_clipping_norm(outlier, image
     features[10:] = outlier
     groups = np.minimum(np.arange(len(features)), 10)
     sums = [
-        _centring.noisy_sum(mechanism_with(0.0), features[:n], groups[:n], seed=0, agent=0)
+        centring.noisy_sum(mechanism_with(0.0), features[:n], groups[:n], seed=0, agent=0)
         for n in (10, len(features))
     ]
     np.testing.assert_allclose(sums[0], features[:10].sum(axis=0), atol=1e-5)
@@ -56,7 +56,7 @@ def test_one_patient_changes_the_sum_by_at_most_the_clipping_norm(outlier, image
 def test_the_noise_differs_between_agents_and_follows_the_seed_only_in_a_simulation():
     def noise(agent, secret):
         mechanism = mechanism_with(1.0, secret=secret)
-        return _centring.noisy_sum(mechanism, np.zeros((1, 8)), None, seed=0, agent=agent)
+        return centring.noisy_sum(mechanism, np.zeros((1, 8)), None, seed=0, agent=agent)
 
     np.testing.assert_array_equal(noise(0, secret=False), noise(0, secret=False))
     assert (noise(0, secret=False) != noise(1, secret=False)).all()
@@ -67,8 +67,8 @@ def test_a_mean_that_is_mostly_noise_is_not_subtracted():
     mechanism = mechanism_with(10.0, secret=False)
 
     def error(images):
-        total = _centring.noisy_sum(mechanism, np.ones((images, 400)), None, seed=0, agent=0)
-        return np.sqrt(np.mean((_centring.centre(mechanism, total, images, agents=1) - 1) ** 2))
+        total = centring.noisy_sum(mechanism, np.ones((images, 400)), None, seed=0, agent=0)
+        return np.sqrt(np.mean((centring.centre(mechanism, total, images, agents=1) - 1) ** 2))
 
     # Without shrinkage, the errors would be 200 / images.
     assert error(100) < 1.1 and error(10_000) < 0.025
@@ -94,7 +94,7 @@ def test_the_steps_equal_those_of_a_classifier_on_centred_features():
         head = jax.device_get(state.params["head"])
         return inputs @ head["kernel"] + head["bias"][:, None]
 
-    logits = train(x, {_centring.CENTRE: np.tile(mean, (3, 1))})
+    logits = train(x, {centring.CENTRE: np.tile(mean, (3, 1))})
     np.testing.assert_allclose(logits, train(x - mean, {}), atol=1e-5)  # Rounding in float32.
     assert np.abs(logits - train(x, {})).max() > 0.1
 

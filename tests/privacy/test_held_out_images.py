@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from ccl_jax import sites
-from ccl_jax.runs import formats, run_data
+from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.storage import formats
 from ccl_jax.sites.images import disclosure, site_images, site_runs
 from tests.support import site_photos
 

@@ -15,7 +15,8 @@ from ccl_jax import algorithms, privacy
 from ccl_jax.data import datasets
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.runs import run_data, trainer
+from ccl_jax.runs import trainer
+from ccl_jax.runs.preparation import run_data
 
 pytest.importorskip("dp_accounting")
 

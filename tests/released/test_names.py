@@ -1,5 +1,6 @@
 """Public names of earlier releases are there still, and take the arguments that they took."""
 
+import dataclasses
 import importlib
 import inspect
 import json
@@ -8,10 +9,13 @@ from pathlib import Path
 import pytest
 
 import ccl_jax
+from ccl_jax import compat
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.compat import _positions
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.training import Objective
+from experiments.study import catalogue
+from experiments.study.plan import Study
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/names.json"))
 
@@ -20,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 # Only benchmarks import these packages, and the tests do not install them.
 OPTIONAL_PACKAGES = ("torch", "peft", "transformers")
 
-# What is not kept, and why: names, and whole modules.
+# Internal names that are gone or have changed, and why. None was in the public API of its release.
 BY_PLACE = "called by place; the names of its arguments are others"
 BY_NAME = "has new arguments in between; the old ones are given by name"
 STATE = "a state or count that the package makes and no program does"
@@ -58,7 +62,7 @@ LOST = {
                 "forms.is_file_of_one",
                 "forms.read",
             ),
-            *("cifar.MAX_MEMBER_BYTES", "cifar.Format", "cifar.NUMBERS", "cifar.names_like"),
+            *("cifar.MAX_MEMBER_BYTES", "cifar.Format"),
             *("cifar.missing", "cifar.read_with_names", "fmnist.AnyPath", "fmnist.Arrays"),
             *("fmnist.MAX_BYTES", "folders.with_images", "folders.only_folder", "folders.classes"),
             *(
@@ -163,7 +167,6 @@ LOST = {
         ),
         PAGE,
     ),
-    "experiments.studies.plan.Study": STATE,
     "experiments.study.outcome.WIDEST_POINTS": COMMAND,
     "experiments.study.parse": COMMAND,
     **{
@@ -209,6 +212,8 @@ def old_forms(function, current: list[inspect.Parameter]) -> list[list[inspect.P
         return [reordered(order.split()) for order in _positions._CONFIG.values()]
     if function is Objective:
         return [reordered(_positions.OBJECTIVE)]
+    if function is Study:
+        return [[p.replace(name="target") if p.name == "targets" else p for p in current]]
     translator = getattr(function, "old_form", None)
     if translator == "heard":
         return [[p.replace(name="heard") if p.name == "received" else p for p in current]]
@@ -239,6 +244,39 @@ def test_names_and_their_arguments_are_there(release):
         and (problem := lost(module, name, arguments))
     }
     assert found == set()
+
+
+@pytest.mark.parametrize(
+    "file", sorted(Path(__file__).parent.glob("*/exports.json")), ids=lambda x: x.parent.name
+)
+def test_exported_names_have_no_exemptions(file):
+    stored = file.with_name("names.json")
+    defined = json.loads(stored.read_text()) if stored.exists() else {}
+    for package, names in json.loads(file.read_text()).items():
+        inside = [own for module, own in defined.items() if f"{module}.".startswith(f"{package}.")]
+        for name in names:
+            # One of the definitions with this name is the exported one.
+            forms = [own[name] for own in inside if name in own] or [[]]
+            assert not all(lost(package, name, form) for form in forms), (package, name)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_star_imports_from_moved_modules_provide_their_names(release):
+    defined = json.loads((release / "names.json").read_text())
+    for module in defined.keys() & compat.MODULES.keys():
+        namespace = {}
+        try:
+            exec(f"from {module} import *", namespace)
+        except ModuleNotFoundError as error:
+            assert error.name in OPTIONAL_PACKAGES
+            continue
+        assert {x for x in defined[module] if not lost(module, x, [])} <= namespace.keys(), module
+
+
+def test_a_study_accepts_one_target():
+    study = catalogue.load("rounds")
+    assert dataclasses.replace(study, target=0.5).targets == (0.5,)
+    assert Study(*list(vars(study).values())[:14], None).target is None
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

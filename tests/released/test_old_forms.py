@@ -115,7 +115,7 @@ def test_compat_replaces_no_object_of_the_package():
         for name, value in namespace.items()
         if inspect.isfunction(value) and Path(value.__code__.co_filename).parent.name == "compat"
     }
-    assert from_compat == {"__getattr__", "unmetered"}  # Both only add old names.
+    assert from_compat - {"__getattr__"} == {"unmetered"}  # Both only add old names.
 
 
 def communicate(params, state, network, lr):

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.runs import run_data, sweep
+from ccl_jax.runs import sweep
+from ccl_jax.runs.preparation import run_data
 from experiments import cli, digits, imagenette
 from tests.support.messages import assert_each_mentions
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from ccl_jax.runs import drawing
+from ccl_jax.runs.reporting import drawing
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems draw at once")
 

@@ -10,10 +10,11 @@ import jax
 import numpy as np
 import pytest
 
-from ccl_jax.runs import preparation, run_data, trainer
+from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import run_data
 from tests.support import tiny_main
 from tests.support.small_run import same_rows, without_seconds
 

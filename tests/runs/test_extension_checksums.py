@@ -6,8 +6,8 @@ import sys
 import types
 
 from ccl_jax import algorithms, losses
-from ccl_jax.runs import provenance
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import provenance
 from experiments import extensions
 
 METHOD = """

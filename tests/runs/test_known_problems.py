@@ -3,9 +3,8 @@
 import pytest
 
 from ccl_jax import algorithms
-from ccl_jax.runs import known_problems
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import make_topology, prepare
+from ccl_jax.runs.preparation import known_problems, make_topology, prepare
 from tests.support.messages import assert_mentions
 
 

@@ -15,8 +15,8 @@ import pytest
 import ccl_jax
 from ccl_jax import models
 from ccl_jax.data import datasets
-from ccl_jax.runs import _unsaved
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.storage import unsaved
 from tests.support import saved_run, tiny_main
 
 CONFIG = Config(model="digits-cnn", agents=3, algorithm="dsgd")
@@ -206,7 +206,7 @@ def test_the_predict_command_is_suggested_only_if_it_can_load_the_run(saved):
     with pytest.raises(ValueError, match=r"predict --run=\S+ --images=PATH"):
         run.predict(images)
     with pytest.raises(ValueError, match=r"to match\.$"):
-        dataclasses.replace(run, directory=_unsaved.NOWHERE).predict(images)
+        dataclasses.replace(run, directory=unsaved.NOWHERE).predict(images)
 
 
 def test_what_is_no_run_says_so(tmp_path, saved):

@@ -16,7 +16,7 @@ from flax import nnx
 import ccl_jax
 from ccl_jax import Config, models
 from ccl_jax.data import datasets
-from ccl_jax.runs import _arrays, _objects
+from ccl_jax.runs.preparation import in_memory, python_objects
 from experiments import export, predict
 
 CONFIG = Config(agents=2, partition="iid", epochs=2, devices=1, quiet=True, figures=False)
@@ -156,7 +156,7 @@ def test_an_nnx_model_reads_exported_variables_whose_list_indices_are_strings():
             return x, self.layers(x)
 
     module = Deep(nnx.Rngs(0))
-    model = _objects.as_model(module)
+    model = python_objects.as_model(module)
     layers = model.init(jax.random.key(0), VECTORS)["params"]["layers"]["layers"]
     exported = {"params": {"layers": {"layers": {str(k): layers[k] for k in layers}}}}
     np.testing.assert_array_equal(model.apply(exported, VECTORS)[1], module(VECTORS)[1])
@@ -165,7 +165,8 @@ def test_an_nnx_model_reads_exported_variables_whose_list_indices_are_strings():
 def test_a_prepared_run_names_only_the_dataset_that_it_was_given():
     config = CONFIG.replace(model="linen-net")
     assert (
-        ccl_jax.prepare(config, _arrays.as_dataset((PIXELS, LABELS))).config.dataset == "in-memory"
+        ccl_jax.prepare(config, in_memory.as_dataset((PIXELS, LABELS))).config.dataset
+        == "in-memory"
     )
     assert ccl_jax.prepare(config, datasets.load("digits")).config.dataset == "digits"
 

@@ -14,8 +14,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.runs import run_data, sweep, trainer
+from ccl_jax.runs import sweep, trainer
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from experiments import cifar10, cli, digits, imagenet, prepare, presets
 from tests.support import small_files, tiny_main
 from tests.support.messages import assert_each_mentions

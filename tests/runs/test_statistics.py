@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from ccl_jax.runs import statistics
+from ccl_jax.runs.reporting import statistics
 from experiments.study import outcome
 
 

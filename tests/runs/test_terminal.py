@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ccl_jax.runs import console, preparation, trainer
+from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs.reporting import console
 from experiments import cli, commands
 from tests.support import tiny_main
 

@@ -5,7 +5,7 @@ import shutil
 import numpy as np
 import pytest
 
-from ccl_jax.privacy import _centring
+from ccl_jax.privacy import centring
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites.driver import ending
@@ -139,13 +139,13 @@ def test_the_feature_mean_is_released_once(
 
 
 def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path, monkeypatch):
-    centre, counted = _centring.centre, []
+    centre, counted = centring.centre, []
 
     def record(mechanism, total, images, agents):
         counted.append((images, agents))
         return centre(mechanism, total, images, agents)
 
-    monkeypatch.setattr(_centring, "centre", record)
+    monkeypatch.setattr(centring, "centre", record)
     data, model = digits("ab"), digits_of_sites.save_network(tmp_path / "network", seed=1)
     flags = [*PRIVATE, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20", "--agents=2"]
     real_sites.write_site_file(tmp_path, "ab")

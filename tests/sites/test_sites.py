@@ -9,7 +9,7 @@ import pytest
 
 from ccl_jax import sites
 from ccl_jax.devices import hosts
-from ccl_jax.runs import run_data
+from ccl_jax.runs.preparation import run_data
 from experiments import site
 from tests.support import digits_of_sites
 from tests.support.digits_of_sites import simulate

@@ -12,7 +12,7 @@ from pathlib import Path
 import jax
 from tqdm import tqdm
 
-from ccl_jax.runs import console
+from ccl_jax.runs.reporting import console
 from tests.support import tiny_main
 
 

@@ -1,5 +1,17 @@
-"""Where datasets come from, one source a file, which registers its datasets."""
+"""The sources of datasets. Importing this package registers those in `__all__`.
 
+digits, elpv           datasets that come with other packages
+published              CIFAR, MNIST and others, each described by a `declaration`
+photographs, folders/  image files, and the manifest that lists them
+own, formats/          a user's arrays and tables, and the readers of file formats
+hub/, tfds             the Hugging Face Hub and TensorFlow Datasets
+file_names, spelling   the handling of names that all readers share
+"""
+
+from ccl_jax import _lazy
 from ccl_jax.data.sets import digits, elpv, hub, own, photographs, published
 
 __all__ = ["digits", "elpv", "hub", "own", "photographs", "published"]
+
+
+_lazy.attach(__name__)

@@ -17,9 +17,10 @@ import numpy as np
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, FilesMissing, Request, TfdsName, in_memory, register
 from ccl_jax.data.fetch import Download, File, sha256
-from ccl_jax.data.sets import archives, folders, npz, tables
-from ccl_jax.data.sets._file_names import nearest
-from ccl_jax.data.sets.arrays import Arrays
+from ccl_jax.data.sets import folders
+from ccl_jax.data.sets.file_names import nearest
+from ccl_jax.data.sets.formats import archives, npz, tables
+from ccl_jax.data.sets.formats.arrays import Arrays
 from ccl_jax.data.sets.tfds import prepared
 
 

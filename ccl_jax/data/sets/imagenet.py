@@ -8,7 +8,7 @@ import csv
 import pathlib
 from collections.abc import Sequence
 
-from ccl_jax.data.sets._file_names import File
+from ccl_jax.data.sets.file_names import File
 
 _DEVKIT, _SOLUTION = "ILSVRC2012_devkit_t12", "LOC_val_solution.csv"
 

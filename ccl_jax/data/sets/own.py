@@ -6,8 +6,9 @@ from pathlib import Path
 
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
-from ccl_jax.data.sets import _cells, npz, tables
-from ccl_jax.data.sets.arrays import Arrays
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.formats import npz, tables
+from ccl_jax.data.sets.formats.arrays import Arrays
 
 
 @register("npz")
@@ -50,7 +51,9 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
     others = [file for file in place.rglob("[!.]*") if file.is_file() and file not in used]
     skipped = f"skipped {len(others):,}"
     if others:
-        skipped += f" ({_cells.examples(str(file.relative_to(place)) for file in sorted(others))})"
+        skipped += (
+            f" ({spelling.examples(str(file.relative_to(place)) for file in sorted(others))})"
+        )
     patients = (
         "none found" if dataset.users is None else "the users in the file, for --dp_unit=patient"
     )

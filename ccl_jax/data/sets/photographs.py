@@ -19,7 +19,7 @@ from ccl_jax.data.datasets import (
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.images import constant_notes, decode, reading_notes
 from ccl_jax.data.sets import _imagenette, folders
-from ccl_jax.data.sets._file_names import is_image
+from ccl_jax.data.sets.file_names import is_image
 from ccl_jax.data.sets.tfds import prepared
 
 AnyKind = Dataset | StreamedDataset

@@ -7,8 +7,9 @@ import numpy as np
 
 from ccl_jax.data.datasets import Dataset, StreamedDataset, TfdsName
 from ccl_jax.data.fetch import File
-from ccl_jax.data.sets import _imagenette, idx, records
+from ccl_jax.data.sets import _imagenette
 from ccl_jax.data.sets.declaration import Edition, Published, declare
+from ccl_jax.data.sets.formats import idx, records
 
 
 def _recognise(images: np.ndarray) -> str:

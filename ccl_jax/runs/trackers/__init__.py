@@ -1,6 +1,7 @@
 """Experiment trackers, for `--track`; one a file, `base` the contract."""
 
 # First, so that a tracker written as an extension also works as a module of this package.
+from ccl_jax import _lazy
 from ccl_jax.runs.trackers.base import (
     REGISTRY,
     Tracked,
@@ -29,3 +30,6 @@ __all__ = [
     "numbers",
     "register",
 ]
+
+
+_lazy.attach(__name__)

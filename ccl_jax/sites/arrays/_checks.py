@@ -14,8 +14,8 @@ from ccl_jax._library import arguments
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
 from ccl_jax.privacy import Mechanism
-from ccl_jax.runs import formats
 from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.site_file import SiteFile
 from ccl_jax.sites.arrays._data import SiteData

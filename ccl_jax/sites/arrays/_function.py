@@ -11,9 +11,9 @@ import numpy as np
 
 from ccl_jax import _messages, ranges, trees
 from ccl_jax._library import step_parts
-from ccl_jax.runs import provenance
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import site_file
 from ccl_jax.sites.arrays import _checks, _data, _task
 from ccl_jax.sites.arrays._program import UserProgram

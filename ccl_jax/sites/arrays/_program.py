@@ -13,7 +13,7 @@ from ccl_jax.sites.arrays._result import from_plain, to_plain
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.step.site_step import Program
 from ccl_jax.sites.driver.task import PyTree
-from ccl_jax.training import _custom_loss
+from ccl_jax.training import custom_loss
 from ccl_jax.training.step import StepMetrics, TrainState
 
 
@@ -82,7 +82,7 @@ class UserProgram:
         if (loss_fn := parts.objective.loss_fn) is not None:
             outputs = jax.eval_shape(*forward)[0]
             named["loss_fn"] = fingerprints.of_function(
-                lambda *arguments: _custom_loss.call(loss_fn, *arguments), outputs, targets, mask
+                lambda *arguments: custom_loss.call(loss_fn, *arguments), outputs, targets, mask
             )
         return named | {"the whole step, with its optimizer and hyperparameters,": whole}
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax.algorithms.diloco import DilocoState
-from ccl_jax.privacy._centring import CENTRE
+from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.group import Group, Offer

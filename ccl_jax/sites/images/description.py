@@ -14,20 +14,18 @@ import numpy as np
 
 from ccl_jax import randomness
 from ccl_jax.data import feeds, partition
-from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
-from ccl_jax.privacy import _patients
-from ccl_jax.privacy._settings import PATIENT
-from ccl_jax.runs import provenance, run_data
-from ccl_jax.runs._location import DataLocation
-from ccl_jax.runs._stored_rules import spreads_samples
+from ccl_jax.privacy import PATIENT, require_patients
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation import Run, provenance, run_data
+from ccl_jax.runs.preparation.location import DataLocation
+from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites._transport.frames import has_fields, printable
 from ccl_jax.sites.driver import fingerprints
@@ -203,7 +201,7 @@ def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
                 "With --dp_unit=patient, a site must have one agent, so that each patient's images "
                 "stay together. Remove --agents."
             )
-        groups = _patients.require(run_data.groups_of(dataset), "one of the sites")
+        groups = require_patients(run_data.groups_of(dataset), "one of the sites")
         facts["patients"] = len(np.unique(groups))
     return facts
 

@@ -1,9 +1,9 @@
 """The information that a site discloses to the other sites, given the settings of a run."""
 
-from ccl_jax.data._class_weights import BALANCED
+from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.network import Network
-from ccl_jax.runs._stored_rules import has_private_test_images
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.storage.stored_rules import has_private_test_images
 
 
 def keeps_scores(config: Config) -> bool:

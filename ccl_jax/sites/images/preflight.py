@@ -11,7 +11,7 @@ import jax
 
 from ccl_jax import models
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.runs import _warm_start, preparation, trackers
+from ccl_jax.runs import preparation, trackers, warm_start
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, write_through
@@ -35,7 +35,7 @@ def check(config: Config, dataset: Dataset | None, connection: Connection) -> No
     preparation.check_settings(config.replace(agents=sum(connection.agents)))
     trackers.check_installed(["tensorboard"] * config.tensorboard)
     if config.init_from:
-        _warm_start.read(config.init_from)
+        warm_start.read(config.init_from)
     model_bytes = 0
     if dataset is not None:
         _check_agents(config, dataset)

@@ -13,10 +13,10 @@ import numpy as np
 from ccl_jax import algorithms, privacy
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import preparation, provenance, trainer
+from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation import Run, provenance
 from ccl_jax.settings import AUTO
 from ccl_jax.sites._transport import authority, frames
 from ccl_jax.sites._transport.rendezvous import Rendezvous

@@ -4,7 +4,7 @@ import collections
 import itertools
 from collections.abc import Mapping, Sequence
 
-from ccl_jax.data.sets import _cells
+from ccl_jax.data.sets import spelling
 
 _MOST_LISTED = 5
 
@@ -55,6 +55,6 @@ def _similar_names(classes_by_site: Mapping[str, Sequence[str]]) -> list[dict[st
     by_key: dict[str, dict[str, list[str]]] = collections.defaultdict(dict)
     for site, names in classes_by_site.items():
         for name in names:
-            key = _cells.key(name)
+            key = spelling.key(name)
             by_key[key].setdefault(name, []).append(site)
     return [spellings for spellings in by_key.values() if len(spellings) > 1]

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data import _declared_classes, datasets
+from ccl_jax.data import datasets, declared_classes
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.sets import folders, photographs
 from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
-from ccl_jax.runs import run_data
-from ccl_jax.runs._stored_rules import rounds_crop_down
 from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.storage.stored_rules import rounds_crop_down
 
 
 def read_site(config: Config, place: Path) -> Dataset:
@@ -94,7 +94,7 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
 
 
 def _for_training(config: Config, place: Path, dataset: Dataset) -> Dataset:
-    dataset = _declared_classes.apply(dataset, config.class_names)
+    dataset = declared_classes.apply(dataset, config.class_names)
     split = run_data.with_validation(config, run_data.with_test_images(config, dataset))
     on_split = [f"{place}: {note}" for note in split.notes[len(dataset.notes) :]]
     dataset = dataclasses.replace(split, notes=(*dataset.notes, *on_split))

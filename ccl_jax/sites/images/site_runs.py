@@ -16,10 +16,11 @@ from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.privacy._settings import unmet_centring_requirement
-from ccl_jax.runs import own_images, preparation, run_data
+from ccl_jax.privacy import unmet_centring_requirement
+from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import own_images, run_data
 from ccl_jax.settings import AUTO
 from ccl_jax.sites.images import description
 

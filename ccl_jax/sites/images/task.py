@@ -17,10 +17,11 @@ from ccl_jax import algorithms, privacy, training, trees
 from ccl_jax.devices import hosts
 from ccl_jax.losses import Batch
 from ccl_jax.models.finetuning import FineTuned
-from ccl_jax.privacy._centring import CENTRE
-from ccl_jax.runs import console, trainer
+from ccl_jax.privacy.centring import CENTRE
+from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run, precision
+from ccl_jax.runs.reporting import console
 from ccl_jax.sites.driver import fingerprints, recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.exchange import Exchange

@@ -19,7 +19,8 @@ from hypothesis import strategies as st
 
 from ccl_jax.data import datasets, heterogeneity
 from ccl_jax.data.fetch import File
-from ccl_jax.data.sets import archives, published
+from ccl_jax.data.sets import published
+from ccl_jax.data.sets.formats import archives
 
 RNG = np.random.default_rng(0)
 FOLDER = "cifar-10-batches-bin"

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from ccl_jax.data import datasets
 from ccl_jax.data.fetch import File
-from ccl_jax.data.sets import idx, published
+from ccl_jax.data.sets import published
+from ccl_jax.data.sets.formats import idx
 
 FILES = (
     "train-images-idx3-ubyte",

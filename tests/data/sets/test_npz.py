@@ -8,7 +8,7 @@ import pytest
 
 from ccl_jax.data import datasets
 from ccl_jax.data.dataset import hold_out, take
-from ccl_jax.data.sets import npz
+from ccl_jax.data.sets.formats import npz
 from tests.support.messages import assert_each_mentions
 
 

@@ -10,10 +10,10 @@ import pytest
 
 from ccl_jax.data import datasets
 from ccl_jax.data.dataset import hold_out
-from ccl_jax.data.sets import _cells
+from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.folders import Layout, find_in_folders, find_sites
-from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from tests.data import dicom_files
 from tests.data.sets.exports import touch
 from tests.support import site_photos
@@ -121,7 +121,7 @@ def test_every_file_is_accounted_for_and_no_patient_is_split(seed, tmp_path):
     ],
 )
 def test_spellings_of_one_value(one, other):
-    assert _cells.key(one) == _cells.key(other)
+    assert spelling.key(one) == spelling.key(other)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_spellings_of_one_value(one, other):
     [("1.05", "1.5"), ("1-23", "12-3"), ("-1", "1"), ("A+", "A-"), ("100", "10"), (".", ",")],
 )
 def test_different_values(one, other):
-    assert _cells.key(one) != _cells.key(other)
+    assert spelling.key(one) != spelling.key(other)
 
 
 def listed(root, header, row):

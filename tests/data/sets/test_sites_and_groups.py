@@ -5,11 +5,11 @@ import json
 import numpy as np
 import pytest
 
-from ccl_jax.data import _splits, datasets
+from ccl_jax.data import datasets, grouped_splits
 from ccl_jax.data.dataset import hold_out
 from ccl_jax.data.sets.folders import Layout, find_sites
-from ccl_jax.runs import run_data
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from ccl_jax.sites.images import site_classes
 from tests.support import site_photos
 
@@ -80,7 +80,7 @@ def test_an_empty_label_column_is_not_replaced_by_the_site(tmp_path):
 
 def test_folds_are_stratified_and_keep_groups_whole():
     groups = np.repeat(np.arange(20), 3)
-    folds = _splits.assign_folds(groups % 2, groups, 5)
+    folds = grouped_splits.assign_folds(groups % 2, groups, 5)
     assert (folds.reshape(20, 3) == folds[::3, None]).all()
     assert np.bincount(2 * folds + groups % 2).tolist() == [6] * 10
 

@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 from ccl_jax import algorithms
-from ccl_jax.runs import pool, run_data
+from ccl_jax.runs import pool
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
 from experiments import digits
 from experiments.study import catalogue, claims, command, plan, records
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")

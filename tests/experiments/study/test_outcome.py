@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from ccl_jax.runs import statistics
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.reporting import statistics
 from experiments.study import catalogue, figures, outcome, records, report
 from tests.support.messages import assert_mentions
 from tests.support.reported import STUDY, made_up

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ccl_jax.runs.statistics import Spread
+from ccl_jax.runs.reporting.statistics import Spread
 from experiments import cifar10, cifar100, fmnist, presets, published
 from experiments.study import beside_published, catalogue, command
 from experiments.study.outcome import Outcome

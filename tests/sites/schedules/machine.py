@@ -17,7 +17,8 @@ import jax
 
 from ccl_jax import models, training
 from ccl_jax.devices import environment
-from ccl_jax.runs import _components, directory, provenance, signals, summary, trainer
+from ccl_jax.runs import _components, directory, signals, summary, trainer
+from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
 from ccl_jax.sites.arrays import _function
 from ccl_jax.sites.driver import ending, fingerprints, group, start

@@ -8,6 +8,7 @@ the rules.
 `find_in_folders` convert it to training and test images, and `find_all` to images for prediction.
 """
 
+from ccl_jax import _lazy
 from ccl_jax.data.sets.folders._files import CONTACT_SHEET
 from ccl_jax.data.sets.folders._images import FolderImages, Found
 from ccl_jax.data.sets.folders._manifest import Manifest, Row
@@ -45,3 +46,6 @@ __all__ = [
     "site_folders",
     "write_csv",
 ]
+
+
+_lazy.attach(__name__)

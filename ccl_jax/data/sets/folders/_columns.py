@@ -3,8 +3,8 @@
 import re
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets import csv_files
-from ccl_jax.data.sets._file_names import words
+from ccl_jax.data.sets.file_names import words
+from ccl_jax.data.sets.formats import csv_files
 
 LABEL_WORDS = (
     *csv_files.LABELS,

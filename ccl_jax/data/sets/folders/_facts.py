@@ -6,7 +6,7 @@ import os
 import pathlib
 from typing import NamedTuple
 
-from ccl_jax.data.sets._file_names import File, words
+from ccl_jax.data.sets.file_names import File, words
 from ccl_jax.data.sets.folders import _columns, _files, _join, _manifest_file, _tables
 from ccl_jax.data.sets.folders._layout import Tree
 from ccl_jax.data.sets.folders._lookup import FileIndex

@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ccl_jax.data import _dicom, _heic
-from ccl_jax.data.sets._file_names import File, composed, is_hidden, pillow_suffixes
+from ccl_jax.data import _heic, dicom
+from ccl_jax.data.sets.file_names import File, composed, is_hidden, pillow_suffixes
 
 # What can list images and labels, also with .gz behind it; and what usually lies beside images.
 _TABLES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", ".parquet")
@@ -21,7 +21,7 @@ CONTACT_SHEET = "_contact_sheet.png"
 
 # The reasons for skipping a file, as they are shown to the user.
 UNSUPPORTED = "files in an unsupported format"
-NEEDS_PYDICOM = f"DICOM files, which require `{_dicom.INSTALL}`"
+NEEDS_PYDICOM = f"DICOM files, which require `{dicom.INSTALL}`"
 NEEDS_PILLOW_HEIF = f"HEIC files, which require `{_heic.INSTALL}`"
 NO_DICOM_IMAGE = "DICOM files that are damaged or contain no image"
 SPREADSHEET = "spreadsheets, which must be saved as CSV to be read"
@@ -55,7 +55,7 @@ class Stock(NamedTuple):
     others: tuple[File, ...]
     dead: tuple[File, ...]
     set_aside: Mapping[str, tuple[File, ...]] = {}
-    headers: Mapping[File, _dicom.Header] = {}
+    headers: Mapping[File, dicom.Header] = {}
 
     @property
     def skipped(self) -> dict[str, tuple[File, ...]]:
@@ -91,7 +91,7 @@ def take_stock(root: pathlib.Path, legacy: bool = False) -> Stock:
     headers = {}
     for file, kind in kinds.items():
         if kind == _DICOM:
-            header = _dicom.read_header(root / str(file))
+            header = dicom.read_header(root / str(file))
             if header is None:
                 kinds[file] = NO_DICOM_IMAGE
             elif header.other_object:
@@ -127,8 +127,8 @@ def _kind(entry: os.DirEntry[str], legacy: bool) -> str:
         return _ACCOMPANYING
     if not legacy and suffix in _heic.SUFFIXES:
         return _HEIC if _heic.is_installed() else NEEDS_PILLOW_HEIF
-    if not legacy and _dicom.is_dicom(entry.path):
-        return _DICOM if _dicom.is_installed() else NEEDS_PYDICOM
+    if not legacy and dicom.is_dicom(entry.path):
+        return _DICOM if dicom.is_installed() else NEEDS_PYDICOM
     is_document = entry.name.isupper() and entry.name.isalpha()  # For example LICENSE.
     return _ACCOMPANYING if is_document else UNSUPPORTED
 

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Sequence
 
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders._files import Stock
 
 HEADERS = "the DICOM headers"
@@ -33,7 +33,7 @@ _PLACEHOLDER = re.compile(
 def is_real(identifier: str) -> bool:
     """Returns False for missing values and for words such as ANON."""
     letters = re.sub(r"[\W_]", "", identifier.lower())
-    return not (_cells.may_be_missing(identifier) or _PLACEHOLDER.fullmatch(letters))
+    return not (spelling.may_be_missing(identifier) or _PLACEHOLDER.fullmatch(letters))
 
 
 def from_headers(stock: Stock, keyword: str, images: Sequence[File] = ()) -> dict[File, str]:

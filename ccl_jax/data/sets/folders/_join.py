@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets._file_names import File, part_of, pillow_suffixes, suffixes, words
+from ccl_jax.data.sets.file_names import File, part_of, pillow_suffixes, suffixes, words
 from ccl_jax.data.sets.folders import _columns, _identifiers, _lookup
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._lookup import Divider, FileIndex

@@ -4,8 +4,8 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File, composed, words
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, composed, words
 from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _layout, _table_labels
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading
@@ -166,11 +166,11 @@ def unmatched_label_files(facts: Facts) -> list[File]:
     """Returns the tables that match no image, but have labels other than the folder names."""
     if not facts.unmatched or facts.layout.labels is not None:
         return []
-    folders = {_cells.key(name) for names in facts.tree.levels.values() for name in names}
+    folders = {spelling.key(name) for names in facts.tree.levels.values() for name in names}
     files = []
     for file, rows in facts.unmatched.items():
         if len(rows) > 2 and _looks_like_labels(file, rows[0]):
-            columns = [set(map(_cells.key, cells)) for cells in zip(*rows, strict=True)]
+            columns = [set(map(spelling.key, cells)) for cells in zip(*rows, strict=True)]
             # The header is the one cell of a list of the classes that is not a folder.
             if not any(
                 (cells & folders and len(cells - folders) <= 1) or folders <= cells
@@ -218,8 +218,8 @@ def _merge(facts: Facts, tables: Sequence[Candidates], notes: list[str]) -> Labe
 def _combine(listed: Labels, folders: FolderReading, notes: list[str]) -> Labels | None:
     """Completes a label file by folders that have the same classes; None if they have others."""
     labels = {image: value.text for image, value in listed.values.items()}
-    spellings = {_cells.class_key(name): name for name in folders.classes}
-    names = {label: spellings.get(_cells.class_key(label), "") for label in set(labels.values())}
+    spellings = {spelling.class_key(name): name for name in folders.classes}
+    names = {label: spellings.get(spelling.class_key(label), "") for label in set(labels.values())}
     pairs = {(labels[image], name) for image, name in folders.labels.items() if image in labels}
     source = listed.tables[0].source
     if not all(names.values()):
@@ -233,7 +233,7 @@ def _combine(listed: Labels, folders: FolderReading, notes: list[str]) -> Labels
     changes = {
         image: listed.values[image]._replace(text=names.get(label, label))
         for image, label in labels.items()
-        if names.get(label) != spellings.get(_cells.class_key(folders.labels.get(image, "")), "")
+        if names.get(label) != spellings.get(spelling.class_key(folders.labels.get(image, "")), "")
     }
     if moved := [image for image in changes if image in values]:
         if len(moved) > len(labels) / 4:  # Folders 0, 1, 2 ... only happen to include the labels.
@@ -274,7 +274,7 @@ def _ambiguity(facts: Facts, *options: _Option) -> str:
 
 
 def _some(names: Collection[str]) -> str:
-    return _cells.examples(sorted(names))
+    return spelling.examples(sorted(names))
 
 
 def _without_labels(facts: Facts, readings: Sequence[FolderReading]) -> str:

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import PARTS, File, composed, part_of
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import PARTS, File, composed, part_of
 from ccl_jax.data.sets.folders import _columns, _identifiers
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._settings import FOLDERS, SITES
@@ -216,6 +216,6 @@ def are_containers(names: Collection[str]) -> bool:
     """Whether folders group images without saying what they show, as part_1 and part_2, or images."""
     if {name.lower() for name in names} <= _GROUPS | OTHER_TASKS:
         return True
-    if all(map(_identifiers.DISC.fullmatch, names)) and "cd1" in map(_cells.key, names):
+    if all(map(_identifiers.DISC.fullmatch, names)) and "cd1" in map(spelling.key, names):
         return True  # Without a first disc, CD4 and CD8 are cell types.
     return _are_numbered(names) and bool(_stems(names) & _GROUPS)

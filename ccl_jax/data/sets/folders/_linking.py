@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders import _identifiers
 from ccl_jax.data.sets.folders._manifest import Group
 
@@ -42,10 +42,10 @@ def clean(source: Source, notes: list[str]) -> Source:
     """Removes missing values, and merges spellings unless they belong to different people."""
     markers = {value for value in set(source.values.values()) if not _identifiers.is_real(value)}
     if markers:
-        listed = _cells.examples(map(repr, sorted(markers)))
+        listed = spelling.examples(map(repr, sorted(markers)))
         notes.append(f"{listed} in {source.name} is read as a missing value, not as a patient.")
     values = {image: value for image, value in source.values.items() if value not in markers}
-    merged, on_spellings = _cells.unify(values, source.name, "patient")
+    merged, on_spellings = spelling.unify(values, source.name, "patient")
     people = _spans(merged, source.people)
     merged = {image: values[image] if people[name] > 1 else name for image, name in merged.items()}
     if not source.prefix.startswith(CONFIDENTIAL):

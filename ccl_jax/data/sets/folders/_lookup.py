@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File, composed
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, composed
 from ccl_jax.data.sets.folders import _files, _identifiers
 
 _NUMBERED_FOLDER = re.compile(r"(?:patient|subject|sub|case|study|p|s)[\W_]*(\d+)", re.I)
@@ -69,7 +69,7 @@ class FileIndex:
             for key in {name, stem, uids.get(image, name)}:
                 self._by_name[key].append(image)
             if stem.isdecimal():
-                self._by_number[_cells.key(stem)].append(image)
+                self._by_number[spelling.key(stem)].append(image)
 
     @functools.cached_property
     def by_folder(self) -> Mapping[str, Sequence[File]]:
@@ -89,7 +89,7 @@ class FileIndex:
         files: Sequence[File] = (
             self._by_name.get(name)
             or self._by_name.get(_files.without_suffix(name))  # 1.dcm may have become 1.png.
-            or self._by_number.get(_cells.key(name), [])  # Spreadsheets turn 0007 into 7.
+            or self._by_number.get(spelling.key(name), [])  # Spreadsheets turn 0007 into 7.
         )
         for level, folder in enumerate(reversed(folders)):
             if level not in self._by_level:
@@ -127,7 +127,7 @@ def match_values(values: Mapping[File, str], cells: Collection[str]) -> dict[Fil
 def _spellings(texts: Iterable[str]) -> dict[str, list[str]]:
     spellings = collections.defaultdict(list)
     for text in texts:
-        spellings[_cells.key(text.replace("\\", "/").strip("./").replace("^", " "))].append(text)
+        spellings[spelling.key(text.replace("\\", "/").strip("./").replace("^", " "))].append(text)
     return spellings
 
 

@@ -9,9 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.data.dataset import IMAGE
-from ccl_jax.data.sets import _cells, arrays
-from ccl_jax.data.sets._file_names import File
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders._files import UNREADABLE
+from ccl_jax.data.sets.formats import arrays
 
 TRAIN, TEST, VALIDATION = "train", "test", "val"
 
@@ -97,7 +98,7 @@ class Manifest:
         """Lists the sources of "label", "site" or "group"; "" if there are none."""
         values = {getattr(row, field)[:2] for row in self.images}
         sources = {source for text, source in values if text}
-        return _cells.examples(sorted(sources - {""}))
+        return spelling.examples(sorted(sources - {""}))
 
     def account(self, with_origins: bool = True) -> tuple[str, ...]:
         """Returns a line with the totals and sources, and one for each reason for skipping files."""
@@ -109,7 +110,7 @@ class Manifest:
         used = len(images) + len(tables)
         totals = f"used {used:,} of {len(self.rows):,} files"
         if tables:
-            totals += f" ({len(images):,} images, and {_cells.examples(map(str, tables))})"
+            totals += f" ({len(images):,} images, and {spelling.examples(map(str, tables))})"
         totals += f" and skipped {len(self.rows) - used:,}."
         totals += f" Labels: {self.sources('label') or 'none found'}."
         if with_origins:
@@ -124,7 +125,7 @@ class Manifest:
         if outermost := sorted(str(folder) for folder in lost if folder.parent not in lost):
             lines.append(
                 "these folders have no readable image, so they are neither sites nor classes: "
-                f"{_cells.examples(outermost)}."
+                f"{spelling.examples(outermost)}."
             )
         return tuple(f"{self.root}: {line}" for line in lines)
 

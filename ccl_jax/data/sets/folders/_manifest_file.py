@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import TextIO
 
 from ccl_jax.data.dataset import IMAGE, PATIENT
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File, composed, part_of
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._manifest import Group, Manifest, Row, Value, drawn, is_column
 from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, is_off
@@ -86,7 +86,7 @@ def read(stock: Stock, tables: Mapping[File, Rows], layout: Layout, notes: list[
         ("classes", {row.label.text for row in used}),
         ("sites", {row.site.text for row in used}),
     ):
-        if len(set(map(_cells.class_key, names))) < len(names):
+        if len(set(map(spelling.class_key, names))) < len(names):
             notes.append(
                 f"some {noun} in {file} differ only in their spelling. They are not merged."
             )
@@ -126,7 +126,7 @@ def _row(file: File, image: File, record: Record, label_source: str) -> Row:
     split = part_of(record["split"]) or ""
     if not record["skipped"]:
         for name in ("label", "site", "patient"):
-            is_error = record[name].startswith("#") and _cells.is_missing(record[name])
+            is_error = record[name].startswith("#") and spelling.is_missing(record[name])
             if is_error or (name == "label" and not record[name]):
                 raise ValueError(
                     f"{file}: {image} has no valid {name}. Fill it in, or write a reason into the "

@@ -5,8 +5,8 @@ import re
 from collections.abc import Iterator, Mapping
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File, composed, part_of
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _linking
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._identifiers import HEADERS, PATIENT_FOLDER
@@ -55,7 +55,7 @@ def resolve(
         inside = {_inside_class(image, label.text) for image, label in labels.values.items()} - {""}
         if len(inside) > 1:
             notes.append(
-                f"the folders inside the class folders ({_cells.examples(sorted(inside))}) are not "
+                f"the folders inside the class folders ({spelling.examples(sorted(inside))}) are not "
                 f"treated as groups. If each holds one patient or recording, pass "
                 f"--group_column={FOLDERS}."
             )
@@ -104,7 +104,7 @@ def _group_columns(facts: Facts, table: Table, labels: Labels) -> list[tuple[str
         for name, cells in table.columns.items()
         if (unit := _columns.group_unit(name, hospital_terms=not facts.layout.folders_first))
         and name not in labels.columns
-        and not all(map(_cells.is_missing, cells))
+        and not all(map(spelling.is_missing, cells))
     ]
 
 
@@ -131,10 +131,10 @@ def _from_file_tables(facts: Facts, labels: Labels) -> list[Source]:
 def _check_one_patient_each(table: Table, column: str) -> None:
     patients: dict[File, str] = {}
     for image, cell in zip(table.images, table.columns[column], strict=True):
-        if _cells.may_be_missing(cell):
+        if spelling.may_be_missing(cell):
             continue
         first = patients.setdefault(image, cell)
-        if first != cell and _cells.key(first) != _cells.key(cell):
+        if first != cell and spelling.key(first) != spelling.key(cell):
             raise ValueError(
                 f"{table.file} lists {image} with the patients {first} and {cell}. Correct one of the "
                 "rows, or pass --group_column=none to ignore the patients."
@@ -169,7 +169,7 @@ def _from_headers(facts: Facts, labels: Labels) -> list[Source]:
         _identifiers.from_headers(stock, keyword)
         for keyword in ("PatientID", "PatientName", "StudyInstanceUID")
     )
-    people = {image: _cells.key(name.replace("^", " ")) for image, name in names.items()}
+    people = {image: spelling.key(name.replace("^", " ")) for image, name in names.items()}
     if not people and not any(letter.isdigit() for letter in "".join(set(ids.values()))):
         # A few words with many patient folders or studies each are the names of sites or trials.
         finer = _from_paths(facts, labels)[0].values or studies

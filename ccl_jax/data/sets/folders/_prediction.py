@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ccl_jax.data.sets import _cells, _imagenette
-from ccl_jax.data.sets._file_names import composed
+from ccl_jax.data.sets import _imagenette, spelling
+from ccl_jax.data.sets.file_names import composed
 from ccl_jax.data.sets.folders._facts import Facts, collect
 from ccl_jax.data.sets.folders._images import FolderImages
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
@@ -59,11 +59,11 @@ def _listed_rows(facts: Facts, classes: Sequence[str], notes: list[str]) -> list
     except ValueError as error:
         notes.append(f"A file that may list images is not used for labels: {error}")
         return []
-    spellings = {_cells.class_key(name): name for name in classes}
+    spellings = {spelling.class_key(name): name for name in classes}
     rows = [row for row in manifest.rows if row.skipped and facts.manifests]
     for row in manifest.images:
         text, source = row.label
-        name = text if text in classes else spellings.get(_cells.class_key(text))
+        name = text if text in classes else spellings.get(spelling.class_key(text))
         if name is None:
             notes.append(
                 f"{manifest.root}: the labels in {source} are not used, because {text!r} is not a class "

@@ -5,8 +5,8 @@ import dataclasses
 import pathlib
 from collections.abc import Mapping, Sequence
 
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import File, composed, part_of
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders import _columns, _images, _labels, _table_labels
 from ccl_jax.data.sets.folders._facts import Facts, collect
 from ccl_jax.data.sets.folders._files import take_stock
@@ -144,7 +144,7 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
     counts = collections.Counter(
         identifier
         for site in sites.values()
-        for identifier in {_cells.key(row.group.identifier) for row in site.images} - {""}
+        for identifier in {spelling.key(row.group.identifier) for row in site.images} - {""}
     )
     if shared := sum(count > 1 for count in counts.values()):
         notes.append(
@@ -183,7 +183,7 @@ def _check_class_spellings(sites: Mapping[str, Manifest]) -> None:
     first: dict[str, tuple[str, str]] = {}
     for site, manifest in sites.items():
         for name in number_classes(manifest.root, manifest.images)[1]:
-            other, other_site = first.setdefault(_cells.class_key(name), (name, site))
+            other, other_site = first.setdefault(spelling.class_key(name), (name, site))
             if other != name:
                 raise ValueError(
                     f"Class names differ only in their spelling: {other!r} at {other_site} and "

@@ -2,8 +2,8 @@
 
 import collections
 
-from ccl_jax.data.sets import _cells, imagenet
-from ccl_jax.data.sets._file_names import File, part_of
+from ccl_jax.data.sets import imagenet, spelling
+from ccl_jax.data.sets.file_names import File, part_of
 from ccl_jax.data.sets.folders import (
     _columns,
     _identifiers,
@@ -117,10 +117,10 @@ def _class_names(
     if facts.layout.legacy:
         return names
     source = next(iter(labels.values())).source
-    names, on_spellings = _cells.unify(names, source, "class")
+    names, on_spellings = spelling.unify(names, source, "class")
     notes += on_spellings
     if source != FOLDER_NAMES:  # Nobody creates a folder for a missing value by accident.
-        notes += _cells.marker_notes(names.values(), source, "class")
+        notes += spelling.marker_notes(names.values(), source, "class")
     return names
 
 
@@ -143,9 +143,9 @@ def _sites(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[Fi
     if sites:
         source = f"the column {column}"
         if not layout.legacy:
-            known = {image: site for image, site in sites.items() if not _cells.is_missing(site)}
-            sites, on_spellings = _cells.unify(known, source, "site")
-            notes += (*on_spellings, *_cells.marker_notes(sites.values(), source, "site"))
+            known = {image: site for image, site in sites.items() if not spelling.is_missing(site)}
+            sites, on_spellings = spelling.unify(known, source, "site")
+            notes += (*on_spellings, *spelling.marker_notes(sites.values(), source, "site"))
         return source, sites
     by_folder = labels.folders.sites if labels.folders else {}
     if by_folder and (layout.labels_from_paths or not facts.tree.has_patients_at(0)):
@@ -169,7 +169,7 @@ def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str
         for name, cells in table.columns.items()
         if _columns.site_rank(name)
         and name not in excluded
-        and not all(map(_cells.is_missing, cells))
+        and not all(map(spelling.is_missing, cells))
     ]
     if not facts.layout.legacy:
         candidates.sort(key=lambda candidate: _columns.site_rank(candidate[1]))
@@ -198,7 +198,7 @@ def _notes_on_levels(facts: Facts, labels: Labels) -> list[str]:
     if len(shared) < 2:
         return []
     return [
-        f"the classes are the outer folders ({_cells.examples(sorted(labels.folders.classes))}). If "
-        f"these are sites, and the folders inside the patient folders ({_cells.examples(shared)}) are "
+        f"the classes are the outer folders ({spelling.examples(sorted(labels.folders.classes))}). If "
+        f"these are sites, and the folders inside the patient folders ({spelling.examples(shared)}) are "
         "the classes, pass --labels=site/part/class."
     ]

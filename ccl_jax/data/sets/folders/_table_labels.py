@@ -6,12 +6,13 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ccl_jax.data.sets import _cells, csv_files
-from ccl_jax.data.sets._file_names import File, part_of, words
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File, part_of, words
 from ccl_jax.data.sets.folders import _columns, _multi_label
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
 from ccl_jax.data.sets.folders._settings import Layout
+from ccl_jax.data.sets.formats import csv_files
 
 _ONE_HOT = "one-hot columns"
 _YES = {"1", "1.0", "true", "yes"}
@@ -98,11 +99,11 @@ def read(
         )
     ((column, cells),) = found.columns.items()
     if not layout.legacy:
-        cells = ["" if _cells.is_missing(cell) else cell for cell in cells]
+        cells = ["" if spelling.is_missing(cell) else cell for cell in cells]
         notes += _check_single_labels(path, set(cells), layout.label_column is not None)
     labels: dict[File, str] = {}
     for image, label in zip(table.images, cells, strict=True):
-        if _cells.class_key(labels.setdefault(image, label)) != _cells.class_key(label):
+        if spelling.class_key(labels.setdefault(image, label)) != spelling.class_key(label):
             raise ValueError(
                 f"{path}: {image} has several labels ({labels[image]}, {label}), but each image "
                 "must have exactly one. Correct the rows, or select another file with --labels=FILE or "

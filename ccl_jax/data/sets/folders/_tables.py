@@ -9,8 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from ccl_jax.data.sets import csv_files
-from ccl_jax.data.sets._file_names import composed, suffixes
+from ccl_jax.data.sets.file_names import composed, suffixes
+from ccl_jax.data.sets.formats import csv_files
 
 Rows = list[list[str]]
 

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ccl_jax.data import _splits
+from ccl_jax.data import grouped_splits
 from ccl_jax.data.dataset import IMAGE, PATIENT, drawn_for_test
-from ccl_jax.data.sets import _cells
-from ccl_jax.data.sets._file_names import composed
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import composed
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._manifest import (
     TEST,
@@ -108,7 +108,9 @@ def _ordered(root: pathlib.Path, rows: Sequence[Row]) -> list[Row]:
 
 def _draw(rows: Sequence[Row], strata: np.ndarray) -> list[Row]:
     if rows[0].group.name:
-        is_test = _splits.draw_test_groups(strata, np.array([row.group.name for row in rows]))
+        is_test = grouped_splits.draw_test_groups(
+            strata, np.array([row.group.name for row in rows])
+        )
     else:
         is_test = drawn_for_test(strata)
     train, test = drawn(TRAIN), drawn(TEST)
@@ -169,7 +171,7 @@ def _draw_at_site(root: pathlib.Path, site: str, rows: Sequence[Row]) -> list[Ro
     labels = np.unique(number_classes(root, rows)[0], return_inverse=True)[1]
     with contextlib.suppress(ValueError):
         return _draw(rows, labels)
-    if _cells.may_be_missing(site):
+    if spelling.may_be_missing(site):
         raise ValueError(
             f"The site of {rows[0].file.name} is {site!r}, which looks like a missing value. Fill in "
             "its site, or remove its row from the label file."

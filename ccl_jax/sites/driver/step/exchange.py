@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
-from ccl_jax.graphs._spanning_tree import centre
+from ccl_jax.graphs import centre
 from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 
 Edge = tuple[int, int]

@@ -1,0 +1,109 @@
+"""CSV files as editors, Windows and spreadsheets save them."""
+
+import collections
+import csv
+import io
+import itertools
+import pathlib
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ccl_jax.data.sets.file_names import composed, suffixes
+from ccl_jax.data.sets.formats.archives import read_bytes
+
+HEAD_BYTES, _HEAD_ROWS = 2**20, 50
+"""What is looked at to tell a file's form."""
+
+LABELS = (
+    *("label", "labels", "fine_label", "class", "classes", "target", "targets", "category", "y"),
+)
+"""What the column of labels may be called, best first."""
+
+_END = "end"
+
+
+class Csv(NamedTuple):
+    """The rows of a CSV file behind its header, which is None if columns have no names."""
+
+    text: str
+    separator: str
+    header: list[str] | None
+    width: int
+
+
+def open_csv(path: pathlib.Path) -> Csv:
+    """Tells the form of a CSV file, gzipped or not; a ValueError if it is empty or cannot be read."""
+    text = read_text(path)
+    lines = text[:HEAD_BYTES].splitlines(keepends=True)[: _HEAD_ROWS + 1]
+    lines = lines[: max(1, len(lines) - (len(text) > HEAD_BYTES))]
+    separator = max(",;\t|", key=lambda each: sum(line.count(each) for line in lines))
+    rows = [next(csv.reader([line], delimiter=separator), []) for line in lines]
+    filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
+    if not any(filled):
+        raise ValueError(f"{path} is empty.")
+    # Above the table there may be a title. The column of row numbers has no name.
+    usual = collections.Counter(filter(None, filled)).most_common(1)[0][0]
+    first = next(
+        k
+        for k, row in enumerate(rows)
+        if filled[k] >= usual or (filled[k] == usual - 1 and not row[0].strip() and filled[k])
+    )
+    header = [cell.strip() for cell in rows[first]]
+    named = _is_header(header)
+    start = len("".join(lines[: first + named]))
+    return Csv(text[start:], separator, header if named else None, len(header))
+
+
+def read_text(path: pathlib.Path) -> str:
+    """The text of a file, gzipped or not, with `\\n` behind each line."""
+    # Lines that end in a carriage return alone are Excel's "CSV (Macintosh)".
+    return composed(_decode(path)[0]).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def is_unicode(path: pathlib.Path) -> bool:
+    """Whether a file says by its bytes which letters it has, as one of a code page does not."""
+    return _decode(path)[1]
+
+
+def _decode(path: pathlib.Path) -> tuple[str, bool]:
+    """The text by its byte-order mark, else as UTF-8, else by the code page of western Windows."""
+    content = read_bytes(path)
+    if content.startswith((b"\xff\xfe", b"\xfe\xff")):
+        return content.decode("utf-16", errors="replace"), True
+    try:
+        return content.decode("utf-8-sig"), True
+    except UnicodeDecodeError:
+        return content.decode("cp1252", errors="replace"), False
+
+
+def _is_header(cells: Sequence[str]) -> bool:
+    """Whether a first row names the columns, be it by counting them, as pandas does."""
+    last = cells[len(cells) // 2 :]
+    if last and last[-1].lower() in LABELS:  # As in 0,1,...,783,label.
+        last = last[:-1]
+    if len(last) > 2 and all(cell.isdecimal() for cell in last):
+        return all(int(b) - int(a) == 1 for a, b in itertools.pairwise(last))
+    number = re.compile(r"-?\d+([.,]\d+)?(e[+-]?\d+)?", re.IGNORECASE)
+    named = (pathlib.Path(cell).suffix.lower() in suffixes() for cell in cells)
+    return not any(named) and not any(map(number.fullmatch, cells))
+
+
+def rows(path: pathlib.Path, found: Csv) -> list[list[str]]:
+    """The cells of a table, as texts; empty rows are left out."""
+    reader = csv.reader(io.StringIO(f"{found.text}\n{_END}"), delimiter=found.separator)
+    cells, line = [], 0
+    try:
+        for its in reader:
+            cells.append((line, its))
+            line = reader.line_num
+    except csv.Error:  # The cell grew too long.
+        cells.append((line, []))
+    begin, last = cells.pop()
+    if last != [_END]:
+        row = found.text.split("\n")[begin]
+        raise ValueError(
+            f"{path} has an unclosed quotation mark in the row {row}. Add the closing quotation "
+            "mark."
+        )
+    return [[cell.strip() for cell in row] for _, row in cells if any(map(str.strip, row))]

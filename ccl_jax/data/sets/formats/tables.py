@@ -1,0 +1,96 @@
+"""Tables of labelled images in CSV and Parquet files, one image a row.
+
+A row has its pixels in columns of their own, as Kaggle's files of MNIST, or an encoded image in one, as
+files of the Hugging Face Hub. Which column is what, its name tells; rows keep their order. CSV files
+that name image files are for `label_files`.
+"""
+
+import pathlib
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ccl_jax.data.sets.file_names import nearest, part_of, words
+from ccl_jax.data.sets.formats import arrays
+
+
+def read(
+    place: pathlib.Path | Mapping[str, Sequence[pathlib.Path]],
+    side: int | None = None,
+    names: Sequence[str] | None = None,
+    column: str | None = None,
+) -> arrays.Arrays | None:
+    """Reads the tables in a folder, or a single one; None where there is none with images.
+
+    `place` may also be the files of each part, as `find` gives them. Encoded images are brought to
+    `side`, as by `images.decode`. Names of classes and the column of labels are found by default.
+    """
+    # Most programs need no tables, and pyarrow starts threads when it is imported, whose memory would
+    # keep `devices.memory` from its work.
+    from ccl_jax.data.sets.formats.columns import read_columns
+
+    parts = find(place) if isinstance(place, pathlib.Path) else place
+    found: dict[pathlib.Path, Any] = {}
+    for part in ("train", "test", "val"):
+        files = parts.get(part, ())
+        if len(found) < 2 and (columns := read_columns(files, side, part == "train", column)):
+            found[files[0]] = columns
+    if not found:
+        return None
+    images = {f"{file}: images": columns.images for file, columns in found.items()}
+    labels = {f"{file}: labels": columns.labels for file, columns in found.items()}
+    first = next(iter(found.values()))
+    whole = arrays.assemble(images, labels, names or first.classes, first.users)
+    return whole._replace(source=first.source, files=tuple(found))
+
+
+def read_images(path: pathlib.Path, side: int, column: str | None = None) -> arrays.Shown:
+    """Reads images to be classified, with their labels if it has them."""
+    from ccl_jax.data.sets.formats import columns
+
+    return columns.read_images(path, side, column)
+
+
+def find(place: pathlib.Path) -> dict[str, list[pathlib.Path]]:
+    """The tables of each part, "train", "test" and "val", of a folder or of its sub-folder."""
+    if place.is_file():
+        return {"train": [place]} if is_table(place) else {}
+    found = nearest(place, _parts)
+    if len(found) > 1:
+        raise ValueError(
+            f"{place} has tables in several folders: {', '.join(map(str, found))}. Pass one folder "
+            "as --data_dir."
+        )
+    return next(iter(found.values()), {})
+
+
+def _parts(folder: pathlib.Path) -> dict[str, list[pathlib.Path]]:
+    """As `find`, in a folder itself, or as the Hub's copies in train/0000.parquet and so on."""
+    there = [*folder.iterdir()]
+    apart = [path for path in there if path.is_dir() and part_of(path.name)]
+    for paths in (there, [path for part in apart for path in part.iterdir()]):
+        parts: dict[str, list[pathlib.Path]] = {}
+        for path in sorted(paths):
+            if is_table(path) and "submission" not in words(path.name):
+                part = part_of(str(path.relative_to(folder))) or "train"
+                parts.setdefault(part, []).append(path)
+        for first, *others in parts.values():
+            if odd := next((path for path in others if _plain(path) != _plain(first)), None):
+                raise ValueError(
+                    f"{folder} has two tables for the same split, {first.name} and {odd.name}. "
+                    "Pass one file as --data_dir, or move the other one."
+                )
+        if "train" in parts:
+            return parts
+    return {}
+
+
+def _plain(path: pathlib.Path) -> str:
+    """What the parts of a table share: the name without numbers and, of the Hub's, checksums."""
+    return re.sub(r"(?<=-of-\d{5})-[0-9a-f]{16}|\d+", "", path.name)
+
+
+def is_table(path: pathlib.Path) -> bool:
+    """Whether a path is a file of a table, by its ending."""
+    ending = path.name.lower().removesuffix(".gz").rpartition(".")[2]
+    return ending in ("csv", "tsv", "parquet") and path.is_file() and path.name[0] != "."

@@ -1,0 +1,40 @@
+"""Image datasets of the Hugging Face Hub by name, for example `hub:uoft-cs/cifar10`.
+
+The full name is `hub:OWNER/NAME[@REVISION][:CONFIG[:TRAIN_SPLIT[:TEST_SPLIT]]]`. Configurations and
+splits follow the Hub's rules. One split is used for training and one for testing; splits are never
+merged.
+"""
+
+import dataclasses
+import pathlib
+
+from ccl_jax.data.datasets import Dataset, Request, register
+from ccl_jax.data.sets.own import to_dataset
+
+Files = dict[str, list[pathlib.Path]]
+"""The Parquet files of each part of a set, "train", "test" and "val"."""
+
+
+@register("hub", sized=True)
+def load_hub(request: Request) -> Dataset:
+    """A set of the Hub in memory, at 32x32 unless asked otherwise, normalised by its own mean and std.
+
+    `request.data_dir` is where its files are kept; default: huggingface_hub's cache. A column such as
+    writer_id has the users.
+    """
+    try:
+        from huggingface_hub import get_cached_repo_tree  # noqa: F401 (new in version 1.23)
+    except ImportError as error:
+        raise ValueError(
+            f"{request.name} needs huggingface_hub 1.23 or later: run `pip install -U huggingface_hub`."
+        ) from error
+    # Imported late, because pyarrow starts threads on import (see `tables.read`).
+    from ccl_jax.data.sets.hub import _reading
+
+    try:
+        found, notes = _reading.read(request)
+    except ValueError as error:
+        raise ValueError(f"{request.name}: {error}") from error
+    dataset = to_dataset(request.name, request.name, found)
+    notes = [f"{request.name}: {note}" for note in notes]
+    return dataclasses.replace(dataset, notes=(*notes, *dataset.notes))

@@ -1,0 +1,89 @@
+"""The part of the run driver that computes the steps of a run.
+
+`trainer` owns the run directory, signals, trackers, rollbacks and the summary of every run. It leaves
+the steps to a `Fitter`. Sites provide a subclass, whose step exchanges messages between its stages.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from ccl_jax.data.feeds import Feed
+from ccl_jax.runs import _components
+from ccl_jax.runs.checkpoints import Autosave, Checkpoints
+from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting.console import Reporter
+from ccl_jax.training import TrainState, loop
+from ccl_jax.training.progress import Progress
+
+
+class Fitter:
+    """Computes all agents of a run with one compiled step."""
+
+    def __init__(self, run: Run) -> None:
+        self.run = run
+
+    @functools.cached_property
+    def feed(self) -> Feed:
+        """The batches of the agents in this process."""
+        return _components.make_feed(self.run)
+
+    @functools.cached_property
+    def models_of(self) -> _components.ModelsOf:
+        """Returns the parameters and statistics that are in use in a state."""
+        return _components.make_models_of(self.run)
+
+    @functools.cached_property
+    def options(self) -> loop.Options:
+        """The options of the training loop."""
+        return _components.loop_options(self.run, self.feed, self.models_of)
+
+    def open_checkpoints(self) -> Checkpoints:
+        """Returns the checkpoints of the agents in this process."""
+        return Checkpoints(self.run.directory.checkpoints, self.run.config.keep)
+
+    def place(self, state: TrainState) -> TrainState:
+        """Returns a state of all agents in the form that the step takes."""
+        return self.run.plan.put(state)
+
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        """Trains from `progress` to the end, and returns the last state and the times.
+
+        Args:
+          state: The result of `place`.
+          progress: The position of the state in the run.
+          saved: The result of `open_checkpoints`.
+          report: Receives the steps and the metrics.
+          stop: Returns the number of a signal that asks the run to stop, or 0.
+        """
+        autosave = self.make_autosave(saved, stop)
+        return loop.fit(
+            state,
+            _components.make_data_step(self.run, self.feed, progress.rollbacks),
+            self.feed,
+            start=progress,
+            class_counts=self.run.class_counts,
+            on_epoch=report.epoch,
+            on_step=report.step,
+            compiling=report.compiling,
+            due=autosave.due,
+            on_progress=autosave,
+            **vars(self.options),
+        )
+
+    def make_autosave(self, saved: Checkpoints, stop: Callable[[], int]) -> Autosave:
+        """Returns the object that decides when to save a checkpoint."""
+        config = self.run.config
+        every, minutes = config.checkpoint_every, config.checkpoint_minutes
+        return Autosave(saved, config.epochs, every, minutes, stop)
+
+    def summary_entries(self) -> dict[str, Any]:
+        """Returns further entries of summary.json."""
+        return {}

@@ -1,0 +1,47 @@
+"""Builds and checks a `Run` from a `Config`, without writing any file.
+
+building                    the names below
+run_data, own_images        the dataset, its partition, and defaults for a user's own images
+in_memory, python_objects   the arrays and objects that `train` accepts in place of names
+model_kinds, location       the interfaces that fine-tuning and sites implement
+provenance                  versions and checksums, which a resumed run must match
+known_problems              warnings about settings that train badly
+"""
+
+from ccl_jax import _lazy
+from ccl_jax.runs.preparation._workdir import as_begun, check_directory, more_epochs, new_workdir
+from ccl_jax.runs.preparation.building import (
+    Run,
+    build,
+    build_with_objects,  # noqa: F401
+    check_settings,
+    make_model,
+    make_plan,
+    make_topology,
+    precision,
+    prepare,
+    prepare_memory,
+    rebuild,
+    request_devices,
+)
+
+__all__ = [
+    "Run",
+    "as_begun",
+    "build",
+    "check_directory",
+    "check_settings",
+    "make_model",
+    "make_plan",
+    "make_topology",
+    "more_epochs",
+    "new_workdir",
+    "precision",
+    "prepare",
+    "prepare_memory",
+    "rebuild",
+    "request_devices",
+]
+
+
+_lazy.attach(__name__)

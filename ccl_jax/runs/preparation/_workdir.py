@@ -1,0 +1,88 @@
+"""Chooses the directory of a run, and checks that the run can start or resume there."""
+
+import dataclasses
+import datetime
+from collections.abc import Sequence
+from pathlib import Path
+
+from ccl_jax import settings
+from ccl_jax.runs.checkpoints import check_utf8
+from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation.model_kinds import kind_of
+
+# Settings that are chosen when a run begins, each with the value that requests this.
+_CHOSEN = {"eval_every": settings.AUTO, "batch_size": 0}
+
+
+def new_workdir(config: Config) -> str:
+    """Returns an unused directory name: runs/<dataset>-<date>-<time>."""
+    stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
+    name = Path("runs") / f"{Path(config.dataset).name}-{stamp}"  # Those of the Hub have a "/".
+    others = (Path(f"{name}-{k}") for k in range(2, 1000))
+    return str(name if not name.exists() else next(p for p in others if not p.exists()))
+
+
+def check_directory(config: Config, directory: RunDirectory) -> Config:
+    """Checks that a run can start or resume here, and returns its settings with earlier choices.
+
+    In the result, a checkpoint of the source `hub` is pinned to a commit or an absolute folder.
+    """
+    check_utf8(directory.path)
+    kind = kind_of(config.model)
+    if not config.resume:
+        directory.check_free()
+        return kind.pin(config)
+    chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
+    config = as_begun(config, directory, chosen)
+    more = more_epochs(directory, config)
+    if more and config.final_merge:
+        raise ValueError(
+            f"{directory.path} merges its models after {more} epochs (--final_merge), so it cannot "
+            f"be extended to {config.epochs}. Remove --epochs, or start a new run."
+        )
+    if more and (budget := directory.settings().get("dp_epsilon")):
+        raise ValueError(
+            f"{directory.path} spends its privacy budget (epsilon {budget:g}) in {more} epochs, so it "
+            f"cannot be extended to {config.epochs}. Remove --epochs, or start a new run; the budgets "
+            "of runs on the same images add up."
+        )
+    may_differ = MAY_DIFFER | ({"epochs"} if more else set())
+    if _is_on_arrays(config, directory):
+        may_differ |= {"dataset"}
+    defaults = {field.name: field.default for field in dataclasses.fields(config)}
+    if kind.is_compared_by_content(config, directory):
+        directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
+        return kind.pin_for_resume(config, directory)
+    directory.check_same(dataclasses.asdict(config), may_differ, defaults)
+    return config
+
+
+def _is_on_arrays(config: Config, directory: RunDirectory) -> bool:
+    """Whether a resumed run is compared with the stored one by the checksums of its data, not by name.
+
+    Earlier releases stored the name of a built-in dataset for a run on arrays, and a list of runs is
+    checked before it is known that its data are arrays.
+    """
+    if not (directory.path / "config.json").exists():
+        return False
+    return IN_MEMORY in (config.dataset, directory.settings().get("dataset"))
+
+
+def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> Config:
+    """Returns the settings, with the stored run's values for `names`.
+
+    Use it for settings that were not passed, whose defaults may have changed since the run began.
+    """
+    if not names or not (directory.path / "config.json").exists():
+        return config
+    there = directory.settings()
+    return config.replace(**{name: there[name] for name in names if name in there})
+
+
+def more_epochs(directory: RunDirectory, config: Config) -> int:
+    """Returns the stored run's number of epochs if `config` extends it, and otherwise 0."""
+    if not (directory.path / "config.json").exists():
+        return 0
+    epochs = directory.settings().get("epochs", config.epochs)
+    return epochs if config.epochs > epochs else 0

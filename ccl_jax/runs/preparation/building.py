@@ -1,0 +1,428 @@
+"""A run: from its settings all is built and checked, ready to train; nothing is written."""
+
+import contextlib
+import dataclasses
+import functools
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+
+from ccl_jax import _messages, algorithms, graphs, models, settings, training
+from ccl_jax.algorithms import capabilities
+from ccl_jax.data import augment, datasets
+from ccl_jax.data.class_weights import class_weights
+from ccl_jax.data.partition import Partition
+from ccl_jax.devices import environment, hosts, memory, parallel
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.models import finetuning
+from ccl_jax.names import look_up_own
+from ccl_jax.network import Network
+from ccl_jax.network.setup import TalkSettings
+from ccl_jax.privacy import Mechanism, check_centring
+from ccl_jax.runs import trackers
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import in_memory, provenance, python_objects, run_data
+from ccl_jax.runs.preparation._workdir import (
+    check_directory,
+    new_workdir,
+)
+from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen, kind_of
+from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.storage import formats, unsaved
+from ccl_jax.training import assemble, private_step, schedules
+from ccl_jax.training.merge import make_merge
+from ccl_jax.training.objective import LossSettings
+
+# A graph of more takes long to build: a mixing matrix of 100,000 agents has 80 GB.
+_MANY_AGENTS = 1000
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """A run whose parts are built and checked, as returned by `prepare`. No file is written yet.
+
+    Attributes:
+      config: The settings.
+      directory: The run directory.
+      data: The dataset and its partition among the agents.
+      plan: The placement of the agents on devices.
+      network: The `Network`.
+      algorithm: The `Algorithm`.
+      model: The model that each agent trains.
+      objective: The loss that each agent minimizes.
+      schedule: The learning rate as a function of the step.
+      augmentation: The augmentation of one agent's training images.
+      steps: The total number of steps over all epochs.
+      class_counts: `[agents, classes]`, the numbers of training samples.
+      checksums: The checksums of the data (`data`) and of the user's files and notebook cells
+        (`own_code`, `own_cells`). `pretrained` is the `ModelKind.identity` of a pretrained model.
+      shared_seen: The value of `seen`, if it was computed for another run; see `with_seen`.
+
+    Example:
+      >>> run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", agents=4, epochs=1))
+      >>> run.class_counts.shape, run.network.topology.name
+      ((4, 10), 'ring')
+    """
+
+    config: Config
+    directory: RunDirectory
+    data: run_data.Data
+    plan: parallel.Plan
+    network: Network
+    algorithm: algorithms.Algorithm
+    model: finetuning.Model
+    objective: training.Objective
+    schedule: optax.Schedule
+    augmentation: augment.Augmentation
+    steps: int
+    class_counts: np.ndarray
+    checksums: dict[str, dict[str, str]]
+    shared_seen: Seen | None = dataclasses.field(default=None, repr=False)
+
+    def at(self, path: Path) -> "Run":
+        """The same run in another directory."""
+        config = self.config.replace(workdir=str(path))
+        return dataclasses.replace(self, config=config, directory=RunDirectory(path))
+
+    def with_seen(self, seen: Seen) -> "Run":
+        """The same run with a `seen` that is already computed, such as a frozen backbone's features."""
+        return dataclasses.replace(self, shared_seen=seen)
+
+    def with_secret_noise(self) -> "Run":
+        """The same run with secret batches and noise; see `ccl_jax.privacy.with_secret`."""
+        if self.privacy is None:
+            return self
+        has_begun = self.config.resume and (self.directory.path / "config.json").exists()
+        if has_begun and "privacy" not in self.directory.made_with():
+            raise ValueError(
+                f"{self.directory.path} began as a simulation, whose noise is derived from the seed, "
+                "so it cannot be made private. Start a new run."
+            )
+        mechanism = dataclasses.replace(self.privacy, secret=True)
+        return dataclasses.replace(
+            self,
+            data=dataclasses.replace(self.data, privacy=mechanism),
+            objective=dataclasses.replace(self.objective, privacy=mechanism),
+            checksums=self.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
+            # A copy would otherwise compute the features of a frozen backbone again.
+            shared_seen=vars(self).get("seen", self.shared_seen),
+        )
+
+    @property
+    def partition(self) -> Partition:
+        """The samples of each agent."""
+        return self.data.partition
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the run writes a run directory."""
+        return not isinstance(self.directory, unsaved.NoDirectory)
+
+    @property
+    def privacy(self) -> Mechanism | None:
+        """The mechanism of a run with `dp_epsilon`, which states its guarantee; otherwise None."""
+        return self.data.privacy
+
+    @property
+    def kind(self) -> ModelKind:
+        """How the model is built and trained: from scratch, or by fine-tuning."""
+        return kind_of(self.config.model)
+
+    @functools.cached_property
+    def seen(self) -> Seen:
+        """Model and images as training sees them; of a pretrained network this may take a while."""
+        return self.shared_seen or self.kind.see(self.config, self.model, self.data)
+
+    @property
+    def start_bytes(self) -> int:
+        """The bytes that each agent sends before the first step, to compute the initial model."""
+        return self.kind.start_bytes(self.config, self.seen, self.data)
+
+    def describe_exchange(self) -> str | None:
+        """What sites send each other, once the step is traced; None if the data are in one place."""
+        return self.data.location.describe_exchange(self.config, self.network, self.start_bytes)
+
+    @property
+    def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:
+        """Where images come from."""
+        return self.data.dataset
+
+
+@_messages.python_names()
+def build(
+    config: Config,
+    dataset: datasets.Dataset | datasets.StreamedDataset | None = None,
+    plan: parallel.Plan | None = None,
+    data: run_data.Data | None = None,
+) -> Run:
+    """Builds and checks all parts of a run, without training it or creating its directory.
+
+    With several processes, an error in `prepare` is raised in all of them.
+
+    Args:
+      config: The settings.
+      dataset: The dataset, if it is already loaded.
+      plan: The placement of the agents on devices. By default it follows the settings.
+      data: The dataset together with its partition. By default both follow the settings.
+
+    Returns:
+      The `Run`, which `execute` trains.
+
+    Raises:
+      ValueError: If the settings, the data or the run directory cannot be used.
+
+    Example:
+      >>> config = ccl_jax.Config(dataset="digits", agents=4, batch_size=32, epochs=2)
+      >>> ccl_jax.prepare(config).steps
+      24
+    """
+    return build_with_objects(config, dataset, plan, data, Objects(), save=True)
+
+
+def build_with_objects(
+    config: Config,
+    dataset: datasets.Dataset | datasets.StreamedDataset | None,
+    plan: parallel.Plan | None,
+    data: run_data.Data | None,
+    objects: Objects,
+    save: bool,
+) -> Run:
+    """Like `build`, with objects in place of the placeholders, and optionally without a directory."""
+    objects.check_complete(config)
+    if dataset is not None and in_memory.names_other_data(config, dataset.name):
+        config = in_memory.as_in_memory(config)
+    if config.seeds > 1:
+        raise ValueError(
+            f"seeds is {config.seeds}, but this function trains one run. Use ccl_jax.train_seeds "
+            "for several."
+        )
+    environment.check_jax()
+    environment.keep_programs(config.compile_cache)
+    batch_size = config.batch_size
+    if save:
+        directory = RunDirectory(config.workdir or new_workdir(config))
+        config = check_directory(config, directory)
+    else:
+        directory, config = unsaved.NoDirectory(), kind_of(config.model).pin(config)
+    trackers.check_installed(["tensorboard"] * config.tensorboard)
+    for name in config.track:  # Without its package, a run warns and continues.
+        look_up_own("tracker", name, trackers.REGISTRY)
+    if plan is None:
+        request_devices(config)  # Some methods start JAX where they are built, as optax does.
+    method = algorithms.get(config.algorithm)
+    algorithm = objects.make_algorithm(config)  # Raises before data are read.
+    if config.dp_epsilon is not None:
+        private_step.check_algorithm(algorithm)
+
+    # Data before the graph: a graph of far too many agents would not fit in memory.
+    format = directory.format if config.resume else formats.FORMAT
+    # Some splits depend on the batch size. One that is chosen is chosen after the split, so a run that
+    # goes on must split by 0 again.
+    if data is None:
+        data = run_data.load(config.replace(batch_size=batch_size), dataset, format)
+        if config.batch_size not in (0, data.batch_size):  # It was given when the run began.
+            data = run_data.load(config, dataset, format)
+    config = config.replace(batch_size=data.batch_size)
+    data = run_data.with_privacy(config, data)
+    dataset, steps = data.dataset, data.steps_per_epoch
+    if steps * config.epochs >= 2**31:  # They are counted in int32.
+        raise ValueError(
+            f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
+            f"{(2**31 - 1) // steps}"
+        )
+    kind = kind_of(config.model)
+    model = kind.make(config, dataset.num_classes) if objects.model is None else objects.model
+    model = in_memory.fit_model(model, config, dataset)
+    if config.resume:
+        model = kind.as_recorded(model, config, directory)
+    data = kind.adapt_data(model, data)
+    # Before JAX starts. Raises where images are too small for the model.
+    prepare_memory(model, dataset.image_shape, data.padded_batch_size)
+    plan = plan or make_plan(config)
+    if objects.model is not None:
+        python_objects.check_logits(model, dataset.image_shape, dataset.num_classes)
+    capabilities.check_platform(method, plan.platform)
+    network, objective, schedule = _make_parts_for(config, data, steps, plan, objects)
+    if config.final_merge:
+        make_merge(network.topology, plan)  # Raises where models cannot be merged.
+    weights = kind.checksum(config, dataset.num_classes)
+    checksums = provenance.checksums(config, data, network.topology, weights)
+    if identity := kind.identity(config, dataset.num_classes):
+        checksums["pretrained"] = identity
+    run = Run(
+        config,
+        directory,
+        data,
+        plan,
+        network,
+        objects.make_algorithm(config, steps),
+        model,
+        objective,
+        schedule,
+        augment.make(config.augment, dataset.image_shape[:2]),
+        steps * config.epochs,
+        data.report["samples_by_agent_and_class"],
+        checksums,
+    )
+    began_secret = config.resume and "privacy" in directory.made_with()
+    return run.with_secret_noise() if config.dp_secret or began_secret else run
+
+
+prepare = hosts.together()(build)
+
+
+def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
+    """Builds a variant of a run with another partition, graph, algorithm or length.
+
+    This is much faster than `build`, because the model is not traced and the data are not hashed. The
+    result keeps the model, devices, directory and checksums of `run`, so it is meant for
+    `trainer.make_data_step`, not for `trainer.execute`.
+
+    Args:
+      run: The run whose model and devices are reused.
+      config: The new settings, with the same model and a batch size other than 0.
+      data: The new data, with the same image shape and classes.
+    """
+    data = run_data.with_privacy(config, dataclasses.replace(data, batch_size=config.batch_size))
+    steps = data.steps_per_epoch
+    network, objective, schedule = _make_parts_for(config, data, steps, run.plan, Objects())
+    return dataclasses.replace(
+        run,
+        config=config,
+        data=data,
+        network=network,
+        algorithm=Objects().make_algorithm(config, steps),
+        objective=objective,
+        schedule=schedule,
+        steps=steps * config.epochs,
+        class_counts=data.report["samples_by_agent_and_class"],
+        shared_seen=None,
+    )
+
+
+def make_model(config: Config, num_classes: int) -> finetuning.Model:
+    """The network that each agent of a run trains."""
+    return kind_of(config.model).make(config, num_classes)
+
+
+def prepare_memory(
+    model: finetuning.Model, image_shape: tuple[int, int, int], batch_size: int
+) -> None:
+    """Lets the C library keep what a large model's steps allocate (`devices.memory`)."""
+    if models.forward_bytes(model, image_shape, batch_size) >= memory.LARGE:
+        memory.keep_freed()
+
+
+def precision(config: Config) -> contextlib.AbstractContextManager[None]:
+    """A context in which matrix products have the precision that the settings ask for."""
+    if config.precision == "highest":
+        return jax.default_matmul_precision("highest")
+    return contextlib.nullcontext()
+
+
+def make_plan(config: Config) -> parallel.Plan:
+    """Where the agents of a run are; on a CPU it asks for virtual devices first."""
+    request_devices(config)
+    devices = config.devices or parallel.usable_devices(config.agents, config.batch_devices)
+    return parallel.Plan(devices, config.spmd, config.batch_devices)
+
+
+def request_devices(config: Config) -> None:
+    """Asks for a run's virtual devices, if it is to be on a CPU; of no effect once JAX runs."""
+    processes = config.num_processes or 1
+    blocks = parallel.cpu_devices(config.agents, processes)
+    most = min(blocks * config.batch_devices, parallel.MOST_CPU_DEVICES)
+    parallel.request_cpu_devices(-(-(config.devices or most) // processes))
+
+
+def _make_parts_for(
+    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan, objects: Objects
+) -> tuple[Network, training.Objective, optax.Schedule]:
+    """`_make_parts` for these data and devices, with the class weights of the data."""
+    dataset = data.dataset
+    # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
+    sites = not data.location.shares_models
+    network, objective, schedule = _make_parts(
+        config, objects, dataset.num_classes, steps, plan.blocks, sites
+    )
+    weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
+    return (
+        network,
+        dataclasses.replace(objective, class_weights=weights, privacy=data.privacy),
+        schedule,
+    )
+
+
+def _make_parts(
+    config: Config,
+    objects: Objects,
+    num_classes: int = 2,
+    steps: int = 1,
+    blocks: int = 1,
+    sites: bool = False,
+) -> tuple[Network, training.Objective, optax.Schedule]:
+    """What depends neither on images nor on devices, checked to fit the method and each other.
+
+    There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
+    """
+    topology = objects.topology or make_topology(config)
+    objective = training.Objective(
+        num_classes,
+        **settings.values(config, LossSettings),
+        feature_losses=config.feature_losses(),
+        loss_options=config.loss_options(),
+        measure=config.measure_heterogeneity,
+        lambda_warmup_steps=steps * config.lambda_warmup_epochs,
+    )
+    network, objective = assemble(
+        algorithms.get(config.algorithm),
+        config.hyperparameters(steps),
+        topology,
+        objective,
+        compression=config.compression,
+        faults=config.faults(),
+        seed=config.seed,
+        gossip_batch_stats=config.gossip_batch_stats,
+        devices=blocks,
+        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
+        sites=sites,
+        **settings.values(config, TalkSettings),
+    )
+    schedule = objects.schedule or schedules.make(
+        config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
+    )
+    return network, objective, schedule
+
+
+def make_topology(config: Config) -> Topology:
+    """Who talks to whom in a run."""
+    return graphs.make(
+        config.topology,
+        config.agents,
+        weights=config.weights,
+        stochastic=algorithms.get(config.algorithm).stochastic,
+        seed=config.seed,
+    )
+
+
+def check_settings(config: Config) -> None:
+    """Checks what can be known of settings without their data or JAX's devices; `prepare` checks all.
+
+    A method is not built, which may start JAX, nor is a graph of many agents, for which there may be too
+    few samples.
+    """
+    Objects().check_complete(config)
+    algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
+    run_data.check_data_settings(config)
+    check_centring(config)
+    directory = RunDirectory(config.workdir or "")
+    kind = kind_of(config.model)
+    if config.resume and kind.is_compared_by_content(config, directory):
+        config = kind.pin_for_resume(config, directory)
+    make_model(config, num_classes=2)
+    augment.make(config.augment)
+    if config.agents <= _MANY_AGENTS:
+        _make_parts(config, Objects())

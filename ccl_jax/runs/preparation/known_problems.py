@@ -1,0 +1,118 @@
+"""Settings with which runs are known to diverge or lose accuracy: see docs/method.md.
+
+The problems that a training loop can also have are in `ccl_jax.training.known_problems`.
+"""
+
+from collections.abc import Iterator
+
+import jax
+
+from ccl_jax import models
+from ccl_jax.algorithms import Algorithm
+from ccl_jax.data import datasets
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.models import finetuning, pretrained
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import Run, python_objects
+from ccl_jax.training import as_functional, batch_statistics, known_problems
+from ccl_jax.training.known_problems import (  # noqa: F401 (public names of this module)
+    CORRECTED,
+    CORRECTED_FRACTION,
+    CORRECTED_RATE,
+    LARGE_SHARE,
+    MOVED_BY_GOSSIP,
+    UNSTABLE_LAMBDA_M,
+    UNSTABLE_RELAYED_LAMBDA,
+)
+
+# The label divergence above which data count as skewed. Random shards of digits stay below it.
+_SKEWED = 0.25
+
+
+def of(config: Config, algorithm: Algorithm | None = None) -> list[str]:
+    """Returns the warnings for a run with these settings, one line each."""
+    choices = _choices(config).following(algorithm)
+    return [*_of_data_and_checkpoints(config, choices), *known_problems.of_settings(choices)]
+
+
+def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[str]:
+    """Returns the warnings for an algorithm on a graph, one line each."""
+    return known_problems.of_graph(_choices(config).following(algorithm), algorithm, topology)
+
+
+def of_agents(run: Run) -> Iterator[str]:
+    """Yields the warnings that follow from the differences between the agents' data."""
+    config, data = run.config, run.data
+    choices = _choices(config).following(run.algorithm)
+    if _is_skewed(run) and _has_batch_statistics(run):
+        flag = " For this model, pass --norm=group." if models.is_built_in(run.model) else ""
+        yield from (text + flag for text in known_problems.batch_statistics(choices, config.agents))
+    sizes = data.partition.sizes
+    is_unequal = sizes.max() >= LARGE_SHARE * sizes.min() and run.privacy is None
+    if choices.algorithm == "all-reduce" and is_unequal:
+        yield (
+            f"all-reduce weights all agents equally, although they hold {sizes.min():,} to "
+            f"{sizes.max():,} samples. To weight all samples equally, use --algorithm=tree-all-reduce."
+        )
+
+
+def _is_skewed(run: Run) -> bool:
+    config, data = run.config, run.data
+    has_sources = data.sites is not None or config.domain or config.partition in ("sites", "users")
+    has_skewed_labels = config.partition != "iid" and data.report["label_divergence"] > _SKEWED
+    return bool(has_sources or data.shifts or has_skewed_labels)
+
+
+def _has_batch_statistics(run: Run) -> bool:
+    if models.is_built_in(run.model):  # Tracing these models can take seconds.
+        return run.config.norm == "batch"
+    shape = run.dataset.image_shape
+    images = jax.ShapeDtypeStruct((2, *shape), "float32")
+    variables = models.shapes(run.model, shape)
+    return bool(batch_statistics.batch_statistics(as_functional(run.model), *variables, images))
+
+
+def _choices(config: Config) -> known_problems.Choices:
+    is_normless = config.norm == "none" or (config.norm is None and config.model == "lenet5")
+    return known_problems.Choices(
+        algorithm=config.algorithm,
+        hyperparameters=config.hyperparameters(),
+        learning_rate=_learning_rate(config),
+        compression=config.compression,
+        faults=config.faults(),
+        gossip_steps=config.gossip_steps,
+        lambda_m=config.lambda_m,
+        lambda_d=config.lambda_d,
+        distance=config.distance,
+        unnormalized_model=config.model if is_normless else None,
+        clip_norm=config.clip_norm,
+        sam_rho=config.sam_rho,
+    )
+
+
+def _learning_rate(config: Config) -> float | None:
+    """Returns None if an optimizer or schedule object sets the learning rate."""
+    return (
+        None if {"optimizer", "schedule"} & set(python_objects.placeholders(config)) else config.lr
+    )
+
+
+def _of_data_and_checkpoints(config: Config, choices: known_problems.Choices) -> Iterator[str]:
+    if config.data_dir is not None and datasets.look_up_source(config.dataset).packaged:
+        yield (
+            f"--data_dir is ignored for {config.dataset}. To train on your own images, pass "
+            "--dataset=folder."
+        )
+    if config.train == finetuning.HEAD and (config.lambda_m or config.lambda_d):
+        yield f"With --train=head, {known_problems.FROZEN_FEATURES} Use --train=last:1."
+    usual = finetuning.learning_rate(config.train)
+    # The rates below were measured with SGD, and do not apply to Adam or Muon.
+    adaptive = {"b1", "matrix_axes"} & choices.settings.keys()
+    # Clipping shrinks private gradients, which therefore need a higher learning rate.
+    is_plain = not adaptive and config.dp_epsilon is None
+    is_high = (_learning_rate(config) or 0) >= 10 * usual
+    if pretrained.source_of(config.model) and is_plain and is_high:
+        risk = "a linear classifier trains unstably"
+        if config.train != finetuning.HEAD:
+            risk = "fine-tuning destroys the pretrained features"
+        yield f"lr is {config.lr:g}: at {10 * usual:g} or more, {risk}. Use --lr={usual:g}."

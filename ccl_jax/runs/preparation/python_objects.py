@@ -1,0 +1,203 @@
+"""The Python objects that `train` accepts in place of names.
+
+A `Config` can be stored, so it holds only a placeholder for each object. Resuming or loading such a
+run needs the objects again.
+"""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import optax
+from flax import linen as nn
+
+from ccl_jax import algorithms, graphs, models
+from ccl_jax._library.train_step import _topology_for
+from ccl_jax.algorithms import optimizers, tree_all_reduce
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.models import nnx_models
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
+
+PLACEHOLDER = "object"
+_MODEL_PREFIX = f"{PLACEHOLDER}:"
+_OPTIMIZER_HPARAM = (f"optimizer={PLACEHOLDER}",)
+_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco")
+
+
+@dataclasses.dataclass(frozen=True)
+class Objects:
+    """Parts of a run that are given as objects; None for those that the settings name."""
+
+    model: Any = None
+    optimizer: optax.GradientTransformation | None = None
+    schedule: optax.Schedule | None = None
+    topology: Topology | None = None
+
+    def check_complete(self, config: Config) -> None:
+        """Raises ValueError if the settings have a placeholder whose object is missing."""
+        if missing := [name for name in placeholders(config) if getattr(self, name) is None]:
+            keywords = ", ".join(f"{name}=..." for name in missing)
+            raise ValueError(
+                f"These settings belong to a run that was given its {' and '.join(missing)} in "
+                f"Python. Pass the same again: ccl_jax.train(config, {keywords})."
+            )
+
+    def make_algorithm(self, config: Config, epoch_steps: int = 1) -> algorithms.Algorithm:
+        """Builds the algorithm of a run."""
+        options = config.hyperparameters(epoch_steps)
+        if self.optimizer is None:
+            algorithm = algorithms.get(config.algorithm).make(**options)
+            if traces_matrix_axes(config):
+                return algorithm
+            return algorithms.matrix_options_without_model(algorithm)
+        if config.algorithm != "optax":
+            return algorithms.create(config.algorithm, **options | {"optimizer": self.optimizer})
+        return optimizers._from_transformation(self.optimizer, options.get("gossip_rate", 1.0))
+
+
+def placeholders(config: Config) -> list[str]:
+    """Returns the arguments of `train` for which the settings hold a placeholder."""
+    is_placeholder = {
+        "model": config.model.startswith(_MODEL_PREFIX),
+        "optimizer": config.algorithm in _WITH_OPTIMIZER and config.hparam == _OPTIMIZER_HPARAM,
+        "schedule": config.schedule == PLACEHOLDER,
+        "topology": config.topology == PLACEHOLDER,
+    }
+    return [name for name in is_placeholder if is_placeholder[name]]
+
+
+def collect(
+    config: Config, model: Any, optimizer: Any, schedule: Any, topology: Any
+) -> tuple[Config, Objects]:
+    """Checks the arguments of `train`; returns the settings with placeholders, and the objects."""
+    given = {"model": model, "schedule": schedule, "topology": topology}
+    names = {name: value for name, value in given.items() if isinstance(value, str)}
+    config = config.replace(**names)
+    objects: dict[str, Any] = {}
+    if model is not None and "model" not in names:
+        objects["model"] = as_model(model)
+        _check_unset(config, "model", ("norm", "dtype"), "Set it in the module")
+        freeze = "Freeze layers with jax.lax.stop_gradient and weight_decay=0"
+        _check_unset(config, "model", ("train",), freeze)
+        config = config.replace(model=_MODEL_PREFIX + models._name(objects["model"]))
+    if optimizer is not None:
+        if schedule is not None:
+            raise ValueError(
+                "schedule cannot be combined with an Optax optimizer. Pass it to the optimizer, for "
+                "example optax.adam(schedule)."
+            )
+        optimizer = algorithms.unwrap_optimizer(optimizer)
+        config = _with_optimizer(config, optimizer)
+        objects["optimizer"] = optimizer
+    if schedule is not None and "schedule" not in names:
+        objects["schedule"] = _as_schedule(schedule)
+        if "schedule" not in placeholders(config):
+            _check_unset(
+                config, "schedule", ("lr", "schedule", "warmup_epochs"), "Set it in the schedule"
+            )
+        config = config.replace(schedule=PLACEHOLDER)
+    if topology is not None and "topology" not in names:
+        objects["topology"] = graph = _as_topology(config, topology)
+        config = config.replace(topology=PLACEHOLDER, agents=graph.agents)
+    return config, Objects(**objects)
+
+
+def as_model(model: Any) -> Any:
+    """Returns a Linen or NNX module with Linen's interface."""
+    if isinstance(model, nn.Module):
+        return model
+    if nnx_models.is_module_class(type(model)):
+        return nnx_models.NnxModel.from_instance(model)
+    what = f"the class {model.__name__}" if isinstance(model, type) else f"a {type(model).__name__}"
+    raise ValueError(
+        f"model is {what}. Pass an instance of flax.linen.Module or flax.nnx.Module; for a plain "
+        "function, use ccl_jax.make_train_step."
+    )
+
+
+def check_logits(model: Any, image_shape: tuple[int, int, int], num_classes: int) -> None:
+    """Raises ValueError unless a model returns one logit for each class of the data."""
+    inputs = jax.ShapeDtypeStruct((1, *image_shape), jnp.float32)
+    variables = models.shapes(model, image_shape)
+    _, logits = jax.eval_shape(lambda *args: models.apply_eval(model, *args), *variables, inputs)
+    if logits.shape[-1] != num_classes:
+        raise ValueError(
+            f"{models._name(model)} returns {logits.shape[-1]} logits, but the data have "
+            f"{num_classes} classes. Give its last layer {num_classes} outputs."
+        )
+
+
+def _check_unset(config: Config, argument: str, names: tuple[str, ...], fix: str) -> None:
+    """Raises ValueError if a setting is changed although an object would ignore it."""
+    for name in names:
+        if (value := getattr(config, name)) != getattr(Config, name):
+            raise ValueError(
+                f"{name}={value!r} has no effect if `{argument}` is an object. {fix}, and remove "
+                f"`{name}` from the Config."
+            )
+
+
+def _with_optimizer(config: Config, optimizer: Any) -> Config:
+    """The settings of a run with an Optax optimizer, whose updates are not rescaled."""
+    if not isinstance(optimizer, optax.GradientTransformation):
+        raise ValueError(
+            f"optimizer is a {type(optimizer).__name__}. Pass an Optax optimizer such as "
+            "optax.adam(1e-3), or name an algorithm with Config(algorithm=...)."
+        )
+    _check_arguments(optimizer)
+    if "optimizer" in placeholders(config):
+        return config
+    if config.algorithm not in (Config.algorithm, *_WITH_OPTIMIZER):
+        raise ValueError(
+            f"algorithm={config.algorithm!r} has its own update rule, which an Optax optimizer "
+            "would replace. Remove either the algorithm or the optimizer."
+        )
+    ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
+    _check_unset(config, "optimizer", ignored, "Set it in the optimizer")
+    algorithm = config.algorithm if config.algorithm in _WITH_OPTIMIZER else "optax"
+    return config.replace(
+        algorithm=algorithm, hparam=_OPTIMIZER_HPARAM, lr=1.0, schedule="constant"
+    )
+
+
+def _check_arguments(optimizer: optax.GradientTransformation) -> None:
+    """Raises ValueError for an optimizer that needs more than the gradient and the loss."""
+    try:
+        algorithms.needs_loss(optimizer, {"kernel": jax.ShapeDtypeStruct((1, 2, 2), jnp.float32)})
+    except Exception as error:  # An optimizer with masks may fail on these made-up parameters.
+        if isinstance(error.__cause__, TypeError):
+            raise
+
+
+def _as_schedule(schedule: Any) -> optax.Schedule:
+    """A schedule whose values are float32, like those of the built-in schedules."""
+    if not callable(schedule):
+        raise ValueError(
+            f"schedule is a {type(schedule).__name__}. Pass a function of the step, such as "
+            "optax.constant_schedule(0.1)."
+        )
+
+    def learning_rate(step: Any) -> jax.Array:
+        with jax.numpy_dtype_promotion("standard"):  # Optax mixes integer steps and floats.
+            return jnp.asarray(schedule(step), jnp.float32)
+
+    return learning_rate
+
+
+def _as_topology(config: Config, topology: Any) -> Topology:
+    """Converts a networkx graph, with the weights that the settings name, or a mixing matrix."""
+    method = algorithms.get(config.algorithm)
+    if isinstance(topology, nx.Graph):
+        graph = graphs.from_networkx(topology, weights=config.weights, stochastic=method.stochastic)
+    else:
+        _check_unset(config, "topology", ("weights",), "Set the weights in the matrix")
+        graph = _topology_for(method, topology)
+    if config.agents not in (Config.agents, graph.agents):
+        raise ValueError(
+            f"agents is {config.agents}, but the graph has {graph.agents} nodes. Remove agents from "
+            "the Config."
+        )
+    return graph

@@ -1,0 +1,513 @@
+"""From a Config to its data: the dataset, who holds what of it, and how batches are fed."""
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ccl_jax import randomness
+from ccl_jax.data import (
+    datasets,
+    declared_classes,
+    feature_shift,
+    feeds,
+    heterogeneity,
+    images,
+    partition,
+    private_split,
+)
+from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
+from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
+from ccl_jax.data.sets import folders
+from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
+from ccl_jax.models import pretrained
+from ccl_jax.names import check_distinct, look_up
+from ccl_jax.privacy import (
+    PATIENT,
+    Guarantee,
+    Mechanism,
+    PrivateFeed,
+    Sampler,
+    for_run,
+    guarantee,
+    mechanism_details,
+    most_agents,
+    patient_notes,
+    require_patients,
+)
+from ccl_jax.runs.config import IN_MEMORY, Config
+from ccl_jax.runs.preparation.location import DataLocation
+from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage.stored_rules import (
+    has_private_test_images,
+    layout,
+    predates_manifest,
+    rounds_crop_down,
+    spreads_samples,
+)
+
+AnyDataset = Dataset | StreamedDataset
+_Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
+
+# Models hardly change in epochs of fewer steps.
+_FEW_STEPS = 3
+# Where no other batch size is asked for.
+_USUAL_BATCH = 32
+
+
+@dataclasses.dataclass(frozen=True)
+class Data:
+    """The data of a run.
+
+    Attributes:
+      dataset: The set, with the labels that agents train on.
+      partition: Who holds which training samples.
+      shifts: What agents' images go through.
+      degrees: How much, `feature_shift.degrees`.
+      report: What is known about the split; see `describe`.
+      notes: What a user should know of the files before training, one line each.
+      batch_size: Samples per agent and step.
+      sites: The sites, if each has its own images to train and test on.
+      privacy: The mechanism that samples the batches of a private run; see `with_privacy`.
+      groups: `[n]` the patient of each training image; None if unknown.
+      budget: The epsilon for which `privacy` was calibrated.
+      has_earlier_model: Whether a private run starts from the model of an earlier run.
+    """
+
+    dataset: AnyDataset
+    partition: partition.Partition
+    shifts: tuple[feature_shift.Shift, ...]
+    degrees: tuple[np.ndarray, ...]
+    report: dict[str, Any]
+    notes: tuple[str, ...] = ()
+    batch_size: int = _USUAL_BATCH
+    sites: DataLocation | None = None
+    privacy: Mechanism | None = None
+    groups: np.ndarray | None = None
+    budget: float | None = None
+    has_earlier_model: bool = False
+
+    @functools.cached_property
+    def guarantee(self) -> Guarantee | None:
+        """The privacy statement of a private run; None for other runs."""
+        if self.privacy is None:
+            return None
+        budget = self.budget or self.privacy.epsilon()
+        agents = most_agents(self._groups_by_agent)
+        scope = ""
+        if self.sites is not None and len(self.partition.indices) > 1:
+            scope = "Unlinked records of one person at several sites each spend this budget."
+        if len(self._local_shards) < len(self.partition.indices):
+            scope += " Each of the other sites states the unit for its own images."
+        stated = guarantee(self.privacy, budget, self._units, agents, scope)
+        if not self.has_earlier_model:
+            return stated
+        remark = (
+            "This excludes the earlier run from whose model training started: add its epsilon and "
+            "delta for the data that it used. If it was not private, these data have no guarantee."
+        )
+        return stated._replace(statement=f"{stated.statement} {remark}")
+
+    @property
+    def privacy_notes(self) -> list[str]:
+        """The guarantee of a private run and any warnings about it, one line each."""
+        if self.privacy is None or self.guarantee is None:
+            return []
+        advice = patient_notes(self.privacy, self._groups_by_agent, self._units)
+        return [self.guarantee.statement, *mechanism_details(self.privacy), *advice]
+
+    @property
+    def _local_shards(self) -> list[np.ndarray]:
+        """The images of other real sites have positions beyond those that this process has read."""
+        size = len(self.dataset.train_labels)
+        return [shard for shard in self.partition.indices if (shard < size).all()]
+
+    @property
+    def _groups_by_agent(self) -> list[np.ndarray]:
+        return [] if self.groups is None else [self.groups[shard] for shard in self._local_shards]
+
+    @property
+    def _units(self) -> set[str]:
+        """What the groups of the training images are."""
+        if (units := self.dataset.train_units) is not None:
+            return set(units[np.concatenate(self._local_shards)].tolist())
+        # The users of a folder of images are its sites.
+        are_sites = self.dataset.train_groups is None and self.dataset.name.startswith("folder")
+        return {"site" if are_sites else PATIENT}
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of steps of an epoch."""
+        if self.privacy is not None:
+            return self.privacy.steps_per_epoch
+        return feeds.steps_per_epoch(self.partition, self.batch_size)
+
+    @property
+    def padded_batch_size(self) -> int:
+        """The number of samples that a step computes for each agent, including padding."""
+        if self.privacy is not None:
+            return self.privacy.padded_batch_size
+        return min(self.batch_size, int(self.partition.sizes.max()))
+
+    @property
+    def location(self) -> DataLocation:
+        """Where the data are: at sites, or all in one place."""
+        return self.sites or DataLocation()
+
+    @property
+    def class_totals(self) -> np.ndarray:
+        """`[classes]` numbers of training images, summed over all agents."""
+        if self.location.class_totals is not None:
+            return self.location.class_totals
+        return self.report["samples_by_agent_and_class"].sum(axis=0)
+
+
+def load(config: Config, dataset: AnyDataset | None = None, format: int = formats.FORMAT) -> Data:
+    """Loads and splits the data of a run.
+
+    The first `dataset` may be loaded already. Runs of `format` 1 split all domains by one draw.
+    """
+    shifts, rates = check_data_settings(config)
+    sources = _sources(config)
+    names = [_call(*source) for source in sources]
+    first = dataset or _read(config, sources[0])
+    side = first.image_shape[0]
+    sets: list[Any] = [first, *(_read(config, source, side) for source in sources[1:])]
+    if config.renumber_labels:
+        sets = [renumber(each) for each in sets]
+    sets = [
+        with_test_images(config, declared_classes.apply(each, config.class_names)) for each in sets
+    ]
+    notes = [note for pair in zip(names, sets, strict=True) for note in _notes(*pair)]
+    sets = [_cut(config, each) for each in sets]
+    notes += [note for each in sets for note in each.notes if note not in notes]
+    dataset, domains, held = _share_out(config, sets, format)
+    batch_size, more = choose_batch_size(config.batch_size, held, spreads_samples(config))
+    notes += more
+    clean = dataset.train_labels
+    missing = np.setdiff1d(clean, clean[np.concatenate(held.indices)])
+    if lost := _named(dataset, np.isin(range(dataset.num_classes), missing)):
+        notes += [f"No agent holds an image of {lost}. Use more agents or a more even partition."]
+    if any(rates):
+        noisy = heterogeneity.label_noise(clean, held, rates, dataset.num_classes, config.seed)
+        dataset = dataset.with_labels(noisy)
+    degrees = feature_shift.degrees(shifts, config.agents, dataset.image_shape[2], config.seed)
+    report = describe(held, dataset, domains, dataset.train_labels != clean)
+    report["domains"] = names
+    for shift, degree in zip(shifts, degrees, strict=True):
+        report[f"feature_shift {shift.kind}:{shift.strength:g}"] = degree
+    return Data(
+        dataset, held, shifts, degrees, report, tuple(notes), batch_size, groups=groups_of(dataset)
+    )
+
+
+def with_privacy(config: Config, data: Data) -> Data:
+    """Returns the data with the privacy mechanism that the settings ask for, if any."""
+    secret = data.privacy is not None and data.privacy.secret
+    return dataclasses.replace(
+        data,
+        dataset=_without_measured_constants(config, data.dataset),
+        privacy=for_run(config, count_protected(config, data), secret),
+        budget=config.dp_epsilon,
+        has_earlier_model=bool(config.init_from),
+    )
+
+
+def groups_of(dataset: AnyDataset) -> np.ndarray | None:
+    """Returns the patient, user or other group of each training image, if the dataset has them."""
+    if dataset.train_groups is not None:
+        return dataset.train_groups
+    return getattr(dataset, "users", None)
+
+
+def count_protected(config: Config, data: Data) -> np.ndarray:
+    """Returns `[agents]`, each agent's number of images, or of patients if these are protected."""
+    if config.dp_unit != PATIENT:
+        return data.partition.sizes
+    if data.location.patients is not None:
+        return data.location.patients
+    groups = require_patients(data.groups, f"the dataset {data.dataset.name}")
+    return np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
+
+
+def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDataset:
+    """In a private run, replaces the mean and std of the training images by ImageNet's."""
+    is_measured = isinstance(dataset, Dataset) and dataset.measured_constants
+    if config.dp_epsilon is None or not is_measured:
+        return dataset
+    assert isinstance(dataset, Dataset)
+    mean: tuple[float, ...] = IMAGENET_MEAN
+    std: tuple[float, ...] = IMAGENET_STD
+    if (channels := dataset.image_shape[2]) != len(mean):
+        mean, std = (float(np.mean(mean)),) * channels, (float(np.mean(std)),) * channels
+    return dataclasses.replace(dataset, mean=mean, std=std, measured_constants=False)
+
+
+def with_test_images(config: Config, dataset: Any) -> Any:
+    """In a private run, holds out each image independently of the others, if any are held out."""
+    if has_private_test_images(config) and isinstance(dataset, Dataset):
+        return private_split.redraw_test_images(dataset, predates_manifest(config))
+    return dataset
+
+
+def with_validation(config: Config, dataset: Any) -> Any:
+    """Replaces the test images by some training images, if the settings ask for validation."""
+    if not config.validation:
+        return dataset
+    if has_private_test_images(config) and isinstance(dataset, Dataset):
+        return private_split.hold_out_validation(
+            dataset, config.validation, config.seed, predates_manifest(config)
+        )
+    return hold_out(dataset, config.validation, config.seed)
+
+
+def _cut(config: Config, dataset: Any) -> AnyDataset:
+    """What a run takes of a set: some of its images, and perhaps validation images for a test set."""
+    if config.train_samples is not None:
+        dataset = take(dataset, config.train_samples, config.seed)
+    dataset = with_validation(config, dataset)
+    if config.test_samples is not None:
+        dataset = take_test(dataset, config.test_samples)
+    return dataset
+
+
+def _share_out(
+    config: Config, sets: list[Any], format: int
+) -> tuple[AnyDataset, np.ndarray, partition.Partition]:
+    """One dataset of all sets, the domain of each training sample, and who holds which."""
+    batch_size = config.batch_size or _USUAL_BATCH
+
+    def split(labels: np.ndarray, agents: int, domain: int = 0) -> partition.Partition:
+        return partition.make(
+            config.partition,
+            labels,
+            agents,
+            alpha=config.alpha,
+            seed=randomness.seed_of(config.seed, domain if format > 1 else 0),
+            # What the clean Dirichlet split guarantees: Flower's minimum, and one full batch.
+            min_samples=min(max(10, batch_size), max(1, len(labels) // agents)),
+            classes_per_agent=config.classes_per_agent,
+            shards_per_agent=config.shards_per_agent,
+            users=None if config.domain else sets[0].users,  # Several sets' are not told apart.
+        )
+
+    if config.domain:
+        dataset, domains = heterogeneity.join(sets)
+        held = partition.by_domain(dataset.train_labels, domains, config.agents, split)
+    else:
+        dataset, domains = sets[0], np.zeros(len(sets[0].train_labels), int)
+        held = split(dataset.train_labels, config.agents)
+    if config.quantity_alpha is not None:
+        held = heterogeneity.quantity_skew(held, config.quantity_alpha, config.seed, batch_size)
+    return dataset, domains, held
+
+
+def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...], list[float]]:
+    """Checks the settings of data before any are read.
+
+    Returns what agents' images go through, and `[agents]` the part of wrong labels.
+    """
+    shifts = tuple(feature_shift.parse(text) for text in config.feature_shift)
+    check_distinct("feature_shift", [f"{shift.kind}:{shift.strength:g}" for shift in shifts])
+    look_up("partition", config.partition, dict.fromkeys(partition.NAMES))
+    if config.class_names is not None:
+        declared_classes.parse(config.class_names)
+    for text in config.domain:
+        look_up("dataset", text.partition(":")[0], datasets.REGISTRY)
+    return shifts, heterogeneity.noise_rates(config.label_noise, config.agents).tolist()
+
+
+def first_set(config: Config) -> AnyDataset:
+    """The dataset that `load` can be given, for several runs; reads it if the settings fit."""
+    check_data_settings(config)
+    return _read(config, _sources(config)[0])
+
+
+def _sources(config: Config) -> list[_Source]:
+    """The first set and those beside it; without a folder of images of its own, those alone."""
+    sources: list[_Source] = []
+    legacy = layout(config).legacy
+    for text in config.domain:
+        name, _, path = text.partition(":")
+        # A folder may have one for each domain.
+        inside = folders.site_folders(Path(path), legacy) if name == "folder" and path else ()
+        alone = (text, None) if name == "hub" else (name, path or None)
+        sources += [(name, str(place)) for place in inside] or [alone]
+    if not sources or config.dataset != "folder" or config.data_dir is not None:
+        sources = [(config.dataset, config.data_dir), *sources]
+    resolve = lambda place: place and str(Path(place).resolve())
+    check_distinct("domain", [_call(name, resolve(place)) for name, place in sources])
+    return sources
+
+
+def _call(name: str, place: str | None) -> str:
+    """What messages call a set, as --domain has it."""
+    return f"{name}:{place}" if place else name
+
+
+def _read(config: Config, source: _Source, beside: int | None = None) -> AnyDataset:
+    """Loads one of the sets: the first, or one `beside` it, whose image files then have its size."""
+    (name, place), size = source, beside or config.image_size
+    if name == IN_MEMORY:
+        raise ValueError(
+            "These settings belong to a run on arrays in memory, which are not stored. Pass the same "
+            "arrays again: ccl_jax.train(config, data)."
+        )
+    if beside or pretrained.source_of(config.model):
+        sized = datasets.look_up_source(name).sized
+        # What has a size of its own, a pretrained network resizes.
+        size = (size or pretrained.image_size(config.model)) if sized else None
+    by_site = config.partition == "sites" and name.startswith("folder")
+    columns = layout(config)
+    if name.startswith("folder") and place and not beside:
+        columns = folders.for_partition(Path(place), columns, config.partition)
+    of_first: dict[str, Any] = {
+        "labels": columns.labels,
+        "label_column": config.label_column,
+        "group_column": columns.group_column,
+        "site_column": columns.site_column,
+        "verify_checksums": config.verify_checksums,
+    }
+    of_others: dict[str, Any] = {}
+    if name.startswith("folder") and columns.group_column == folders.NONE:
+        of_others["group_column"] = columns.group_column
+    try:
+        dataset = datasets.load(
+            name,
+            place,
+            image_size=size,
+            round_crop_down=rounds_crop_down(config),
+            legacy=columns.legacy,
+            folders_first=columns.folders_first,
+            download=config.download,
+            mirror=config.mirror,
+            progress=config.progress and not config.quiet,
+            **(of_others if beside else of_first),
+        )
+    except folders.NothingSaid as error:
+        if not by_site or config.labels:
+            raise
+        raise ValueError(
+            f"--partition=sites found no sites in {place}. Arrange the images as "
+            f"{place}/<site>/<class>/, add a site column to the label file, or use another "
+            "partition such as --partition=iid."
+        ) from error
+    if config.domain and isinstance(dataset, StreamedDataset):
+        raise ValueError(
+            f"{_call(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
+            "not streamed, such as folder."
+        )
+    # Sites compare their constants before a run is built.
+    return _without_measured_constants(config, dataset)
+
+
+def _notes(name: str, dataset: AnyDataset) -> list[str]:
+    """What a user should know of the files of a set."""
+    notes = [note] if (note := datasets.size_note(dataset)) else []
+    notes += dataset.notes
+    counts = np.bincount(dataset.train_labels, minlength=dataset.num_classes)
+    if empty := _named(dataset, counts == 0):
+        notes += [
+            f"{name}: there is no training image of {empty}. --renumber_labels removes classes "
+            "that have no test image either."
+        ]
+    return notes
+
+
+def _named(dataset: AnyDataset, chosen: np.ndarray) -> str:
+    """Which classes are chosen, `[classes]` bool, with their number; "" for none."""
+    names = [name for name, yes in zip(dataset.class_names, chosen, strict=True) if yes]
+    shown = ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
+    return f"{len(names)} of {len(chosen)} classes ({shown})" if names else ""
+
+
+def choose_batch_size(
+    asked: int, held: partition.Partition, spread: bool = True
+) -> tuple[int, list[str]]:
+    """Returns the batch size, for 0 one that fits the data, and notes about it.
+
+    Unless the samples are `spread` over the epoch, a chosen batch also fits the smallest agent.
+    """
+    size, smaller = asked or _USUAL_BATCH, feeds.smaller_batch(held, spread=spread)
+    steps = feeds.steps_per_epoch(held, size)
+    fits = asked or spread or size <= held.sizes.min()
+    if fits and (steps >= _FEW_STEPS or smaller >= size):
+        return size, []
+    if not asked:
+        agent, samples = ("largest", held.sizes.max()) if spread else ("smallest", held.sizes.min())
+        return smaller, [
+            f"batch_size is {smaller}, because the {agent} agent has only {samples} samples."
+        ]
+    return size, [
+        (
+            f"an epoch has only {steps} step{'s' * (steps > 1)} with batch_size {size}; "
+            f"--batch_size={smaller} gives {feeds.steps_per_epoch(held, smaller)} steps."
+        )
+    ]
+
+
+def describe(
+    held: partition.Partition, dataset: AnyDataset, domains: np.ndarray, wrong: np.ndarray
+) -> dict[str, Any]:
+    """What is known about a split, for partition.json; label noise has made `wrong` labels."""
+    counts = partition.class_counts(held, dataset.train_labels, dataset.num_classes)
+    return {
+        "partition": held.name,
+        "samples": partition.size_summary(held)._asdict(),
+        "label_divergence": partition.label_divergence(counts),
+        "classes": dataset.class_names,
+        "samples_by_agent": held.sizes,
+        "domain_by_agent": [int(domains[own[0]]) for own in held.indices],
+        "wrong_labels_by_agent": [float(wrong[own].mean()) for own in held.indices],
+        "samples_by_agent_and_class": counts,
+    }
+
+
+def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> Feed:
+    """What the training loop is fed from; `here` are the agents of this process, with several."""
+    dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
+    groups = data.groups if config.dp_unit == PATIENT else None
+    private = Sampler(data.privacy, data.partition, config.seed, groups) if data.privacy else None
+    # A batch that is longer than the largest shard would only add padding.
+    length = min(config.batch_size, int(data.partition.sizes.max()))
+    sampler = private or feeds.Shuffler(
+        data.partition, length, config.seed, spreads_samples(config)
+    )
+    feed: Feed
+    if isinstance(dataset, StreamedDataset):
+        feed = Streaming(
+            dataset,
+            *order,
+            workers=config.workers,
+            max_unreadable=config.max_unreadable,
+            here=slice(None) if here is None else here,
+            sampler=sampler,
+        )
+    elif here is None:
+        feed = InMemory(dataset, *order, sampler)
+    else:
+        feed = OnHost(dataset, *order, here, sampler)
+    if data.shifts:
+        feed = feature_shift.Shifted(feed, data.shifts, data.degrees, dataset.scale)
+    return PrivateFeed(feed, private) if private else feed
+
+
+def throughput(data: Data, feed: Feed, row: dict[str, Any]) -> dict[str, Any]:
+    """What a row of metrics says of the feed: images a second and seconds a step, so far."""
+    seconds, steps = max(row["seconds_training"], 1e-9), row["step"]
+    seen = float(data.partition.sizes.sum()) * steps / feed.steps
+    known = {"images_per_second": seen / seconds, "seconds_per_step": seconds / max(1, steps)}
+    if isinstance(data.dataset, StreamedDataset):
+        known["unreadable_images"] = len(feed.unreadable)
+    return known
+
+
+def test_images(dataset: AnyDataset, chosen: np.ndarray) -> np.ndarray:
+    """`[n, H, W, C]` uint8, the test images with these numbers; an error if one cannot be read."""
+    if isinstance(dataset, StreamedDataset):
+        read = lambda k: images.decode(dataset.test.read(int(k)), dataset.stored_side)
+        return np.stack(list(map(read, chosen)))
+    return dataset.test_images[chosen]

@@ -1,0 +1,23 @@
+"""Records in the run directory how a matrix optimizer treats the parameters of the model."""
+
+import jax
+
+from ccl_jax import algorithms, models
+from ccl_jax.algorithms import FLATTEN
+from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
+from ccl_jax.training import as_functional
+
+
+def write_matrix_axes(run: Run) -> None:
+    """Writes matrix_axes.txt, if the run's optimizer takes its matrices from the model."""
+    settings = algorithms.get(run.config.algorithm).hyperparameters | run.config.hyperparameters()
+    settings = algorithms.optimizer_defaults(settings.get("optimizer")) | settings
+    overrides = settings.get("matrix_axes", FLATTEN)
+    if overrides == FLATTEN or not traces_matrix_axes(run.config):
+        return
+    model, dataset = run.seen
+    variables = models.shapes(model, dataset.image_shape)
+    images = jax.ShapeDtypeStruct((1, *dataset.image_shape), "float32")
+    axes = algorithms.trace_matrix_axes(as_functional(model).train, *variables, images)
+    run.directory.write_text("matrix_axes.txt", f"{axes.override(overrides)}\n")

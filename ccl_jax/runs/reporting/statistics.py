@@ -1,0 +1,167 @@
+"""Means, paired differences and confidence intervals, over seeds and over test images.
+
+Images of one group, such as one patient, are not independent. Their standard errors therefore come from
+the jackknife over groups. Without groups, each image is a group of its own.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+CONFIDENCE = 0.95
+NO_DIFFERENCE = "no difference seen"
+CANNOT_TELL = "cannot tell"
+WIDEST_POINTS = 10
+"""An interval of accuracies that has 0 in it and is wider tells nothing."""
+# Two may differ by the same by chance; their interval is then as narrow as that of many.
+FEWEST_SEEDS = 3
+
+
+class Spread(NamedTuple):
+    """Number, mean and standard deviation (over n - 1) of values; NaN where there are too few."""
+
+    n: int
+    mean: float
+    std: float
+
+    def text(self, scale: float = 100.0, form: str = ".2f", unit: str = "") -> str:
+        """`93.21 ± 0.45`; a dash without any value, and no deviation of one."""
+        if self.n == 0:
+            return "–"
+        numbers = (self.mean,) if math.isnan(self.std) else (self.mean, self.std)
+        return " ± ".join(f"{scale * x:{form}}" for x in numbers).replace("-", "−") + unit
+
+
+class Difference(NamedTuple):
+    """The mean difference of n pairs, and its confidence interval; NaN where there are too few."""
+
+    n: int
+    mean: float
+    low: float
+    high: float
+
+    @property
+    def verdict(self) -> str:
+        """In words: what can be said, no more."""
+        if self.n < FEWEST_SEEDS:
+            return CANNOT_TELL
+        if self.low <= 0 <= self.high:
+            return NO_DIFFERENCE
+        return "higher" if self.mean > 0 else "lower"
+
+    @property
+    def verdict_on_accuracy(self) -> str:
+        """As `verdict`, of accuracies as fractions: "cannot tell" where the interval is too wide."""
+        wide = 100 * (self.high - self.low) > WIDEST_POINTS
+        return CANNOT_TELL if wide and self.verdict == NO_DIFFERENCE else self.verdict
+
+    def text(self, scale: float = 100.0, form: str = ".2f") -> str:
+        """`+1.20 [−0.31, +2.71]`; a dash without any pair, and no interval of one."""
+        if self.n == 0:
+            return "–"
+        mean, low, high = (f"{scale * x:+{form}}".replace("-", "−") for x in self[1:])
+        return mean + (f" [{low}, {high}]" if self.n > 1 else "")
+
+
+def spread(values: Sequence[float]) -> Spread:
+    """Number, mean and standard deviation of finite values."""
+    array = np.asarray(values, float)
+    array = array[np.isfinite(array)]
+    mean = float(array.mean()) if len(array) else float("nan")
+    std = float(array.std(ddof=1)) if len(array) > 1 else float("nan")
+    return Spread(len(array), mean, std)
+
+
+def paired(values: Mapping[int, float], reference: Mapping[int, float]) -> Difference:
+    """Mean difference to a reference, paired by seed, with Student's t interval.
+
+    Both are by seed. Pairs of which a value is missing or not finite are left out.
+    """
+    both = [(values[seed], reference[seed]) for seed in values if seed in reference]
+    pairs = np.array(both, float).reshape(-1, 2)
+    n, mean, std = spread(pairs[:, 0] - pairs[:, 1])
+    if n < 2:
+        return Difference(n, mean, math.nan, math.nan)
+    from scipy.special import stdtrit  # Takes half a second, which single runs are spared.
+
+    half = std / np.sqrt(n) * stdtrit(n - 1, 0.5 + CONFIDENCE / 2)
+    return Difference(n, mean, float(mean - half), float(mean + half))
+
+
+def first_reaching(
+    at: Sequence[float], values: Sequence[float | None], target: float
+) -> float | None:
+    """Where a curve is at the target first, of the points at which it was measured; None if nowhere."""
+    found = [x for x, y in zip(at, values, strict=True) if y is not None and y >= target]
+    return found[0] if found else None
+
+
+def paired_difference(
+    correct: np.ndarray, reference: np.ndarray, groups: np.ndarray | None = None
+) -> Difference:
+    """Estimates the difference in accuracy between two methods on the same test images.
+
+    Two methods often disagree on only a few images, and a plain interval is then too narrow: without
+    any disagreement it has width 0. As in the interval of Bonett and Price (2012), we add one group
+    that only the first method gets right and one that only the reference gets right.
+
+    Args:
+      correct: `[seeds, n]` bool, whether the method classifies each image correctly.
+      reference: The same for the method that it is compared with.
+      groups: `[n]` the group of each image, or None.
+
+    Returns:
+      The number of groups, the observed difference, and its 95% interval. With several seeds the
+      interval also includes the variation between them.
+    """
+    differences = correct.astype(float) - reference
+    totals, sizes = _sum_by_group(differences.mean(axis=0), groups)
+    count, typical_size = len(sizes), sizes.mean()
+    totals = np.append(totals, [typical_size, -typical_size])
+    sizes = np.append(sizes, [typical_size, typical_size])
+    variance = _jackknife_variance(totals, sizes)
+    if len(differences) > 1:
+        variance += differences.mean(axis=1).var(ddof=1) / len(differences)
+    centre = totals.sum() / sizes.sum()
+    margin = _quantile(len(sizes)) * np.sqrt(variance)
+    low, high = np.clip([centre - margin, centre + margin], -1, 1).tolist()
+    return Difference(count, float(differences.mean()), low, high)
+
+
+def accuracy_interval(correct: np.ndarray, groups: np.ndarray | None = None) -> tuple[float, float]:
+    """Returns Wilson's 95% interval for an accuracy, at the effective number of images.
+
+    Args:
+      correct: `[n]` whether each image is classified correctly, or in which fraction of the seeds.
+      groups: `[n]` the group of each image, or None.
+    """
+    totals, sizes = _sum_by_group(correct, groups)
+    accuracy, size = correct.mean(), float(len(sizes))
+    if len(sizes) > 1 and (variance := _jackknife_variance(totals, sizes)) > 0:
+        size = np.clip(accuracy * (1 - accuracy) / variance, len(sizes), len(correct))
+    # Without groups no variance is estimated, so the normal quantile applies.
+    is_grouped = len(sizes) < len(correct)
+    square = _quantile(max(2, len(sizes)) if is_grouped else np.inf) ** 2 / size
+    centre = (accuracy + square / 2) / (1 + square)
+    margin = np.sqrt(square * (accuracy * (1 - accuracy) + square / 4)) / (1 + square)
+    return max(0.0, float(centre - margin)), min(1.0, float(centre + margin))
+
+
+def _sum_by_group(values: np.ndarray, groups: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the sum of the values and the number of images of each group."""
+    index = np.arange(len(values)) if groups is None else np.unique(groups, return_inverse=True)[1]
+    return np.bincount(index, values), np.bincount(index).astype(float)
+
+
+def _jackknife_variance(totals: np.ndarray, sizes: np.ndarray) -> float:
+    """The variance of the mean over images, from leaving out one group at a time."""
+    means = (totals.sum() - totals) / (sizes.sum() - sizes)
+    return float((len(means) - 1) * means.var())
+
+
+def _quantile(groups: float) -> float:
+    from scipy.special import stdtrit  # Importing it takes half a second.
+
+    return float(stdtrit(groups - 1, 0.5 + CONFIDENCE / 2))

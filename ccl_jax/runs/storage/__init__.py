@@ -1,0 +1,7 @@
+"""The rules for stored runs, whose files `runs.directory` and `runs.checkpoints` read and write.
+
+formats         the numbered formats, and their migrations
+stored_rules    the behaviour that a run keeps from the release that started it
+saved_settings  the settings with which --resume continues
+unsaved         stand-ins for a run that writes no files
+"""

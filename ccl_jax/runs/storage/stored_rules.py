@@ -1,0 +1,98 @@
+"""Rules that differ between releases. A stored run keeps those it was started with."""
+
+from pathlib import Path
+from typing import Any
+
+from ccl_jax.data.sets.folders import NONE, Layout
+from ccl_jax.models import hub, pretrained
+from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.storage import formats
+
+# The first run format that reads DICOM and HEIC files, patient folders and spellings.
+_FORMAT_WITH_PATIENTS = 3
+_FORMAT_WITH_SPREADING = 4
+_FORMAT_WITH_MATRIX_AXES = 4
+_FORMAT_WITH_MANIFEST = 4
+
+
+def layout(config: Config) -> Layout:
+    """Returns how a run reads a user's own images.
+
+    A stored run keeps the rules that it was started with, because otherwise it would be tested on
+    images that it was trained on. Before `group_column` was a setting, there were no groups.
+    """
+    group_column, site_column = config.group_column, config.site_column
+    stored = _stored_settings(config)
+    if stored and config.dataset.startswith("folder") and "group_column" not in stored:
+        group_column = site_column = NONE
+    legacy = bool(stored) and formats.of(stored) < _FORMAT_WITH_PATIENTS
+    folders_first = legacy or (bool(stored) and predates_manifest(config))
+    return Layout(
+        config.labels, config.label_column, group_column, site_column, legacy, folders_first
+    )
+
+
+def predates_manifest(config: Config) -> bool:
+    """Whether a run keeps the earlier rules for label files and for hashing identifiers."""
+    return _format(config) < _FORMAT_WITH_MANIFEST
+
+
+def has_private_test_images(config: Config) -> bool:
+    """Whether a run draws its test images independently, and by default keeps their scores to itself.
+
+    A private run that an earlier release began keeps its split and still shares its scores.
+    """
+    if config.dp_epsilon is None:
+        return False
+    stored = _first_stored_settings(config)
+    return stored.get("dp_epsilon") is None or formats.of(stored) >= _FORMAT_WITH_PATIENTS
+
+
+def rounds_crop_down(config: Config) -> bool:
+    """Returns whether a run crops as transformers does, so that its export sees the same pixels.
+
+    A stored run keeps the rounding that it was trained with.
+    """
+    if pretrained.source_of(config.model) != "hub":
+        return False
+    if config.workdir is not None:
+        workdir = RunDirectory(config.workdir)
+        for place in ("", *workdir.below()):
+            stored = RunDirectory(workdir.path / place)
+            if (stored.path / "config.json").exists() and (stored.path / "dataset.json").exists():
+                return bool(stored.read_json("dataset.json").get("round_crop_down"))
+    return hub.library(config.model.removeprefix("hub:")) == "transformers"
+
+
+def spreads_samples(config: Config) -> bool:
+    """Whether small agents spread their samples over the epoch, instead of finishing early."""
+    return _format(config) >= _FORMAT_WITH_SPREADING
+
+
+def traces_matrix_axes(config: Config) -> bool:
+    """Whether Muon takes its matrices from the model, instead of flattening all parameters."""
+    return _format(config) >= _FORMAT_WITH_MATRIX_AXES
+
+
+def _format(config: Config) -> int:
+    # A new run must not follow the older runs that may lie below its directory.
+    is_stored = config.resume or Path(config.workdir or "", "config.json").exists()
+    stored = _first_stored_settings(config) if is_stored else {}
+    return formats.of(stored) if stored else formats.FORMAT
+
+
+def _stored_settings(config: Config) -> dict[str, Any]:
+    """Like `_first_stored_settings`, but {} unless the run reads a user's own files."""
+    return _first_stored_settings(config) if config.dataset in OWN or config.domain else {}
+
+
+def _first_stored_settings(config: Config) -> dict[str, Any]:
+    """The settings of the run in `config.workdir`, or of the first run below it; {} without any."""
+    if config.workdir is None:
+        return {}
+    workdir = RunDirectory(config.workdir)
+    for place in ("", *workdir.below()):
+        if (workdir.path / place / "config.json").exists():
+            return RunDirectory(workdir.path / place).settings()
+    return {}
