@@ -315,7 +315,7 @@ def notes(run: Run) -> list[str]:
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
     problems += known_problems.of_agents(run)
     if run.config.init_from:
-        problems.append(warm_start.describe(run.config.init_from, run.dataset.class_names))
+        problems.append(warm_start.describe(run.config.init_from, run))
     return [*run.data.notes, *problems, *run.data.privacy_notes]
 
 

@@ -4,7 +4,7 @@ import json
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -12,8 +12,25 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.runs import loading
+from ccl_jax.runs.preparation import Run
 
 PyTree = Any
+
+
+class EarlierModel(NamedTuple):
+    """The consensus model of an earlier run.
+
+    Attributes:
+      arrays: Its trained variables by name.
+      classes: Its class names.
+      model: Its setting `model`.
+      normalisation: The means and standard deviations of its inputs.
+    """
+
+    arrays: dict[str, Any]
+    classes: list[str]
+    model: str
+    normalisation: list[float]
 
 
 def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
@@ -24,7 +41,7 @@ def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
     Raises:
       ValueError: If the earlier model cannot be read, or has another architecture.
     """
-    arrays, old_classes = read(path)
+    arrays, old_classes, *_ = read(path)
     columns = [k for k, name in enumerate(classes) if name in old_classes]
     old_columns = [old_classes.index(classes[k]) for k in columns]
     wanted = _by_name(variables)
@@ -52,9 +69,10 @@ def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
 
 
-def describe(path: str, classes: Sequence[str]) -> str:
+def describe(path: str, run: Run) -> str:
     """Returns the note that a run with `init_from` prints."""
-    _, old_classes = read(path)
+    earlier, classes = read(path), run.dataset.class_names
+    old_classes, normalisation = earlier.classes, [*run.dataset.mean, *run.dataset.std]
     text = (
         f"Starting from the model in {path}, which still reflects the data that it was trained on."
     )
@@ -62,18 +80,35 @@ def describe(path: str, classes: Sequence[str]) -> str:
         text += f" New classes: {', '.join(added)}."
     if removed := [name for name in old_classes if name not in classes]:
         text += f" Removed classes: {', '.join(removed)}."
+    if earlier.model != run.config.model:
+        text += (
+            f" It was trained with --model={earlier.model}. Unless this run has the same architecture "
+            "and frozen weights, pass that flag."
+        )
+    if any(abs(x - y) > 0.01 for x, y in zip(earlier.normalisation, normalisation, strict=False)):
+        text += " This run normalises the images differently, which lowers its initial accuracy."
     return text
 
 
-def read(path: str) -> tuple[dict[str, Any], list[str]]:
-    """Returns the arrays by name and the classes of a run directory or of an npz export."""
+def read(path: str) -> EarlierModel:
+    """Returns the model of a run directory or of an npz export."""
     file = Path(path).expanduser()
     if file.is_dir():
         run = loading.load_run(file)
-        return _by_name(jax.device_get(run.consensus)), list(run.dataset.class_names)
+        if not run.has_consensus:
+            raise ValueError(
+                f"{path} has only this site's own model, because its run has not finished. Export it "
+                "with `python -m experiments.export --format=npz`, and pass that file at all sites."
+            )
+        info, arrays = run.dataset, _by_name(jax.device_get(run.consensus))
+        return EarlierModel(
+            arrays, list(info.class_names), run.config.model, [*info.mean, *info.std]
+        )
     try:
-        with np.load(file) as arrays:
-            return dict(arrays), list(json.loads(Path(f"{file}.json").read_bytes())["classes"])
+        about = json.loads(Path(f"{file}.json").read_bytes())
+        normalisation = [*about["normalisation"]["mean"], *about["normalisation"]["std"]]
+        with np.load(file) as stored:
+            return EarlierModel(dict(stored), about["classes"], about["model"], normalisation)
     except (OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile):
         raise ValueError(
             f"{path} is neither a run directory nor an npz export with its JSON file. For --init_from, "

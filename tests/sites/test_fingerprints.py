@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from ccl_jax import lowering
+from ccl_jax import lowering, make_train_step
 from ccl_jax.sites._transport import comparison
 from ccl_jax.sites.driver import fingerprints
 
@@ -54,6 +54,16 @@ def test_rounding_and_the_device_do_not_matter():
 )
 def test_another_operation_or_constant_is_noticed(change):
     assert differ(computation(), computation(**change))
+
+
+def test_a_hyperparameter_in_the_optimizer_state_is_noticed():
+    def of_rate(rate):
+        init, _ = make_train_step(
+            lambda w, x: (x, x @ w), np.eye(2), optax.inject_hyperparams(optax.sgd)(rate)
+        )
+        return fingerprints.of_state(init(TABLE, TABLE.T))
+
+    assert "optimizer state" in comparison.differences("here", of_rate(0.1), "there", of_rate(0.01))
 
 
 def test_one_changed_value_and_a_small_scale_are_noticed():

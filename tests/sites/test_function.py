@@ -215,6 +215,10 @@ def test_a_finished_run_is_returned_and_extended_but_not_changed(folder):
         train(program, folder, "a", data=(mapped[0], 1 - mapped[1]))
     with pytest.raises(ValueError, match="has already taken 5"):
         train(program, folder, "a", steps=4)
+    (folder / "a/checkpoints/5/consensus.npz").rename(folder / "aside")  # As after an interruption.
+    with pytest.raises(ValueError, match="has already taken 5"):
+        train(program, folder, "a", steps=5)
+    (folder / "aside").rename(folder / "a/checkpoints/5/consensus.npz")
     extended, *_ = at_all_sites(train, program, folder)
     assert_close(extended.consensus[0], ccl_jax.consensus(simulate(program).params))
 
@@ -230,9 +234,10 @@ def test_a_gossip_site_without_its_directory_continues_the_optimizers_schedule(f
             shutil.rmtree(folder / site)
         return train(program, folder, site, steps=30)
 
-    _, state, summary = at_all_sites(run)[1]
+    state = at_all_sites(run)[1].state
     counts = [int(x[0]) for x in jax.tree.leaves(state.algorithm) if x.dtype == jnp.int32]
-    assert len(counts) == 2 and min(counts) >= 29 and not summary["complete"]
+    assert len(counts) == 2 and min(counts) >= 29
+    assert "Rejoining" in (folder / "b/site.log").read_text()
 
 
 @pytest.mark.slow
@@ -242,7 +247,7 @@ def test_a_site_with_other_parameters_is_refused_and_can_be_corrected(folder):
         waiting = [pool.submit(train, program, folder, site) for site in "ab"]
         real_sites.Processes(folder).wait_until(lambda: len(list(folder.glob("*/site.log"))) == 2)
         with pytest.raises(
-            ValueError, match=r"differ: the initial parameter head is not the same at c as at .\. "
+            ValueError, match=r"differ: the initial parameter head is not the same at c as at ."
         ):
             train(other, folder, "c")
         assert train(program, folder, "c").summary["complete"] and all(x.result() for x in waiting)
@@ -261,6 +266,30 @@ def test_private_gossip_protects_groups_and_hides_the_number_of_examples(folder)
     assert summary["steps"] == STEPS and 7.9 < summary["privacy"]["epsilon"] <= 8
     roster = json.loads((folder / "a/site.json").read_text())["roster"]
     assert [entry["facts"]["examples"] for entry in roster] == [20] * 3
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("algorithm, local_steps", [("diloco", 4), ("tree-all-reduce", 1)])
+def test_a_lost_directory_does_not_change_exact_averages(algorithm, local_steps, folder):
+    # The state of this optimizer has an infinite value, and otherwise does not affect the steps.
+    optimizer = optax.chain(optax.sgd(0.05), optax.contrib.reduce_on_plateau(accumulation_size=100))
+    program = classifier(
+        algorithm,
+        learning_rate=None,
+        hyperparameters={"optimizer": optimizer},
+        local_steps=local_steps,
+    )
+
+    def run(site):
+        if site == "b":
+            with pytest.raises(Crash):
+                train(program, folder, site, checkpoint_every=2, on_step=crash_at(6))
+            shutil.rmtree(folder / site)
+        return train(program, folder, site)
+
+    (params, _), _, summary = at_all_sites(run)[1]
+    assert_close(params, ccl_jax.consensus(simulate(program).params))
+    assert summary["complete"] and "Received the model" in (folder / "b/site.log").read_text()
 
 
 def private(**fields):

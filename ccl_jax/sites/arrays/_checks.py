@@ -9,11 +9,12 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import graphs, trees
+from ccl_jax import _messages, graphs, trees
 from ccl_jax._library import arguments
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
 from ccl_jax.privacy import Mechanism
+from ccl_jax.runs.checkpoints import CONSENSUS_FILE
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import comparison, frames
@@ -110,7 +111,7 @@ def check_labels(parts: StepParts, state: TrainState, data: SiteData) -> None:
     classes = jax.eval_shape(parts.model.forward, *shapes)[1].shape[-1]
     if (largest := data.targets.max()) >= classes:
         raise ValueError(
-            f"The data have the label {largest}, but the model has only {classes} logits. Number the "
+            f"The data contain the label {largest}, but the model has only {classes} logits. Number the "
             "classes from 0, in the same way at all sites."
         )
 
@@ -160,13 +161,19 @@ def holds_run(directory: RunDirectory, program: Mapping[str, Any], steps: int) -
         stored["versions"] == program["versions"]
     ):  # Other versions may trace a function differently.
         before = before | stored["computations"]
+    else:
+        _messages.warn(
+            f"Package versions have changed since {path} was started, so its computation cannot be "
+            "compared with this one. Make sure that the model, loss and optimizer are unchanged."
+        )
     now = program["settings"] | program["computations"]
     if listed := comparison.differences("now", now, "in that run", before):
         raise ValueError(
             f"{path} holds the run of another program: {listed}. Restore the original program, or "
             "pass a new workdir at every site."
         )
-    if max(saved_steps, default=0) > steps:
+    is_result = (directory.checkpoints / str(steps) / CONSENSUS_FILE).exists()
+    if max(saved_steps, default=0) > steps or (steps in saved_steps and not is_result):
         raise ValueError(
             f"steps is {steps}, but {path} has already taken {max(saved_steps)}. Pass more steps, or a "
             "new workdir at every site."

@@ -66,8 +66,8 @@ def train_at_site(
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
     Every site makes the same call with its own `name` and `data`. The sites are the agents of the step's
-    graph, in the order of their names. Up to rounding, the result equals that of a simulation with
-    `batches` and the same `batch_size` and `seed`.
+    graph, in the order of their names. Without privacy and missed steps, the result equals, up to
+    rounding, that of a simulation with `batches` and the same `batch_size` and `seed`.
 
     Training begins when all sites are connected, and have the same initial state and computation.
     Repeating the call resumes an interrupted run, and returns the result of a finished one.
@@ -95,11 +95,13 @@ def train_at_site(
       listen: The local "HOST:PORT", if it differs from the site's address.
       patience: The seconds to wait for a disconnected neighbour before continuing without it, if the
         method allows that.
-      min_sites: With exact averages, this many connected sites continue after the patience. It must be
-        a majority. By default they wait for all sites.
+      min_sites: With "tree-all-reduce", "all-reduce" or "diloco", the number of connected sites that may
+        continue once another has been away for `patience` seconds. It must be a majority. By default,
+        all sites are required.
       serve: At a finished site, whether to offer the result to a neighbour that missed the end.
       checkpoint_every: The number of steps between checkpoints, or 0 to save by time only.
-      checkpoint_minutes: The time between checkpoints.
+      checkpoint_minutes: The minutes between checkpoints, or 0 to disable the timer. A private run
+        saves after every step.
       progress: Whether to show the progress on stderr.
 
     Returns:
@@ -164,10 +166,12 @@ def _describe(
 ) -> dict[str, Any]:
     """Returns the content of program.json, which other sites and later calls must match."""
     example = jax.tree.leaves_with_path(trees.shapes_of_one(program.program.item))
+    privacy = program.parts.objective.privacy
     settings = {
         "the kind of program": "train_at_site",
         **arguments,
         **program.parts.arguments,
+        "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
         "the graph": fingerprints.of_values([program.program.network.topology.weights]),
         "the form of a batch": {trees.name_of(path): trees.form(x) for path, x in example},
         "the list of shared values": sorted(shared),
@@ -180,6 +184,11 @@ def _describe(
         "versions": fingerprints.versions(),
         "made_with": provenance.made_with(),
     }
+
+
+def _rounded(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The last digits of a calibrated noise multiplier may depend on the processor."""
+    return {name: float(f"{x:.4g}") if isinstance(x, float) else x for name, x in values.items()}
 
 
 def _run(

@@ -56,6 +56,7 @@ class Notes:
       run_id: The identifier of the run; None in checkpoints of format 2.
       result_from: The neighbour from which the site has fetched the result, if it missed the end.
       keeps_scores: Whether the site keeps its test scores to itself.
+      released: The last step whose private gradient it may have revealed.
       group: The fields of its `group.Membership`; empty before format 4 and for other methods.
     """
 
@@ -66,6 +67,7 @@ class Notes:
     run_id: str | None = None
     result_from: str | None = None
     keeps_scores: bool = False
+    released: int = -1
     group: dict[str, Any] = dataclasses.field(default_factory=dict)
 
 

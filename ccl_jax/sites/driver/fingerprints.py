@@ -66,10 +66,8 @@ def of_state(state: TrainState) -> dict[str, Fingerprint]:
     return named | {
         "the initial model state": of_values(jax.tree.leaves(state.model_state)),
         "the random key": of_values([state.key]),
-        # Copies of the parameters would repeat the entries above.
-        "the form of the optimizer state": of_values(
-            map(np.shape, jax.tree.leaves(state.algorithm))
-        ),
+        # `optax.inject_hyperparams` keeps the hyperparameters here.
+        "the initial optimizer state": of_values(jax.tree.leaves(state.algorithm)),
     }
 
 

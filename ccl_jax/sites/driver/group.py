@@ -3,7 +3,8 @@
 A restarted site normally repeats its steps from its neighbours' logs. The sites regroup instead if a log
 does not suffice, if an absent site returns, or, with --min_sites, if a member is overdue:
 
-1. A site abandons its step, and enters a view with a higher number. Its neighbours follow.
+1. A site abandons its step, and enters a new view, which is a numbered attempt to form a group. Its
+   neighbours follow.
 2. The connected sites exchange `Offer`s over the links that are up. If they are too few, they wait.
 3. All continue from the most advanced state, which `replicas` passes to those that lack it.
 
@@ -51,7 +52,7 @@ class Offer(NamedTuple):
     """Everything that a site tells the others when they regroup.
 
     Attributes:
-      step: The number of steps that its state has completed, or `START` if it has no state.
+      step: The number of steps up to its last exchange, or `START` if it has no state.
       checksum: The checksum of the state's common part.
       released: The last step that it has begun, which matters for privacy.
       view: The view of its `Membership`.
@@ -188,7 +189,9 @@ class Group(Neighbors):
             text += " In a private run, a site that has lost its directory does not count."
         elif len(offers) > len(self.graph) / 2:
             text += f" To continue, restart {self._names(strict)} with --min_sites={len(offers)}."
-        self._note(f"{text} If the others have finished, start a neighbour with --serve.")
+        self._note(
+            f"{text} If the others have finished, restart a finished neighbour with --serve."
+        )
         while True:
             self._raise_if_ended()
             for neighbor in self.links:
@@ -222,10 +225,14 @@ class Group(Neighbors):
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))
 
-    def _advice_on_loss(self) -> str:
-        if self._gives_up or self.stops_together or len(self.graph) < 3:
+    def _advice_on_loss(self, neighbor: int) -> str:
+        majority, others = (
+            len(self.graph) // 2 + 1,
+            self.graph.subgraph(self.graph.nodes - {neighbor}),
+        )
+        remaining = nx.node_connected_component(others, self._node.site)
+        if self._gives_up or self.stops_together or len(remaining) < majority:
             return ""
-        majority = len(self.graph) // 2 + 1
         return f" To continue without it, restart the other sites with --min_sites={majority}."
 
     def _record_absence(self, neighbor: int) -> None:

@@ -14,6 +14,7 @@ If a neighbour has already finished the run, the site repeats its missing steps 
 if it can, and otherwise fetches the result.
 """
 
+import dataclasses
 import functools
 import time
 from collections.abc import Callable, Mapping
@@ -35,6 +36,9 @@ START = -1
 """The step of the messages that precede training, which compute the initial model."""
 
 _MODEL = "rejoin"
+
+# The messages that hold whole states or models.
+_STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result model")
 
 _INVALID_MESSAGE_ADVICE = (
     "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
@@ -92,6 +96,7 @@ class Neighbors(Exchange):
     Attributes:
       stop: Returns the number of a signal that asks this site to stop, or 0.
       record: The steps in which neighbours were absent.
+      is_state_finite: False if a healthy state has infinite values, such as a mask or a best loss.
     """
 
     def __init__(
@@ -111,6 +116,7 @@ class Neighbors(Exchange):
         self.stop: Callable[[], int] = lambda: 0
         self._rejoining: Rejoining | None = None
         self.record = Record()
+        self.is_state_finite = True
 
     def begin_waiting(self) -> None:
         """Starts the time after which `is_time_for_note` is true."""
@@ -236,7 +242,7 @@ class Neighbors(Exchange):
         link.ask_for_result()
         try:
             return [
-                link.receive(Key(RESULT, slot), name, format, wait)
+                link.receive(Key(RESULT, slot), name, self._accepted(name, format), wait)
                 for slot, (name, format) in enumerate(formats.items())
             ]
         except Refused as refused:
@@ -244,8 +250,14 @@ class Neighbors(Exchange):
                 f"{link.name} sent {refused}. Use the same version at all sites."
             ) from None
 
+    def _accepted(self, name: str, format: Format) -> Format:
+        if isinstance(format, Arrays) and name in _STATE_MESSAGES and not self.is_state_finite:
+            return dataclasses.replace(format, allows_non_finite=True)
+        return format
+
     def _receive(self, neighbor: int, key: Key, name: str, format: Format) -> Any:
         link, self._awaited = self.links[neighbor], key
+        format = self._accepted(name, format)
         self.begin_waiting()
         try:
             return link.receive(key, name, format, functools.partial(self._wait_for, neighbor))
@@ -318,10 +330,10 @@ class Neighbors(Exchange):
             self._note(
                 f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)} If it has "
                 "already finished the run, start its command there with --serve."
-                + self._advice_on_loss()
+                + self._advice_on_loss(neighbor)
             )
 
-    def _advice_on_loss(self) -> str:
+    def _advice_on_loss(self, neighbor: int) -> str:
         """Returns further sentences for the note on a neighbour that is away."""
         return ""
 

@@ -56,7 +56,15 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
     """Passes the state of the leader of a new group to the sites that have another one."""
     wanted = (offers[leader].step, offers[leader].checksum)
     behind = [site for site, offer in offers.items() if (offer.step, offer.checksum) != wanted]
-    return _pass_down(group, Tree.of(group.members, leader), state, behind, forwards=False)
+    new = _pass_down(group, Tree.of(group.members, leader), state, behind, forwards=False)
+    if new is state or not isinstance(state.algorithm, DilocoState):
+        return new
+    # The neighbour's local steps since the last exchange must not enter the next average twice.
+    own, received = state.algorithm, new.algorithm
+    if offers[group.here[0]].step == offers[leader].step and own.samples.any():
+        return state._replace(algorithm=received._replace(inner=own.inner, samples=own.samples))
+    algorithm = received._replace(samples=np.zeros_like(own.samples))
+    return new._replace(params=received.common, algorithm=algorithm)
 
 
 class Verifier:

@@ -73,6 +73,9 @@ class Driver:
         """Trains to the end of the run; see `task.Train`."""
         self._state, self._progress, self._saved = state, progress, saved
         self._neighbors.stop = stop
+        self._neighbors.is_state_finite = all(
+            np.isfinite(x).all() for x in replicas.to_arrays(state)
+        )
         # A checkpoint has the state and, as a first estimate, logs of the same size.
         size = 2 * sum(x.nbytes for x in jax.tree.leaves((state.params, state.algorithm)))
         self._timer = CheckpointTimer(self._task.checkpoint_minutes, size)
@@ -143,6 +146,9 @@ class Driver:
         self._released = max(self._released, step)
         if not (self._group and self._verifier and self._has_exchange(step)):
             return task.step(self._state, item)
+        membership = self._group.membership
+        if membership.view and step < membership.first_step + task.step.network.local_steps:
+            task.step.copies = None  # The first exchange of a new group requests them again.
         differing = self._verifier.compare(self._state)
         state, metrics = task.step(self._state, item)
         state = self._verifier.restore(state, differing)
@@ -182,25 +188,27 @@ class Driver:
         self._skip_to(step, replicas.from_arrays(arrays, self._state))
 
     def _regroup(self, group: Group) -> None:
-        own_step = self._progress.step if self._has_state else START
+        # Sites agree on their last exchange, and each takes the local steps after it at its own pace.
+        done, local_steps = self._progress.step, self._task.step.network.local_steps
+        own_step = done - done % local_steps if self._has_state else START
         checksum = replicas.checksum(self._state)
         offers = group.form(own_step, checksum, self._released, self._task.is_private)
-        if not self._knows_released:
+        if not self._knows_released or (self._is_restarted and not self._has_state):
             # The earlier process was at most one exchange ahead of the sites in its group.
             others = max(max(offer.released, offer.step) for offer in offers.values())
-            self._released = others + self._task.step.network.local_steps
-            self._knows_released = True
+            self._released, self._knows_released = others + local_steps, True
         leader = leader_of(offers)
         step = offers[leader].step
         if step != START:
             state = replicas.follow(group, offers, leader, self._state)
+            self._task.step.copies = self._task.step.zero_copies()
             if step != own_step:
                 self._log.note(f"Received the model and optimizer state of step {step}.")
+                memory = state.memory._replace(fresh=jnp.asarray(step == 0))
+                self._skip_to(step, state._replace(memory=memory))
             elif state is not self._state:
-                self._record_restoration(step)
-            self._task.step.copies = None  # The next step requests them again.
-            memory = state.memory._replace(fresh=jnp.asarray(step == 0))
-            self._skip_to(step, state._replace(memory=memory))
+                self._record_restoration(done)
+                self._advance(state, self._progress)
         group.join(offers[leader])
 
     def _skip_to(self, step: int, state: TrainState) -> None:
@@ -208,6 +216,8 @@ class Driver:
         if step != progress.step:
             progress = self._task.skip_to(step, progress)
         self._advance(state._replace(step=jnp.int32(step)), progress)
+        if self._task.is_private:
+            self._save()
 
     def _fetch_result(self, neighbor: int) -> None:
         """Ends the run with the consensus model and the report of a neighbour that has finished."""
@@ -238,8 +248,11 @@ class Driver:
         view = self._group.membership.view if self._group else 0
         for neighbor, link in neighbors.links.items():
             link.start(first, *logs.get(neighbor, (Key(first, REJOIN), [])), view)
+            if not self._knows_released:
+                # The earlier process may have received one more exchange, which must not be repeated.
+                link.last_step_received = step + task.step.network.local_steps
         if self._is_restarted:  # A private run saves after every step, so only one was under way.
-            self._released = step
+            self._released = max(step, self._notes.released)
         averages = any(x.needs_all_sites for requests in task.step.requests for x in requests)
         may_continue = task.tolerates_loss and not averages
         if step < task.steps and not may_continue:
@@ -305,6 +318,7 @@ class Driver:
             scores=self._task.scores,
             traffic=self._measured_bytes(),
             run_id=self._run_id,
+            released=self._released,
             keeps_scores=self._task.keeps_scores,
             group=self._group.to_notes(step) if self._group else {},
         )
