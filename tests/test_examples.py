@@ -2,6 +2,7 @@
 
 import importlib
 import importlib.util
+import json
 import os
 import re
 import runpy
@@ -302,13 +303,26 @@ def test_the_table_of_situations_follows_from_the_records():
         for job in study.jobs(tuning.choices(study, runs))
         if job.identity in runs
     }
-    columns = ("tree-all-reduce (Muon)", "cga", "qg-dsgdm-n", "relaysgd")
-    expected = [
-        tuple(accuracy.get((cell, method), "not run") for method in columns) for cell in study.cells
-    ]
-    page = (ROOT / "docs/results.md").read_text()
-    section = page.partition("### Other data, graphs and links\n")[2].partition("\n## ")[0]
-    assert [row[1:] for row in rows(section)[2:]] == expected
+    soap = catalogue.load("equal_budget", "cifar10-soap")
+    runs = {run["id"]: run for run in committed("equal_budget-cifar10-soap")}
+    table = rows((ROOT / "docs/results.md").read_text())
+    for cell in soap.cells:
+        own = [runs[job.identity] for job in soap.jobs(None) if job.cell == cell]
+        gossip = [accuracy.get((cell, method), "not run") for method in ("qg-dsgdm-n", "cga")]
+        assert (*cell, mean_and_std(own, "local_accuracy_mean"), *gossip) in table
+        assert max(run["summary"]["communication_rounds"] for run in own) <= 1950
+
+
+def test_the_table_of_the_recommended_preset_follows_from_the_records():
+    folder = ROOT / "experiments/results/recommended"
+    runs = list(map(json.loads, (folder / "accuracies.jsonl").read_text().splitlines()))
+    header, _, *table = rows((folder / "README.md").read_text())
+    for task, _, rounds, *cells in table:
+        for method, cell in zip(header[3:], cells, strict=True):
+            own = [run for run in runs if (run["task"], run["method"]) == (task, method)]
+            percent = [100 * run["local_accuracy_mean"] for run in own]
+            assert cell == f"{np.mean(percent):.1f} ± {np.std(percent, ddof=1):.1f}"
+            assert [run["communication_rounds"] for run in own] == [int(rounds)] * 3
 
 
 def test_the_full_size_cifar10_table_follows_from_the_records():

@@ -2,7 +2,7 @@
 
     python experiments/results/recommended/measure.py PACS_FOLDER
 
-Both methods get the same epochs and communication rounds. Finished runs are in runs.jsonl.
+Both methods get the same epochs and communication rounds. Finished runs are in accuracies.jsonl.
 """
 
 import itertools
@@ -17,7 +17,7 @@ from sklearn.datasets import load_digits
 
 from experiments import cli, digits, site
 
-RECORDS = Path(__file__).with_name("runs.jsonl")
+RECORDS = Path(__file__).with_name("accuracies.jsonl")
 SEEDS = (0, 1, 2)
 
 METHODS = {
