@@ -27,7 +27,9 @@ def redraw_test_images(dataset: Dataset, truncate: bool = False) -> Dataset:
         return _with_note(dataset, _too_few(dataset))
     if split.test_origins is not None:
         split = dataclasses.replace(split, test_origins=split.test_origins._replace(drawn=True))
-    unit = "image" if split.train_groups is None else "group"
+    unit = "image" if split.train_groups is None else "patient"
+    if split.train_units is not None:
+        unit = " or ".join(np.unique(split.train_units))
     return _with_note(
         split,
         f"Because the run is private, each {unit} is held out with probability {TEST_PART:.0%}, "

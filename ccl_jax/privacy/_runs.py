@@ -92,11 +92,9 @@ def notes(mechanism: Mechanism | None) -> list[str]:
 
 
 def details(mechanism: Mechanism) -> list[str]:
-    """Returns the lines that follow a run's privacy statement: its parameters, and any warnings."""
-    lines = [f"Private training: {describe_parameters(mechanism)}."]
-    if not mechanism.secret:
-        lines.append("For a privacy guarantee, train with --dp_secret or at real sites.")
-    return lines + _delta_warnings(mechanism)
+    """Returns the lines that precede a run's privacy statement: its parameters, and any warnings."""
+    noise = "secret noise" if mechanism.secret else "seeded noise (--dp_secret makes it secret)"
+    return [f"DP-SGD: {describe_parameters(mechanism)}, {noise}.", *_delta_warnings(mechanism)]
 
 
 def _delta_warnings(mechanism: Mechanism) -> list[str]:

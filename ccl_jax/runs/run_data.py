@@ -97,7 +97,7 @@ class Data:
         if self.privacy is None or self.guarantee is None:
             return []
         advice = _patients.notes(self.privacy, self._groups_by_agent, self._units)
-        return [self.guarantee.statement, *_runs.details(self.privacy), *advice]
+        return [*_runs.details(self.privacy), self.guarantee.statement, *advice]
 
     @property
     def _local_shards(self) -> list[np.ndarray]:

@@ -268,3 +268,39 @@ def test_mistakes_in_a_manifest_are_named(cells, message, listed, tmp_path):
     file = save(read(listed), tmp_path / "manifest.csv", lambda rows: rows[0].update(cells))
     with pytest.raises(ValueError, match=message):
         read(listed, labels=file)
+
+
+def test_an_unnamed_index_does_not_rename_a_one_hot_class(tmp_path):
+    touch(tmp_path, *(f"a{k}.png" for k in range(8)))
+    table(tmp_path / "a.csv", ",file,1,2", [(k, f"a{k}.png", 1 - k % 2, k % 2) for k in range(8)])
+    assert labels(tmp_path) == {f"a{k}.png": "12"[k % 2] for k in range(8)}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_readers_of_earlier_releases_return_the_same_labels(listed):
+    from ccl_jax.data.sets import label_files, reading, stock
+
+    files = stock.take_stock(listed)
+    of_file = label_files.read(listed, files.tables[0], label_files.Names(files.images))
+    expected = {stock.File("", f"ä{k}.png"): CLASSES[k // 8] for k in range(16)}
+    assert of_file.labels == reading.read(listed)[1].labels == expected
+
+
+def test_the_partition_by_sites_uses_the_label_file(tmp_path):
+    rows = [
+        (f"{'ab'[k // 12]}/{('PA', 'LAT')[k % 2]}/{k}.png", CLASSES[k // 2 % 2]) for k in range(24)
+    ]
+    touch(tmp_path, *dict(rows))
+    table(tmp_path / "a.csv", "file,label", rows)
+    found = folders.find_site(tmp_path, folders.for_partition(tmp_path, Layout(), "sites"))
+    assert found.class_names == CLASSES and set(found.train.sites) == {"a", "b"}
+
+
+def test_no_other_column_replaces_deleted_labels(series, tmp_path):
+    table(tmp_path / "a.csv", "file,label", series.items())
+    file = save(read(tmp_path), tmp_path / "m.csv", lambda rows: [row.pop("label") for row in rows])
+    with pytest.raises(ValueError, match="no valid label"):
+        read(tmp_path, labels=file)
+    table(tmp_path / "a.csv", "patient,hospital", [(f"MRN{k}", "ab"[k % 2]) for k in range(8)])
+    with pytest.raises(ValueError, match="no labels were found"):
+        read(tmp_path, labels="a.csv")

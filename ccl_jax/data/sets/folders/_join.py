@@ -301,7 +301,7 @@ class Join:
         has_header = not matches[0] and not self._names[key].lower().endswith(tuple(suffixes()))
         names: list[str] = []
         for number, name in enumerate(self._names, 1):
-            name = name if has_header and name else str(number)
+            name = (name or f"unnamed {number}") if has_header else str(number)
             names.append(f"{name} ({number})" if name in names else name)
         entries = [
             (image, row)

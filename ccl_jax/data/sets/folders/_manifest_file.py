@@ -48,7 +48,7 @@ def _path(file: File) -> str:
 def is_manifest(rows: Rows) -> bool:
     """Returns whether a table is a manifest, from which the user may have deleted columns."""
     names = set(map(str.lower, rows[0])) if rows else set()
-    return {"path", "label"} <= names and bool(names & {"skipped", "patient_source"})
+    return {"path", "label", "skipped"} <= names or {"path", "patient_source"} <= names
 
 
 def read(stock: Stock, tables: Mapping[File, Rows], layout: Layout, notes: list[str]) -> list[Row]:

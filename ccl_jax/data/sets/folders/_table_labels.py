@@ -66,7 +66,7 @@ def candidates(table: Table, layout: Layout) -> Candidates:
         names = [name for name, cells in varied.items() if len(set(cells)) <= most_classes]
         flags = (layout.group_column, layout.site_column)
         origins = {table.column_named(flag.removeprefix("site/")) for flag in flags if flag}
-        if len(columns) > 1:
+        if len(table.columns) > 1:
             origins.update(name for name in names if _columns.is_origin(name))
         names = [name for name in names if name not in origins]
         certainty = Certainty.LIKELY if len(columns) == 1 else Certainty.POSSIBLE
