@@ -117,7 +117,7 @@ class Data:
         if self.privacy is None or self.guarantee is None:
             return []
         advice = patient_notes(self.privacy, self._groups_by_agent, self._units)
-        return [self.guarantee.statement, *mechanism_details(self.privacy), *advice]
+        return [*mechanism_details(self.privacy), self.guarantee.statement, *advice]
 
     @property
     def _local_shards(self) -> list[np.ndarray]:
