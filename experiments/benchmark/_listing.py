@@ -2,7 +2,7 @@
 
     python -m experiments.benchmark._listing 10000 100000
 
-The peak memory is that of the whole process so far, so pass the sizes in increasing order.
+Each listing runs in a new process, as in a command, so that no cache of an earlier one helps it.
 """
 
 import io
@@ -10,6 +10,7 @@ import resource
 import sys
 import tempfile
 import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from PIL import Image
@@ -33,27 +34,27 @@ def write_export(root: Path, count: int) -> None:
     (root / "labels.csv").write_text("\n".join(lines))
 
 
-def measure(root: Path) -> tuple[float, float]:
-    """Returns the CPU time and the wall time of one listing, in seconds."""
+def measure(root: Path) -> tuple[float, float, float]:
+    """Returns the CPU seconds and wall seconds of one listing, and the process's peak megabytes."""
     cpu_start = time.process_time()
     wall_start = time.perf_counter()
     folders.find_sites(root, folders.Layout())
-    return time.process_time() - cpu_start, time.perf_counter() - wall_start
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    megabytes = peak * (1 if sys.platform == "darwin" else 1024) / 1e6
+    return time.process_time() - cpu_start, time.perf_counter() - wall_start, megabytes
 
 
 def main() -> None:
-    """Prints the listing with the median CPU time for each size on the command line."""
+    """Prints several measurements for each size on the command line."""
     for count in map(int, sys.argv[1:]):
-        with tempfile.TemporaryDirectory() as folder:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            ProcessPoolExecutor(1, max_tasks_per_child=1) as pool,
+        ):
             write_export(Path(folder), count)
-            cpu, wall = sorted(measure(Path(folder)) for _ in range(_REPETITIONS))[
-                _REPETITIONS // 2
-            ]
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        megabytes = peak * (1 if sys.platform == "darwin" else 1024) / 1e6
-        print(
-            f"{count:,} files: {cpu:.2f} s CPU, {wall:.2f} s wall, peak memory {megabytes:.0f} MB"
-        )
+            for _ in range(_REPETITIONS):
+                cpu, wall, megabytes = pool.submit(measure, Path(folder)).result()
+                print(f"{count:,} files: {cpu:.2f} s CPU, {wall:.2f} s wall, {megabytes:.0f} MB")
 
 
 if __name__ == "__main__":

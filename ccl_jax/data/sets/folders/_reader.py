@@ -1,9 +1,11 @@
 """Runs the three stages for a whole folder, or for the folder of each site."""
 
 import collections
+import contextlib
 import dataclasses
+import gc
 import pathlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
@@ -29,6 +31,19 @@ from ccl_jax.data.sets.folders._validate import check_training_classes, validate
 _OUTSIDE = "files outside the site folders"
 
 
+@contextlib.contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """The collector would scan the rows of a large folder repeatedly, although all are in use."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_without_garbage_collection()
 def find(
     root: pathlib.Path,
     labels: str | None = None,
@@ -52,11 +67,13 @@ def find(
     return found._replace(notes=(_images.summarize(manifest, found), *found.notes))
 
 
+@_without_garbage_collection()
 def find_site(root: pathlib.Path, layout: Layout) -> Found:
     """Lists the folder of one site, which may lack classes that other sites have."""
     return _images.pooled(validate(resolve(collect(root, layout)), layout))
 
 
+@_without_garbage_collection()
 def find_sites(root: pathlib.Path, layout: Layout) -> dict[str, Found]:
     """Lists the images of a folder by site. Images without sites form a single site."""
     return _images.of_sites(read_manifest(root, layout))
@@ -71,6 +88,7 @@ def find_in_folders(folders: Sequence[pathlib.Path], layout: Layout) -> dict[str
     return _images.of_sites(_read_separately(facts, names))
 
 
+@_without_garbage_collection()
 def read_manifest(root: pathlib.Path, layout: Layout) -> Manifest:
     """Returns the manifest of a folder, in which every site has training and test images."""
     if not root.is_dir():
