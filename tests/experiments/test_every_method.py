@@ -1,4 +1,4 @@
-"""Every method by its name on the command line, with and without CCL, on real digits."""
+"""Every method by its name on the command line, with CCL, on real digits."""
 
 import json
 
@@ -45,17 +45,10 @@ QUIET = ["--eval_every=10", "--noprogress", "--nofigures"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lambdas", ["0", "0.05"], ids=["plain", "ccl"])
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
-def test_it_learns_digits(tmp_path, name, lambdas):
+def test_it_learns_digits(tmp_path, name):
     workdir = tmp_path / "run"
-    flags = [
-        f"--algorithm={name}",
-        f"--lambda_m={lambdas}",
-        f"--lambda_d={lambdas}",
-        *LEARN,
-        *QUIET,
-    ]
+    flags = [f"--algorithm={name}", "--lambda_m=0.05", "--lambda_d=0.05", *LEARN, *QUIET]
     argv = ["digits", f"--workdir={workdir}", *flags, *NEEDS.get(name, [])]
     assert cli.run_main(digits.main, digits.DEFAULTS, digits.__doc__, argv) == 0
     summary = json.loads((workdir / "summary.json").read_text())

@@ -503,7 +503,7 @@ def test_an_interrupted_report_is_resumed_with_its_directory_alone(
         flags = ("--nofigures", "--nocross_validate", "--epochs=1", "--seed=4")
         assert report(root, root / "data", tmp_path, *flags) == 130
     assert f"--workdir={tmp_path} --resume" in capsys.readouterr().err.splitlines()[-1]
-    monkeypatch.setattr(console, "_LINE_SECONDS", 0)
+    monkeypatch.setattr(console, "_COUNT_LINE_SECONDS", 0)
     assert command.main(["report", f"--workdir={tmp_path}", "--resume"]) == 0
     assert "\n12 of 12 models after " in capsys.readouterr().err
     assert [folder.name for folder in (tmp_path / "models").iterdir()] == ["seed-4"]

@@ -1,10 +1,11 @@
 """Compares --preset=recommended with gossip on tasks for which it was not tuned.
 
-    python experiments/results/recommended/measure.py PACS_FOLDER
+    python -m experiments.benchmark.recommended PACS_FOLDER RECORDS.jsonl
 
-Both methods get the same epochs and communication rounds. Finished runs are in accuracies.jsonl.
+Both methods get the same epochs and communication rounds. Each run adds a line to the records.
 """
 
+import argparse
 import itertools
 import json
 import sys
@@ -17,7 +18,6 @@ from sklearn.datasets import load_digits
 
 from experiments import cli, digits, site
 
-RECORDS = Path(__file__).with_name("accuracies.jsonl")
 SEEDS = (0, 1, 2)
 
 METHODS = {
@@ -69,11 +69,11 @@ def train(task: str, method: str, seed: int, folders: dict[str, str]) -> dict[st
     return {name: value for name, value in summary.items() if name.startswith(kept)}
 
 
-def main(pacs: str) -> None:
+def main(pacs: str, file: Path) -> None:
     """Trains the runs that have no record yet."""
-    lines = RECORDS.read_text().splitlines() if RECORDS.exists() else []
+    lines = file.read_text().splitlines() if file.exists() else []
     finished = [(x["task"], x["method"], x["seed"]) for x in map(json.loads, lines)]
-    with tempfile.TemporaryDirectory() as unequal, RECORDS.open("a") as records:
+    with tempfile.TemporaryDirectory() as unequal, file.open("a") as records:
         write_unequal_sites(Path(unequal))
         for task, method, seed in itertools.product(TASKS, METHODS, SEEDS):
             if (task, method, seed) not in finished:
@@ -83,4 +83,7 @@ def main(pacs: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    parser = argparse.ArgumentParser(description="Compares --preset=recommended with gossip.")
+    parser.add_argument("pacs", help="a folder with one subfolder for each PACS domain")
+    parser.add_argument("file", type=Path, help="the file of records")
+    main(**vars(parser.parse_args()))
