@@ -294,14 +294,14 @@ def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainRe
     """The result of a run that has just ended. It refers to the models, but not to the data."""
     path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
     model: Any = run.model
-    rows, variables = trained.rows, trained.variables
+    rows, variables, guarantee = trained.rows, trained.variables, run.data.guarantee
 
     def load() -> loading.LoadedRun:
         with jax.enable_x64(False):
             agents = jax.device_put(variables)
             mean = evaluation.consensus(agents)
         return loading.LoadedRun(
-            path, config, info, rows[-1]["step"], rows[-1], model, agents, mean
+            path, config, info, rows[-1]["step"], rows[-1], model, agents, mean, privacy=guarantee
         )
 
     return TrainResult(summary, lambda: rows, load)

@@ -133,6 +133,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     assert content == {"absences": {"missed": {}, "skipped": [], "restorations": 0}, "scores": {}}
 
 
+@pytest.mark.slow
 def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
     data = digits("abc")
     real_sites.write_site_file(tmp_path, "abc")

@@ -6,7 +6,8 @@
                           stores its run's identity, and the consensus model in its last checkpoint
     4  after e3ae6277     unequal agents spread their samples over the epoch, and Muon's state follows
                           `matrix_axes`; earlier runs resume with their own rules (`_stored_rules`);
-                          a real site stores its group, without which it regroups on resuming
+                          a real site stores its group, without which it regroups on resuming;
+                          privacy.json; `has_grey_images` in dataset.json; the rules of the manifest
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
