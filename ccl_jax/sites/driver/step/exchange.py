@@ -38,7 +38,8 @@ class Tree(NamedTuple):
     @classmethod
     def of(cls, graph: nx.Graph, root: int) -> "Tree":
         """Returns the tree of the sites that `root` can reach."""
-        parents = dict(nx.bfs_predecessors(graph, root, sort_neighbors=sorted))
+        edges = nx.bfs_edges(graph, root, sort_neighbors=sorted)
+        parents = {child: parent for parent, child in edges}
         return cls(parents, nx.single_source_shortest_path_length(graph, root))
 
     @property
