@@ -5,6 +5,7 @@ takes them from its own format, and therefore never allocates more memory than i
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
@@ -67,7 +68,7 @@ class Arrays:
     is_optional: bool = False
     allows_non_finite: bool = False
 
-    @property
+    @functools.cached_property
     def layout(self) -> str:
         arrays = " ".join(f"{spec.dtype.name}{list(spec.shape)}" for spec in self.specs)
         return f"packed {arrays}" if self.is_compressed else arrays

@@ -101,6 +101,10 @@ def from_plain(tree: PyTree, like: PyTree) -> PyTree:
     """The inverse of `to_plain`; `like` has the original dtypes."""
 
     def convert(x: jax.Array, original: Any) -> jax.Array:
+        if isinstance(x, jax.Array) and x.dtype == original.dtype and not jax.typeof(x).weak_type:
+            return (
+                x  # This runs after every step, and jnp.asarray is slow even if it changes nothing.
+            )
         if jnp.issubdtype(original.dtype, jax.dtypes.prng_key):
             return jax.random.wrap_key_data(
                 x, impl=jax.random.key_impl(jnp.zeros((), original.dtype))

@@ -56,7 +56,8 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
     """Passes the state of the leader of a new group to the sites that have another one."""
     wanted = (offers[leader].step, offers[leader].checksum)
     behind = [site for site, offer in offers.items() if (offer.step, offer.checksum) != wanted]
-    new = _pass_down(group, Tree.of(group.members, leader), state, behind, forwards=False)
+    tree = Tree.of(group.members, leader)
+    new = _pass_down(group, tree, _format_of(state), state, behind, forwards=False)
     if new is state or not isinstance(state.algorithm, DilocoState):
         return new
     # The neighbour's local steps since the last exchange must not enter the next average twice.
@@ -73,6 +74,7 @@ class Verifier:
     def __init__(self, group: Group, on_restored: Callable[[int], None]) -> None:
         self._group, self._on_restored = group, on_restored
         self._next_restoration = 0
+        self._format: Arrays | None = None
 
     def compare(self, state: TrainState) -> list[int]:
         """Returns the children whose model differs from that of this site."""
@@ -86,7 +88,8 @@ class Verifier:
         step = int(state.step)
         if step < self._next_restoration and not is_last:
             children = []
-        restored = _pass_down(self._group, self._group.tree, state, children, forwards=True)
+        group, self._format = self._group, self._format or _format_of(state)
+        restored = _pass_down(group, group.tree, self._format, state, children, forwards=True)
         if children or restored is not state:
             self._next_restoration = step + _STEPS_BETWEEN_RESTORATIONS
         if restored is state:
@@ -99,15 +102,18 @@ class Verifier:
 
 
 def _pass_down(
-    exchange: Exchange, tree: Tree, state: TrainState, receivers: Collection[int], forwards: bool
+    exchange: Exchange,
+    tree: Tree,
+    format: Arrays,
+    state: TrainState,
+    receivers: Collection[int],
+    forwards: bool,
 ) -> TrainState:
     """Returns the parent's state if it sends one, and sends the result to the children in `receivers`.
 
     With `forwards`, the parent's state goes to all children.
     """
     (site,) = exchange.here
-    one_agent = trees.map_stacked(trees.shapes_of_one, _transferred(state))
-    format = Arrays(tuple(map(Spec.of, jax.tree.leaves(one_agent))), is_optional=True)
     for depth in range(tree.height):
         children = tree.down(site) if depth == tree.depths[site] else []
         parent = tree.up(site) if depth + 1 == tree.depths[site] else []
@@ -119,6 +125,10 @@ def _pass_down(
                 state = from_arrays(arrays, state)
                 receivers = tree.parents.keys() if forwards else receivers
     return state
+
+
+def _format_of(state: TrainState) -> Arrays:
+    return Arrays(tuple(map(Spec.of, to_arrays(state))), is_optional=True)
 
 
 def _transferred(state: TrainState) -> PyTree:
