@@ -61,6 +61,10 @@ def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, 
     assert attempted > 0 and failed == 0
 
 
+# From docs/library.md of e3ae6277. The other examples are easy classification tasks.
+DOCUMENTED_PERCENTAGES = {"regression": [18, 42, 41], "next_character": [16, 41, 34]}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("file", stored("*/examples/*.py"), ids=lambda path: path.stem)
 def test_example_programs_learn(file):
@@ -70,7 +74,11 @@ def test_example_programs_learn(file):
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
     result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    assert min(map(int, test_examples.PERCENT.findall(result.stdout))) > 90
+    printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
+    if file.stem in DOCUMENTED_PERCENTAGES:
+        assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem], abs=4)
+    else:
+        assert min(printed) > 90
 
 
 @pytest.mark.slow
@@ -152,7 +160,8 @@ assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2
 def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     cells = file.read_text().rstrip("\n").split("\n\n# %%\n")
     today = test_notebooks.read(file.stem).cells
-    if cells == [cell.source for cell in today if cell.cell_type == "code"]:
+    # The first cell only installs the package.
+    if cells[1:] == [cell.source for cell in today if cell.cell_type == "code"][1:]:
         pytest.skip("today's notebook is the same")
     settings, checks = NOTEBOOKS[file.stem]
     cells[1:2] = [cells[1], settings]
