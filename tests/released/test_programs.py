@@ -76,7 +76,7 @@ def test_example_programs_learn(file):
     assert result.returncode == 0, result.stderr
     printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
     if file.stem in DOCUMENTED_PERCENTAGES:
-        assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem], abs=4)
+        assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem], abs=3)
     else:
         assert min(printed) > 90
 
