@@ -16,6 +16,7 @@ _DESCRIPTIONS = {
     RECOMMENDED: "Exact averages with SOAP, for every training command and for sites",
     "small": "The small CIFAR-10 task of the study which_method",
     "fast": "The CCL paper's CIFAR-10 problem, solved with exact averages and Muon",
+    "record": "The CCL paper's CIFAR-10 problem, solved with exact averages and SOAP",
 }
 
 
@@ -49,7 +50,8 @@ def _read() -> dict[str, dict[str, Any]]:
     file = tomllib.loads((resources.files("experiments") / "tuned_presets.toml").read_text("utf-8"))
     task = file["small"]["task"]
     presets = {RECOMMENDED: file[RECOMMENDED]}
-    presets |= {f"fast/{name}": settings for name, settings in file["fast"].items()}
+    for family in ("record", "fast"):
+        presets |= {f"{family}/{name}": settings for name, settings in file[family].items()}
     presets["small"] = task
     for name, settings in file["small"]["methods"].items():
         presets[f"small/{name}"] = task | {"algorithm": name} | settings
