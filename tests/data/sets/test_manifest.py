@@ -112,6 +112,47 @@ def test_series_are_classes_only_on_request(series, tmp_path):
     assert set(labels(tmp_path, labels="part/class").values()) == {"PA", "LAT"}
 
 
+def test_class_folders_can_be_inside_patient_folders(tmp_path):
+    truth = {f"M{k // 2}/{CLASSES[k // 2 % 2]}/IM{k}": CLASSES[k // 2 % 2] for k in range(16)}
+    for path in truth:
+        scan(tmp_path / path, path[:2])
+    assert labels(tmp_path) == truth and len(groups(tmp_path)) == 8
+
+
+def test_patients_never_become_classes(series, tmp_path):
+    table(tmp_path / "a.csv", "file,patient_id", [(path, path[:3]) for path in series])
+    with pytest.raises(ValueError, match="no labels were found"):
+        read(tmp_path)
+
+
+def test_metadata_puts_series_folders_in_doubt_but_not_class_folders(tmp_path):
+    for name, pattern in (("classes", "{1}/patient{0}/0.png"), ("series", "patient{0}/{1}/0.png")):
+        rows = [(pattern.format(k, each), k, "ab"[k % 2]) for k in range(8) for each in CLASSES]
+        touch(tmp_path / name, *(row[0] for row in rows))
+        table(tmp_path / name / "metadata.csv", "file,patient_id,stain", rows)
+    assert set(labels(tmp_path / "classes").values()) == set(CLASSES)
+    with pytest.raises(Ambiguous, match=r"--labels=metadata\.csv"):
+        read(tmp_path / "series")
+
+
+def test_the_folders_outside_and_inside_patient_folders_may_both_be_classes(tmp_path):
+    truth = {f"{'ab'[k // 4]}/patient{k}/{CLASSES[k % 2]}/0.png": CLASSES[k % 2] for k in range(8)}
+    touch(tmp_path, *truth)
+    with pytest.raises(Ambiguous, match="--labels=folders or --labels=site/part/class"):
+        read(tmp_path)
+    assert labels(tmp_path, labels="site/part/class") == truth
+    assert labels(tmp_path, labels="folders") == labels(tmp_path, folders_first=True)
+
+
+def test_sites_without_a_common_class_may_be_classes(tmp_path):
+    names = ("ill/Adams", "ill/Brown", "well/Clark", "well/Davis")
+    touch(tmp_path, *(f"{name}/{k}.png" for name in names for k in range(3)))
+    assert "--labels=class/part --group_column=folders" in str(read(tmp_path).notes)
+    flags = {"labels": "class/part", "group_column": "folders"}
+    assert set(labels(tmp_path, **flags).values()) == set(CLASSES)
+    assert len(groups(tmp_path, **flags)) == 4
+
+
 def test_the_row_of_a_missing_file_labels_no_other_file(series, tmp_path):
     scan(tmp_path / "770/OBL/IM0", "MRN0")
     table(tmp_path / "a.csv", "file,label", [*series.items(), ("999/OBL/IM0", "well")])

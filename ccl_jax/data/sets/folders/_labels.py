@@ -76,7 +76,30 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
         first, second = ((FOLDER_NAMES, each.classes, each.flag) for each in folders)
         advice = " To assign one site to each agent, pass --partition=sites."
         raise Ambiguous(_ambiguity(facts, first, second) + (advice if folders[0].sites else ""))
+    if not is_given and folders[0].flag == FOLDERS:
+        _check_inner_folders(facts, folders[0], notes)
     return Labels(_with_source(folders[0].labels, FOLDER_NAMES), folders[0])
+
+
+def _check_inner_folders(facts: Facts, outer: FolderReading, notes: list[str]) -> None:
+    """`<class>/<patient>/<series>/` may also be `<site>/<patient>/<class>/`."""
+    pairs = {
+        (names[:2], names[2])
+        for names in facts.tree.levels.values()
+        if len(names) == 3 and _identifiers.PATIENT_FOLDER.match(names[1])
+    }
+    inner, flag = {name for _, name in pairs}, "site/part/class"
+    if not 1 < len(inner) <= len(pairs) / 2 or all(
+        map(_identifiers.ARCHIVE_FOLDER.fullmatch, inner)
+    ):
+        return
+    if _layout.are_diagnoses(pairs) and not facts.layout.folders_first:
+        by_outer = ("the outer folders", outer.classes, outer.flag)
+        raise Ambiguous(_ambiguity(facts, by_outer, ("the inner folders", inner, flag)))
+    notes.append(
+        f"the classes are the outer folders ({_some(outer.classes)}). If these are sites, and the "
+        f"folders inside the patient folders ({_some(inner)}) are the classes, pass --labels={flag}."
+    )
 
 
 def _folder_readings(facts: Facts) -> list[FolderReading]:
@@ -97,7 +120,8 @@ def _from_tables(facts: Facts, folders: Sequence[FolderReading], notes: list[str
     found = _label_tables(facts)
     # Numbered folders such as P001 may as well be patients as classes.
     has_classes = any(not _layout.are_owners(each.classes) for each in folders)
-    used = [each for each in found if not folders or _may_replace(each, folders, has_classes)]
+    in_doubt = not has_classes or any(map(facts.tree.may_be_series, folders))
+    used = [each for each in found if not folders or _may_replace(each, folders, in_doubt)]
     labels = _merge(facts, used, notes)
     notes += [
         f"the values in {each.source} are not used as labels. To use them, pass "
@@ -150,10 +174,10 @@ def _label_tables(facts: Facts) -> list[Candidates]:
     return sorted(found, key=lambda each: each.certainty, reverse=True)
 
 
-def _may_replace(found: Candidates, folders: Sequence[FolderReading], has_classes: bool) -> bool:
+def _may_replace(found: Candidates, folders: Sequence[FolderReading], in_doubt: bool) -> bool:
     """Whether a table may have the labels, although the folder names could be classes."""
     if found.certainty == Certainty.METADATA:
-        return not has_classes and not all(map(_columns.is_metadata, found.columns))
+        return in_doubt and not all(map(_columns.is_metadata, found.columns))
     # If one of several columns repeats the folder names, there is no need to choose a column.
     return len(found.columns) == 1 or not any(
         correspond(zip(cells, (each.labels.get(i, "") for i in found.table.images), strict=True))
@@ -244,7 +268,8 @@ def _combine(listed: Labels, folders: FolderReading, notes: list[str]) -> Labels
         )
     values |= changes
     # The order of equally named images affects the random split, so it must not change.
-    order = [image for each in reversed(listed.tables) for image in each.table.images]
+    by_file = [each.table for each in reversed(listed.tables) if not each.table.key]
+    order = [image for table in by_file for image in table.images]
     return Labels({image: values[image] for image in order if image in values} | values, folders)
 
 

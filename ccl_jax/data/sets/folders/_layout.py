@@ -3,7 +3,7 @@
 import collections
 import pathlib
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import NamedTuple
 
 from ccl_jax.data.sets import spelling
@@ -127,7 +127,16 @@ class Tree:
             return False
         if all(map(_identifiers.ARCHIVE_FOLDER.fullmatch, reading.classes)):
             return True
-        return self._follow_headers(reading.labels) or self._follow_headers(self.names_at(0))
+        return self._follow_headers(reading.labels) or self.may_be_series(reading)
+
+    def may_be_series(self, reading: FolderReading) -> bool:
+        """Returns whether the supposed classes are inside patient folders, and unlike diagnoses."""
+        if not self.has_patients_at(0):
+            return False
+        patients = self.names_at(0)
+        return not are_diagnoses(
+            {(patients[image], name) for image, name in reading.labels.items()}
+        )
 
     def _follow_headers(self, folders: Mapping[File, str]) -> bool:
         """Whether there is one folder for each patient ID."""
@@ -204,6 +213,16 @@ def _are_numbered(names: Collection[str]) -> bool:
     """Whether names differ in numbers or single letters only, as P001 and P002, or site_a and site_b."""
     plain = {re.sub(r"\d+|(?<=[\W_])[a-z](?![a-z])", "#", name.lower()) for name in names}
     return len(names) > 1 and len(plain) == 1
+
+
+def are_diagnoses(pairs: Collection[tuple[Hashable, str]]) -> bool:
+    """Whether the folders inside patient folders are classes, given the distinct pairs of both.
+
+    Patients share their classes and mostly have one, but they have several series or unique studies.
+    """
+    patients = {patient for patient, _ in pairs}
+    names = {name for _, name in pairs}
+    return 1 < len(names) <= len(patients) / 2 and len(pairs) < 1.5 * len(patients)
 
 
 def are_owners(names: Collection[str]) -> bool:

@@ -159,6 +159,12 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
     notes = [note for site in sites.values() for note in site.notes]
     if not facts.layout.legacy:
         _check_class_spellings(sites)
+    classes = [name for site in sites.values() for name in {row.label.text for row in site.images}]
+    if facts.layout.labels is None and len(classes) == len(set(classes)):
+        notes.append(
+            f"no two sites share a class. If the outer folders ({spelling.examples(folders)}) are the "
+            f"classes and the inner ones patients, pass --labels=class/part --group_column={FOLDERS}."
+        )
     counts = collections.Counter(
         identifier
         for site in sites.values()

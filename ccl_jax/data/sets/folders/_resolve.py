@@ -1,7 +1,5 @@
 """Stage 2: resolves the facts to a label, a site, a patient and any given split for each image."""
 
-import collections
-
 from ccl_jax.data.sets import imagenet, spelling
 from ccl_jax.data.sets.file_names import File, part_of
 from ccl_jax.data.sets.folders import (
@@ -56,7 +54,6 @@ def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
     names = _class_names(facts, values, splits, notes)
     site_source, sites = _sites(facts, labels, notes)
     groups = _patients.resolve(facts, labels, sites, notes)
-    notes += _notes_on_levels(facts, labels)
     rows = []
     for image in dict.fromkeys([*values, *unlabelled]):
         split = splits.get(image, Value())
@@ -184,21 +181,3 @@ def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str
                 f"To change this, pass --site_column={name}."
             )
     return " or ".join(dict.fromkeys(chosen.values())), sites
-
-
-def _notes_on_levels(facts: Facts, labels: Labels) -> list[str]:
-    """Points out that `<class>/<patient>/<name>/` may also be `<site>/<patient>/<class>/`."""
-    if facts.layout.labels is not None or not labels.folders or labels.folders.flag != FOLDERS:
-        return []
-    paths = {names for names in facts.tree.levels.values() if len(names) == 3}
-    counts = collections.Counter(
-        path[2] for path in paths if _identifiers.PATIENT_FOLDER.match(path[1])
-    )
-    shared = sorted(name for name, count in counts.items() if count > 1)
-    if len(shared) < 2:
-        return []
-    return [
-        f"the classes are the outer folders ({spelling.examples(sorted(labels.folders.classes))}). If "
-        f"these are sites, and the folders inside the patient folders ({spelling.examples(shared)}) are "
-        "the classes, pass --labels=site/part/class."
-    ]

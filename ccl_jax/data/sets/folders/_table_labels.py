@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, part_of, words
 from ccl_jax.data.sets.folders import _columns, _multi_label
@@ -17,6 +18,7 @@ from ccl_jax.data.sets.formats import csv_files
 _ONE_HOT = "one-hot columns"
 _YES = {"1", "1.0", "true", "yes"}
 _NO = {"0", "0.0", "false", "no"}
+_METADATA_FILES = {"meta", "metadata", "info", "clinical", "patients", "subjects", "participants"}
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
 
 Columns = dict[str, Sequence[str]]
@@ -25,7 +27,7 @@ Columns = dict[str, Sequence[str]]
 class Certainty(enum.IntEnum):
     """How certain it is that a column has the labels."""
 
-    METADATA = 0  # It is named like the age or the site, or is one of many unknown columns.
+    METADATA = 0  # It or its file is named like metadata, or it is one of many unknown columns.
     POSSIBLE = 1  # It is the only unknown column whose values repeat.
     LIKELY = 2  # It is the only column, or its name contains a word such as "class".
     NAMED = 3  # It has a usual name, or the user has selected it.
@@ -67,16 +69,26 @@ def candidates(table: Table, layout: Layout) -> Candidates:
         names = [name for name, cells in varied.items() if len(set(cells)) <= most_classes]
         flags = (layout.group_column, layout.site_column)
         origins = {table.column_named(flag.removeprefix("site/")) for flag in flags if flag}
-        if len(table.columns) > 1:
-            origins.update(name for name in names if _columns.is_origin(name))
+        # The only column of a table may have classes such as persons or plants, but not patients.
+        origins.update(
+            name
+            for name in filter(_columns.is_origin, names)
+            if len(table.columns) > 1 or (PATIENT in words(name) and not layout.folders_first)
+        )
         names = [name for name in names if name not in origins]
-        certainty = Certainty.LIKELY if len(columns) == 1 else Certainty.POSSIBLE
-        if sum(not _columns.is_metadata(name) for name in names) != 1:
-            certainty = Certainty.METADATA
+        certainty = _certainty_of_unknown(table.file, names, is_only_column=len(columns) == 1)
     if names and all(correspond(zip(columns[names[0]], columns[n], strict=True)) for n in names):
         # If the same classes have numbers and names, the names are used.
         names = [min(names, key=lambda name: all(map(_NUMBER.fullmatch, columns[name])))]
     return Candidates(table, {name: columns[name] for name in names}, certainty)
+
+
+def _certainty_of_unknown(file: File, names: Sequence[str], is_only_column: bool) -> Certainty:
+    if sum(not _columns.is_metadata(name) for name in names) != 1:
+        return Certainty.METADATA
+    if is_only_column:
+        return Certainty.LIKELY
+    return Certainty.METADATA if words(file.name) & _METADATA_FILES else Certainty.POSSIBLE
 
 
 def correspond(pairs: Iterable[tuple[str, str]]) -> bool:
