@@ -58,9 +58,11 @@ class SubsetTrainer:
         assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, sites.Sites)
         assert run.dataset.train_origins and run.dataset.test_origins
         self._sites = run.data.sites
-        # A dataset needs a test image, but the runs here are evaluated by `predict`.
+        # A dataset needs a test image, but the runs here are evaluated by `predict`. Without its
+        # origin, it is not reported as a duplicate of itself among the training images.
         self._dataset = dataclasses.replace(
             run.dataset.select_test(np.arange(1)),
+            test_origins=None,
             train_images=images.pixels,
             train_labels=images.labels,
             train_origins=Origins.concatenate(

@@ -251,7 +251,7 @@ def _train_fold_0(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
     silent = dataclasses.replace(
         run,
         config=run.config.replace(quiet=True, figures=False),
-        data=dataclasses.replace(run.data, notes=()),
+        data=dataclasses.replace(run.data, notes=(), is_fold=True),
     )
     trainer.execute(subsets.share_features(silent))
     return jax.device_get(load_run(run.directory.path).agents)

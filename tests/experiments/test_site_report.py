@@ -122,7 +122,7 @@ def test_the_table_equals_a_computation_from_the_stored_models(root, printed):
         row for row in read_csv(root / "report/classes.csv") if row["training"] == "together"
     ]
     precision, recall, *_ = metrics.precision_recall_fscore_support(
-        labels, at_own_site, zero_division=np.nan
+        labels, at_own_site, average=None, zero_division=np.nan
     )
     for name, values in (("precision", precision), ("recall", recall)):
         found = [float(row[name] or "nan") for row in classes]
@@ -378,8 +378,11 @@ def test_a_private_report_compares_with_the_plain_report(centring, root, printed
     pytest.importorskip("dp_accounting")
     flags = ["--dp_epsilon=0.05", "--draws=1", *centring]
     assert report(root, root / "data", tmp_path / "private", *flags) == 0
-    output = " ".join(capsys.readouterr().out.split())
+    captured = capsys.readouterr()
+    output = " ".join(captured.out.split())
     assert "epsilon 0.05 and delta 1e-05" in output and "is not private" in output
+    assert "epsilon 0.05 and delta" not in captured.err  # Only the final model has a statement.
+    assert "near-duplicate" not in captured.err
     plain, private = (
         read_csv(path / "sites.csv")[-1] for path in (root / "report", tmp_path / "private")
     )

@@ -75,6 +75,8 @@ class Data:
       groups: `[n]` the patient of each training image; None if unknown.
       budget: The epsilon for which `privacy` was calibrated.
       has_earlier_model: Whether a private run starts from the model of an earlier run.
+      is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
+        the final model, which is trained on all images, may have a weaker one.
     """
 
     dataset: AnyDataset
@@ -89,6 +91,7 @@ class Data:
     groups: np.ndarray | None = None
     budget: float | None = None
     has_earlier_model: bool = False
+    is_fold: bool = False
 
     @functools.cached_property
     def guarantee(self) -> Guarantee | None:
@@ -117,7 +120,8 @@ class Data:
         if self.privacy is None or self.guarantee is None:
             return []
         advice = patient_notes(self.privacy, self._groups_by_agent, self._units)
-        return [*mechanism_details(self.privacy), self.guarantee.statement, *advice]
+        statement = [] if self.is_fold else [self.guarantee.statement]
+        return [*mechanism_details(self.privacy), *statement, *advice]
 
     @property
     def _local_shards(self) -> list[np.ndarray]:
