@@ -55,6 +55,20 @@ def test_every_method_with_ccl_is_lowered(name):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["tree-all-reduce", "optax"])
+def test_soap_is_lowered_for_tpus_without_lapack_or_float64(name):
+    model = ResNet(CLASSES, blocks=(1, 1, 1), width=16)  # Its largest factor has 576 rows.
+    network = Network(graphs.make("ring", AGENTS))
+    parts = (algorithms.make(name, optimizer="soap"), network, Objective(CLASSES))
+    state = training.init_state(model, *parts, IMAGE, jax.random.key(0))
+    step = training.make_step(model, *parts, lambda t: jnp.float32(0.1))
+    with lowering.compiled_for("tpu"):
+        exported = export.export(jax.jit(step), platforms=["tpu"])(state, batch(AGENTS, 2))
+    text = exported.mlir_module()
+    assert "@Eigh" in text and "@lapack" not in text and "xf64>" not in text
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [1, 4])
 def test_two_steps_of_ccl_end_in_the_same_models_on_all_platforms(devices):
     agents, image = 8, (8, 8, 3)
