@@ -140,7 +140,7 @@ _Found: TypeAlias = nx.Graph | np.ndarray | sparse.sparray
 _MARKED: tuple[tuple[str, bytes, Callable[[bytes], _Found]], ...] = (
     ("NumPy array", rb"\x93NUMPY", lambda x: np.load(io.BytesIO(x), allow_pickle=False)),
     ("single-matrix NumPy", rb"PK\x03\x04", _npz),
-    ("Matrix Market", rb"%%MatrixMarket", lambda x: scipy.io.mmread(io.BytesIO(x))),
+    ("Matrix Market", rb"%%MatrixMarket", lambda x: scipy.io.mmread(io.BytesIO(x), spmatrix=False)),
     ("GEXF", rb"(?s)\s*(<\?.{0,200})?<gexf", lambda x: nx.read_gexf(io.BytesIO(x))),
     ("GraphML", rb"\s*<", lambda x: nx.read_graphml(io.BytesIO(x))),
     ("Pajek", rb"(?i)\s*(%[^\n]*\n\s*)*\*(network|vertices)", _pajek),

@@ -229,6 +229,6 @@ def test_the_next_command_has_it(monkeypatch):
     argv = ["main.py", "--extension=a.py", "--lr=1", "-extension", "b.py", "--epochs=3"]
     expected = ["--extension=main.py", "--extension=a.py", "--extension=b.py"]
     assert console.extensions(argv) == expected
-    spec = types.SimpleNamespace(name="experiments.digits")
+    spec = types.SimpleNamespace(name="experiments.digits", origin="experiments/digits.py")
     monkeypatch.setitem(sys.modules, "__main__", types.SimpleNamespace(__spec__=spec))
     assert console.extensions(argv) == expected[1:]
