@@ -200,8 +200,9 @@ def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments
 
 def _renew_bases_if(is_due: jax.Array, moments: Moments) -> Moments:
     def renew(carry: tuple[jax.Array, jax.Array, Sides]) -> tuple[jax.Array, jax.Array, Sides]:
-        _, second, bases = carry
-        new_bases = jax.tree.map(_eigenvectors, moments.factors)
+        is_due, second, bases = carry
+        # Unless its input depends on the carry, XLA moves `eigh` out of the loop and always runs it.
+        new_bases = jax.tree.map(lambda x: _eigenvectors(jnp.where(is_due, x, 0)), moments.factors)
         overlaps = jax.tree.map(lambda old, new: jnp.square(_matmul(old.mT, new)), bases, new_bases)
         return jnp.zeros((), bool), _rotate(second, overlaps), new_bases
 

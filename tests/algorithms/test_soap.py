@@ -115,3 +115,12 @@ def test_a_run_with_imperfect_links_resumes_exactly(tmp_path):
         assert resumed[name] == whole[name]
     assert whole["consensus_distance"] == 0 and whole["communication_rounds"] > 4 * whole["steps"]
     assert "output layer" in (tmp_path / "matrix_axes.txt").read_text()
+
+
+@pytest.mark.parametrize("agents", [(), (1,), (3,)])
+def test_the_compiled_step_computes_eigenvectors_only_when_they_are_due(agents):
+    optimizer, params = soap(1.0, precondition_frequency=10), jnp.ones((*agents, 6, 4))
+    init, update = map(jax.vmap, optimizer) if agents else optimizer
+    text = jax.jit(update).lower(params, jax.eval_shape(init, params), params).compile().as_text()
+    conditional, _, always = text.partition("\nENTRY")
+    assert "syevd" in conditional and "syevd" not in always
