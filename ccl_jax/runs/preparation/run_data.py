@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -21,9 +20,6 @@ from ccl_jax.data import (
 )
 from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
-from ccl_jax.data.sets import folders
-from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
-from ccl_jax.models import pretrained
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.privacy import (
     PATIENT,
@@ -38,19 +34,22 @@ from ccl_jax.privacy import (
     patient_notes,
     require_patients,
 )
-from ccl_jax.runs.config import IN_MEMORY, Config
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation._sources import (
+    list_sources,
+    read_source,
+    source_name,
+    without_measured_constants,
+)
 from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.stored_rules import (
     has_private_test_images,
-    layout,
     predates_manifest,
-    rounds_crop_down,
     spreads_samples,
 )
 
 AnyDataset = Dataset | StreamedDataset
-_Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
 
 # Models hardly change in epochs of fewer steps.
 _FEW_STEPS = 3
@@ -175,11 +174,11 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     The first `dataset` may be loaded already. Runs of `format` 1 split all domains by one draw.
     """
     shifts, rates = check_data_settings(config)
-    sources = _sources(config)
-    names = [_call(*source) for source in sources]
-    first = dataset or _read(config, sources[0])
+    sources = list_sources(config)
+    names = [source_name(*source) for source in sources]
+    first = dataset or read_source(config, sources[0])
     side = first.image_shape[0]
-    sets: list[Any] = [first, *(_read(config, source, side) for source in sources[1:])]
+    sets: list[Any] = [first, *(read_source(config, source, side) for source in sources[1:])]
     if config.renumber_labels:
         sets = [renumber(each) for each in sets]
     sets = [
@@ -213,7 +212,7 @@ def with_privacy(config: Config, data: Data) -> Data:
     secret = data.privacy is not None and data.privacy.secret
     return dataclasses.replace(
         data,
-        dataset=_without_measured_constants(config, data.dataset),
+        dataset=without_measured_constants(config, data.dataset),
         privacy=for_run(config, count_protected(config, data), secret),
         budget=config.dp_epsilon,
         has_earlier_model=bool(config.init_from),
@@ -235,19 +234,6 @@ def count_protected(config: Config, data: Data) -> np.ndarray:
         return data.location.patients
     groups = require_patients(data.groups, f"the dataset {data.dataset.name}")
     return np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
-
-
-def _without_measured_constants(config: Config, dataset: AnyDataset) -> AnyDataset:
-    """In a private run, replaces the mean and std of the training images by ImageNet's."""
-    is_measured = isinstance(dataset, Dataset) and dataset.measured_constants
-    if config.dp_epsilon is None or not is_measured:
-        return dataset
-    assert isinstance(dataset, Dataset)
-    mean: tuple[float, ...] = IMAGENET_MEAN
-    std: tuple[float, ...] = IMAGENET_STD
-    if (channels := dataset.image_shape[2]) != len(mean):
-        mean, std = (float(np.mean(mean)),) * channels, (float(np.mean(std)),) * channels
-    return dataclasses.replace(dataset, mean=mean, std=std, measured_constants=False)
 
 
 def with_test_images(config: Config, dataset: Any) -> Any:
@@ -327,85 +313,7 @@ def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...]
 def first_set(config: Config) -> AnyDataset:
     """The dataset that `load` can be given, for several runs; reads it if the settings fit."""
     check_data_settings(config)
-    return _read(config, _sources(config)[0])
-
-
-def _sources(config: Config) -> list[_Source]:
-    """The first set and those beside it; without a folder of images of its own, those alone."""
-    sources: list[_Source] = []
-    legacy = layout(config).legacy
-    for text in config.domain:
-        name, _, path = text.partition(":")
-        # A folder may have one for each domain.
-        inside = folders.site_folders(Path(path), legacy) if name == "folder" and path else ()
-        alone = (text, None) if name == "hub" else (name, path or None)
-        sources += [(name, str(place)) for place in inside] or [alone]
-    if not sources or config.dataset != "folder" or config.data_dir is not None:
-        sources = [(config.dataset, config.data_dir), *sources]
-    resolve = lambda place: place and str(Path(place).resolve())
-    check_distinct("domain", [_call(name, resolve(place)) for name, place in sources])
-    return sources
-
-
-def _call(name: str, place: str | None) -> str:
-    """What messages call a set, as --domain has it."""
-    return f"{name}:{place}" if place else name
-
-
-def _read(config: Config, source: _Source, beside: int | None = None) -> AnyDataset:
-    """Loads one of the sets: the first, or one `beside` it, whose image files then have its size."""
-    (name, place), size = source, beside or config.image_size
-    if name == IN_MEMORY:
-        raise ValueError(
-            "These settings belong to a run on arrays in memory, which are not stored. Pass the same "
-            "arrays again: ccl_jax.train(config, data)."
-        )
-    if beside or pretrained.source_of(config.model):
-        sized = datasets.look_up_source(name).sized
-        # What has a size of its own, a pretrained network resizes.
-        size = (size or pretrained.image_size(config.model)) if sized else None
-    by_site = config.partition == "sites" and name.startswith("folder")
-    columns = layout(config)
-    if name.startswith("folder") and place and not beside:
-        columns = folders.for_partition(Path(place), columns, config.partition)
-    of_first: dict[str, Any] = {
-        "labels": columns.labels,
-        "label_column": config.label_column,
-        "group_column": columns.group_column,
-        "site_column": columns.site_column,
-        "verify_checksums": config.verify_checksums,
-    }
-    of_others: dict[str, Any] = {}
-    if name.startswith("folder") and columns.group_column == folders.NONE:
-        of_others["group_column"] = columns.group_column
-    try:
-        dataset = datasets.load(
-            name,
-            place,
-            image_size=size,
-            round_crop_down=rounds_crop_down(config),
-            legacy=columns.legacy,
-            folders_first=columns.folders_first,
-            download=config.download,
-            mirror=config.mirror,
-            progress=config.progress and not config.quiet,
-            **(of_others if beside else of_first),
-        )
-    except folders.NothingSaid as error:
-        if not by_site or config.labels:
-            raise
-        raise ValueError(
-            f"--partition=sites found no sites in {place}. Arrange the images as "
-            f"{place}/<site>/<class>/, add a site column to the label file, or use another "
-            "partition such as --partition=iid."
-        ) from error
-    if config.domain and isinstance(dataset, StreamedDataset):
-        raise ValueError(
-            f"{_call(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
-            "not streamed, such as folder."
-        )
-    # Sites compare their constants before a run is built.
-    return _without_measured_constants(config, dataset)
+    return read_source(config, list_sources(config)[0])
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

@@ -16,13 +16,13 @@ from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.preparation import run_data
-from ccl_jax.runs.storage.stored_rules import rounds_crop_down
+from ccl_jax.runs.storage import stored_rules
 
 
 def read_site(config: Config, place: Path) -> Dataset:
     """Reads the folder or file of one site."""
     if config.dataset == "folder" and place.is_dir():
-        return _decode(config, place, folders.find_site(place, run_data.layout(config)))
+        return _decode(config, place, folders.find_site(place, stored_rules.layout(config)))
     dataset = run_data.first_set(config.replace(data_dir=str(place)))
     if not isinstance(dataset, Dataset):
         raise ValueError(
@@ -34,13 +34,13 @@ def read_site(config: Config, place: Path) -> Dataset:
 
 def read_folder(config: Config) -> dict[str, Dataset]:
     """Reads all sites in `config.data_dir`, by name. Images without sites form a single site."""
-    found = folders.find_sites(Path(config.data_dir or ""), run_data.layout(config))
+    found = folders.find_sites(Path(config.data_dir or ""), stored_rules.layout(config))
     return _decode_all(config, found)
 
 
 def read_several(config: Config) -> dict[str, Dataset]:
     """Reads the sites of a simulation, by name. Raises ValueError if there are fewer than two."""
-    root, layout = Path(config.data_dir or ""), run_data.layout(config)
+    root, layout = Path(config.data_dir or ""), stored_rules.layout(config)
     check_not_empty(config)
     if config.dataset != "folder":
         return {place.name: read_site(config, place) for place in places(config)}
@@ -87,7 +87,9 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
     if size is None and pretrained.source_of(config.model):
         size = pretrained.image_size(config.model)
     datasets.check_image_size(size)
-    request = datasets.Request("folder", place, size, round_crop_down=rounds_crop_down(config))
+    request = datasets.Request(
+        "folder", place, size, round_crop_down=stored_rules.rounds_crop_down(config)
+    )
     dataset = photographs.decode_folder(request, found)
     assert isinstance(dataset, Dataset)
     return _for_training(config, place, dataset)

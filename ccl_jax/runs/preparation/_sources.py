@@ -1,0 +1,118 @@
+"""Reads the datasets that a Config names: its main dataset, and those of further domains."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ccl_jax.data import (
+    datasets,
+)
+from ccl_jax.data.dataset import Dataset, StreamedDataset
+from ccl_jax.data.sets import folders
+from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
+from ccl_jax.models import pretrained
+from ccl_jax.names import check_distinct
+from ccl_jax.runs.config import IN_MEMORY, Config
+from ccl_jax.runs.storage.stored_rules import (
+    layout,
+    rounds_crop_down,
+)
+
+_Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
+
+
+def list_sources(config: Config) -> list[_Source]:
+    """The first set and those beside it; without a folder of images of its own, those alone."""
+    sources: list[_Source] = []
+    legacy = layout(config).legacy
+    for text in config.domain:
+        name, _, path = text.partition(":")
+        # A folder may have one for each domain.
+        inside = folders.site_folders(Path(path), legacy) if name == "folder" and path else ()
+        alone = (text, None) if name == "hub" else (name, path or None)
+        sources += [(name, str(place)) for place in inside] or [alone]
+    if not sources or config.dataset != "folder" or config.data_dir is not None:
+        sources = [(config.dataset, config.data_dir), *sources]
+    resolve = lambda place: place and str(Path(place).resolve())
+    check_distinct("domain", [source_name(name, resolve(place)) for name, place in sources])
+    return sources
+
+
+def source_name(name: str, place: str | None) -> str:
+    """What messages call a set, as --domain has it."""
+    return f"{name}:{place}" if place else name
+
+
+def read_source(
+    config: Config, source: _Source, beside: int | None = None
+) -> Dataset | StreamedDataset:
+    """Loads one of the sets: the first, or one `beside` it, whose image files then have its size."""
+    (name, place), size = source, beside or config.image_size
+    if name == IN_MEMORY:
+        raise ValueError(
+            "These settings belong to a run on arrays in memory, which are not stored. Pass the same "
+            "arrays again: ccl_jax.train(config, data)."
+        )
+    if beside or pretrained.source_of(config.model):
+        sized = datasets.look_up_source(name).sized
+        # What has a size of its own, a pretrained network resizes.
+        size = (size or pretrained.image_size(config.model)) if sized else None
+    by_site = config.partition == "sites" and name.startswith("folder")
+    columns = layout(config)
+    if name.startswith("folder") and place and not beside:
+        columns = folders.for_partition(Path(place), columns, config.partition)
+    of_first: dict[str, Any] = {
+        "labels": columns.labels,
+        "label_column": config.label_column,
+        "group_column": columns.group_column,
+        "site_column": columns.site_column,
+        "verify_checksums": config.verify_checksums,
+    }
+    of_others: dict[str, Any] = {}
+    if name.startswith("folder") and columns.group_column == folders.NONE:
+        of_others["group_column"] = columns.group_column
+    try:
+        dataset = datasets.load(
+            name,
+            place,
+            image_size=size,
+            round_crop_down=rounds_crop_down(config),
+            legacy=columns.legacy,
+            folders_first=columns.folders_first,
+            download=config.download,
+            mirror=config.mirror,
+            progress=config.progress and not config.quiet,
+            **(of_others if beside else of_first),
+        )
+    except folders.NothingSaid as error:
+        if not by_site or config.labels:
+            raise
+        raise ValueError(
+            f"--partition=sites found no sites in {place}. Arrange the images as "
+            f"{place}/<site>/<class>/, add a site column to the label file, or use another "
+            "partition such as --partition=iid."
+        ) from error
+    if config.domain and isinstance(dataset, StreamedDataset):
+        raise ValueError(
+            f"{source_name(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
+            "not streamed, such as folder."
+        )
+    # Sites compare their constants before a run is built.
+    return without_measured_constants(config, dataset)
+
+
+def without_measured_constants(
+    config: Config, dataset: Dataset | StreamedDataset
+) -> Dataset | StreamedDataset:
+    """In a private run, replaces the mean and std of the training images by ImageNet's."""
+    is_measured = isinstance(dataset, Dataset) and dataset.measured_constants
+    if config.dp_epsilon is None or not is_measured:
+        return dataset
+    assert isinstance(dataset, Dataset)
+    mean: tuple[float, ...] = IMAGENET_MEAN
+    std: tuple[float, ...] = IMAGENET_STD
+    if (channels := dataset.image_shape[2]) != len(mean):
+        mean, std = (float(np.mean(mean)),) * channels, (float(np.mean(std)),) * channels
+    return dataclasses.replace(dataset, mean=mean, std=std, measured_constants=False)
