@@ -23,7 +23,7 @@ def test_all_are_there():
         "first_three main_table agents ablation lambda_alpha domain_shift rounds orthogonality"
     )
     expected += " partitions heterogeneity_measure stability claim feature_losses published"
-    expected += " finetuning cifar10_small ccl_verdict which_method fast equal_budget"
+    expected += " finetuning cifar10_small ccl_verdict which_method fast record equal_budget"
     assert set(catalogue.names()) == set(expected.split())
     assert {"digits", "fmnist", "cifar10"} <= {data for name, data in ALL if name == "first_three"}
 
