@@ -239,10 +239,9 @@ def test_multisteps_accumulates_gradients():
     found, _ = train(apply_fn, PARAMS, steps=4, **options(accumulating))
     expected, _ = train(apply_fn, PARAMS, steps=2, **options(optax.adam(0.01)))
     np.testing.assert_allclose(found.params["head"], expected.params["head"], atol=1e-6)
-    # The first step only gossips, which can round even equal models.
-    first, _ = train(apply_fn, PARAMS, None, accumulating, steps=1)
-    gossip_only, _ = train(apply_fn, PARAMS, None, optax.set_to_zero(), steps=1)
-    assert_equal(first.params["head"], gossip_only.params["head"])
+    assert_equal(
+        train(apply_fn, PARAMS, None, accumulating, steps=1)[0].params["head"][0], PARAMS["head"]
+    )
 
 
 def test_an_optimizer_receives_the_value_of_the_loss():

@@ -143,8 +143,7 @@ def test_sharded_equals_one_device(devices, batch_devices):
     np.testing.assert_allclose(many.local_loss, one.local_loss, rtol=1e-6)
     assert many.consensus_accuracy == one.consensus_accuracy
     assert many.consensus_loss == pytest.approx(one.consensus_loss, rel=1e-6)
-    # From JAX 0.12, the order of a float32 sum depends on the number of agents on a device.
-    assert many.consensus_distance == pytest.approx(one.consensus_distance, rel=1e-7)
+    assert many.consensus_distance == one.consensus_distance
     assert len(set(one.local_accuracy)) > 2
 
 
