@@ -12,6 +12,9 @@ from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading
 from ccl_jax.data.sets.folders._manifest import Value
 from ccl_jax.data.sets.folders._settings import FOLDERS, NAMES, SITES, Ambiguous, NothingSaid
 from ccl_jax.data.sets.folders._table_labels import Candidates, Certainty, correspond
+from ccl_jax.data.sets.folders._tables import Rows
+
+_FEWEST_STUDIES = 5  # Fewer folders in a short table may be classes.
 
 
 class Labels(NamedTuple):
@@ -53,17 +56,17 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
     ]
     try:
         labels = _from_tables(facts, [each for each in folders if len(each.classes) > 1], notes)
-        if folders and not labels and (unmatched := unmatched_label_files(facts)):
-            raise ValueError(
-                f"{facts.stock.root / str(unmatched[0])} has labels, but its rows match no file name, "
-                "DICOM header or folder. Add a column with the path of each image."
-            )
+        if folders and not labels and (problems := unusable_label_files(facts)):
+            file, problem = next(iter(problems.items()))
+            raise ValueError(f"{facts.stock.root / str(file)} seems to have labels, but {problem}")
     except ValueError as error:
         if not folders or layout.label_column is not None:
             raise
         if not layout.folders_first:
-            advice = f" To use the folder names as labels instead, pass --labels={folders[0].flag}."
-            raise type(error)(f"{error}{'' if isinstance(error, Ambiguous) else advice}") from None
+            if isinstance(error, Ambiguous):
+                raise
+            advice = f"To use the folder names as labels instead, pass --labels={folders[0].flag}."
+            raise type(error)(f"{error} {advice}") from None
         notes.append(f"as when the run was started, a label file is not used: {error}")
         labels = None
     if labels:
@@ -186,22 +189,34 @@ def _may_replace(found: Candidates, folders: Sequence[FolderReading], in_doubt: 
     )
 
 
-def unmatched_label_files(facts: Facts) -> list[File]:
-    """Returns the tables that match no image, but have labels other than the folder names."""
-    if not facts.unmatched or facts.layout.labels is not None:
-        return []
-    folders = {spelling.key(name) for names in facts.tree.levels.values() for name in names}
-    files = []
-    for file, rows in facts.unmatched.items():
-        if len(rows) > 2 and _looks_like_labels(file, rows[0]):
-            columns = [set(map(spelling.key, cells)) for cells in zip(*rows, strict=True)]
-            # The header is the one cell of a list of the classes that is not a folder.
-            if not any(
-                (cells & folders and len(cells - folders) <= 1) or folders <= cells
-                for cells in columns
-            ):
-                files.append(file)
-    return files
+def unusable_label_files(facts: Facts) -> dict[File, str]:
+    """Returns the problem of each file that seems to have labels, but is joined to no image."""
+    if facts.layout.labels is not None:
+        return {}
+    problems = {}
+    if facts.unmatched:
+        folders = {spelling.key(name) for names in facts.tree.levels.values() for name in names}
+        for file, rows in facts.unmatched.items():
+            if len(rows) <= 2 or _repeats_folder_names(rows, folders):
+                continue
+            if _looks_like_labels(file, rows[0]) or _has_row_per_folder(rows, folders):
+                problems[file] = (
+                    "its rows match no file name, DICOM header or folder. Add a column with the path "
+                    "of each image."
+                )
+    exported = {file.stem for file in facts.stock.tables}
+    for file in facts.stock.skipped.get(_files.SPREADSHEET, ()):
+        if words(file.name) & {"label", "labels"} and file.stem not in exported:
+            problems[file] = "spreadsheets cannot be read. Save it as CSV."
+    return problems
+
+
+def _repeats_folder_names(rows: Rows, folders: set[str]) -> bool:
+    columns = [set(map(spelling.key, cells)) for cells in zip(*rows, strict=True)]
+    # The header is the one cell of a list of the classes that is not a folder.
+    return any(
+        (cells & folders and len(cells - folders) <= 1) or folders <= cells for cells in columns
+    )
 
 
 def _looks_like_labels(file: File, header: Sequence[str]) -> bool:
@@ -212,6 +227,13 @@ def _looks_like_labels(file: File, header: Sequence[str]) -> bool:
     return any(map(_columns.is_label, header)) and (
         has_files or any(map(_columns.group_unit, header))
     )
+
+
+def _has_row_per_folder(rows: Rows, folders: set[str]) -> bool:
+    """Whether most rows have a path through a folder of their own, such as a study or a series."""
+    paths = (re.split(r"[/\\]", cell) for row in rows for cell in row)
+    names = {spelling.key(name) for path in paths if len(path) > 1 for name in path}
+    return len(rows[0]) > 1 and len(names & folders) > max(len(rows) / 2, _FEWEST_STUDIES)
 
 
 def _merge(facts: Facts, tables: Sequence[Candidates], notes: list[str]) -> Labels:

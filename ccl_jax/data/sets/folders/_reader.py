@@ -131,8 +131,8 @@ def _label_files(facts: Facts) -> list[File]:
     files = [table.file for table in facts.tables if _is_informative(table, facts.layout)]
     if facts.layout.folders_first:
         return files
-    unmatched = [] if files else _labels.unmatched_label_files(facts)
-    return [*files, *facts.selected, *facts.problems, *unmatched]
+    unusable = {} if files else _labels.unusable_label_files(facts)
+    return [*files, *facts.selected, *facts.problems, *unusable]
 
 
 def _is_informative(table: Table, layout: Layout) -> bool:
