@@ -120,6 +120,14 @@ def consensus_distance(params: PyTree) -> jax.Array:
     return jnp.sqrt(_squared_distances(params, consensus(params)).mean())
 
 
+def _mean_in_order(rows: jax.Array) -> jax.Array:
+    """Like `rows.mean(axis=0)`, for which XLA chooses the order of the sum by shape and layout."""
+    dtype = jax.eval_shape(jnp.mean, rows).dtype
+    rows = rows.astype(np.promote_types(dtype, np.float32))
+    total, _ = jax.lax.scan(lambda total, row: (total + row, None), rows[0], rows[1:])
+    return (total / len(rows)).astype(dtype)
+
+
 def _squared_distances(params: PyTree, mean: PyTree) -> jax.Array:
     """`[agents]` squared l2 distances of models, leaves `[agents, ...]`, to one."""
     square = lambda x, m: jnp.square(x - m[None]).reshape(len(x), -1).sum(axis=1)
@@ -369,8 +377,8 @@ def programs(
         numbers = x.reshape(len(x), -1)
         padded = jnp.pad(numbers, [(0, 0), (0, -numbers.shape[1] % mesh.shape[AXIS])])
         part = jax.lax.all_to_all(padded, AXIS, split_axis=1, concat_axis=0, tiled=True)
+        mean = _mean_in_order(part)
         # The mean of equal numbers can round to another, which would hide that models are identical.
-        mean = part.mean(axis=0)
         mean = jnp.where((part == part[:1]).all(axis=0), part[0].astype(mean.dtype), mean)
         mean = jax.lax.all_gather(mean, AXIS, tiled=True)
         return mean[: numbers.shape[1]].reshape(x.shape[1:])

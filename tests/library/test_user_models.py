@@ -239,9 +239,11 @@ def test_multisteps_accumulates_gradients():
     found, _ = train(apply_fn, PARAMS, steps=4, **options(accumulating))
     expected, _ = train(apply_fn, PARAMS, steps=2, **options(optax.adam(0.01)))
     np.testing.assert_allclose(found.params["head"], expected.params["head"], atol=1e-6)
-    assert_equal(
-        train(apply_fn, PARAMS, None, accumulating, steps=1)[0].params["head"][0], PARAMS["head"]
-    )
+    # Gossip with weights of 1/2 leaves equal models unchanged. The ring's weights of 1/3 can round them.
+    halves = (1 - np.eye(AGENTS)) / 2
+    init, step = ccl_jax.make_train_step(apply_fn, halves, accumulating)
+    first, _ = jax.jit(step)(init(PARAMS, X[0]), (X, Y))
+    assert_equal(first.params["head"][0], PARAMS["head"])
 
 
 def test_an_optimizer_receives_the_value_of_the_loss():
