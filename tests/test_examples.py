@@ -307,7 +307,8 @@ def test_the_table_of_situations_follows_from_the_records():
     runs = {run["id"]: run for run in committed("equal_budget-cifar10-soap")}
     table = rows((ROOT / "docs/results.md").read_text())
     for cell in soap.cells:
-        own = [runs[job.identity] for job in soap.jobs(None) if job.cell == cell]
+        jobs = [job for job in soap.jobs(None) if (job.cell, job.method) == (cell, soap.reference)]
+        own = [runs[job.identity] for job in jobs]
         gossip = [accuracy.get((cell, method), "not run") for method in ("qg-dsgdm-n", "cga")]
         assert (*cell, mean_and_std(own, "local_accuracy_mean"), *gossip) in table
         assert max(run["summary"]["communication_rounds"] for run in own) <= 1950
