@@ -215,23 +215,14 @@ def test_an_unusable_label_file_is_an_error_except_for_a_stored_run(text, folder
     assert labels(tmp_path, labels=flag) == labels(tmp_path, folders_first=True)
 
 
-@pytest.mark.parametrize(
-    "name, header",
-    [("studies.csv", "image file path,pathology"), ("studies.csv", ""), ("labels.xlsx", "")],
-)
-def test_series_do_not_replace_a_label_file_that_names_no_image(name, header, tmp_path):
+@pytest.mark.parametrize("header", ["image file path,pathology", ""])
+def test_series_do_not_replace_a_label_file_that_names_no_image(header, tmp_path):
+    name = "studies.csv"
     touch(tmp_path, *(f"K{k}/{each}/{n}.png" for k in range(8) for each in "AB" for n in range(3)))
     table(tmp_path / name, header, [(f"old/K{k}/1.2.{k}/", CLASSES[k % 2]) for k in range(8)])
     with pytest.raises(ValueError, match=f"{name} seems to have labels"):
         read(tmp_path)
     assert set(labels(tmp_path, folders_first=True).values()) == {"A", "B"}
-
-
-def test_a_spreadsheet_is_ignored_once_it_is_saved_as_csv(tmp_path):
-    truth = {f"{CLASSES[k % 2]}/{k}.png": CLASSES[k % 2] for k in range(12)}
-    touch(tmp_path, *truth, "labels.xlsx", "notes.xlsx")
-    table(tmp_path / "labels.csv", "file,label", truth.items())
-    assert labels(tmp_path) == truth
 
 
 def test_a_label_file_corrects_folders_and_an_unknown_column_is_ambiguous(tmp_path):

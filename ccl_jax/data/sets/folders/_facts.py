@@ -99,6 +99,8 @@ def collect(root: pathlib.Path, layout: Layout, remedy: str = "") -> Facts:
     facts = Facts(stock, layout, selected)
     # A competition's sample submission has labels, but they are not the true ones.
     files = [file for file in stock.tables if "submission" not in words(file.name)]
+    if not layout.folders_first:
+        files += _label_spreadsheets(stock)
     if layout.legacy and selected:
         files = []
     errors = {}
@@ -118,9 +120,22 @@ def collect(root: pathlib.Path, layout: Layout, remedy: str = "") -> Facts:
         for file, unparsed in errors.items():
             cells = _tables.first_cells(root / str(file))
             refers = any(_columns.group_unit(cell) or index.find(cell).files for cell in cells)
-            if refers or file in selected or words(file.name) & {*_columns.LABEL_WORDS}:
+            is_named = file in stock.spreadsheets or words(file.name) & {*_columns.LABEL_WORDS}
+            if refers or is_named or file in selected:
                 facts.problems[file] = Problem(unparsed, cells)
     return facts
+
+
+def _label_spreadsheets(stock: _files.Stock) -> list[File]:
+    """The spreadsheets whose names say that they have labels, unless they were saved as CSV."""
+    exported = {file.stem for file in stock.tables}
+    return [
+        file
+        for file in stock.spreadsheets
+        if words(file.name) & {"label", "labels", "manifest"}
+        and file.stem not in exported
+        and not file.name.startswith("~$")  # Excel creates this file while a workbook is open.
+    ]
 
 
 def _join_tables(facts: Facts, index: FileIndex, selected_meaning: str | None) -> None:
@@ -156,15 +171,13 @@ def _selected_files(stock: _files.Stock, layout: Layout) -> tuple[list[File], st
     name, _, suffix = layout.labels.rpartition(":")
     meaning = suffix if name and suffix in _join.MEANINGS else None
     name = name if meaning else layout.labels
-    if name.lower().endswith(_files.SPREADSHEETS):
-        raise ValueError(f"Spreadsheets such as {name} cannot be read. Save the table as CSV.")
     for path in (pathlib.Path(name).expanduser().absolute(), stock.root / name):
         if path.is_file():
             folder = os.path.relpath(path.parent, stock.root)
             if folder.split("/")[0] == "..":  # If the root is a link, ".." would lead elsewhere.
                 folder = str(path.parent.absolute())
             return [File("" if folder == "." else folder, path.name)], meaning
-    if files := [file for file in stock.tables if file.name == name]:
+    if files := [file for file in (*stock.tables, *stock.spreadsheets) if file.name == name]:
         return files, meaning
     raise ValueError(
         f"--labels={name} is neither an existing file nor a folder layout. Pass the path of a "

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from ccl_jax.data import _heic, dicom
 from ccl_jax.data.sets.file_names import File, composed, is_hidden, pillow_suffixes
+from ccl_jax.data.sets.formats import spreadsheets
 
 # What can list images and labels, also with .gz behind it; and what usually lies beside images.
 _TABLES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", ".parquet")
 _BESIDE = (".db", ".ini", ".md", ".py", ".ipynb", ".xml", ".html", ".yaml", ".yml", ".log")
-SPREADSHEETS = (".xlsx", ".xls", ".ods", ".numbers")
 _SUFFIX = re.compile(r"\.[a-z]\w{1,4}$", re.IGNORECASE)
 
 CONTACT_SHEET = "_contact_sheet.png"
@@ -24,7 +24,7 @@ UNSUPPORTED = "files in an unsupported format"
 NEEDS_PYDICOM = f"DICOM files, which require `{dicom.INSTALL}`"
 NEEDS_PILLOW_HEIF = f"HEIC files, which require `{_heic.INSTALL}`"
 NO_DICOM_IMAGE = "DICOM files that are damaged or contain no image"
-SPREADSHEET = "spreadsheets, which must be saved as CSV to be read"
+_SPREADSHEET = "spreadsheets, which are read only with --labels=FILE"
 _OTHER_OBJECT = "DICOM objects that are not images"
 _BROKEN_LINK = "broken symbolic links"
 CONVERTED = "DICOM or HEIC files next to a converted copy of the same name"
@@ -56,6 +56,11 @@ class Stock(NamedTuple):
     dead: tuple[File, ...]
     set_aside: Mapping[str, tuple[File, ...]] = {}
     headers: Mapping[File, dicom.Header] = {}
+
+    @property
+    def spreadsheets(self) -> tuple[File, ...]:
+        """The spreadsheets, which are not among the tables."""
+        return self.set_aside.get(_SPREADSHEET, ())
 
     @property
     def skipped(self) -> dict[str, tuple[File, ...]]:
@@ -121,8 +126,8 @@ def _kind(entry: os.DirEntry[str], legacy: bool) -> str:
         return _ACCOMPANYING if lower.endswith(CONTACT_SHEET) else _IMAGE
     if lower.removesuffix(".gz").endswith(_TABLES):
         return _TABLE
-    if suffix in SPREADSHEETS:
-        return SPREADSHEET
+    if suffix in spreadsheets.SUFFIXES:
+        return _SPREADSHEET
     if lower.endswith(_BESIDE) or lower == "dicomdir":
         return _ACCOMPANYING
     if not legacy and suffix in _heic.SUFFIXES:
@@ -164,7 +169,7 @@ def describe_lack_of_images(stock: Stock, remedy: str) -> str:
     """Returns the error for a folder without images. `remedy` applies if its files suggest none."""
     problem = f"{stock.root} contains no images in a readable format (.jpg, .png, .webp, ...)."
     for reason, files in stock.set_aside.items():
-        if reason not in (_ACCOMPANYING, SPREADSHEET):
+        if reason not in (_ACCOMPANYING, _SPREADSHEET):
             return f"{problem} It has {len(files):,} {reason}, for example {files[0]}."
     packed, others = (".zip", ".tar", ".gz", ".tgz"), stock.others
     if archive := next((file for file in others if file.name.lower().endswith(packed)), None):

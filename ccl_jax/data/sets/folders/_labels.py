@@ -6,13 +6,14 @@ from typing import NamedTuple
 
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, words
-from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _layout, _table_labels
+from ccl_jax.data.sets.folders import _columns, _identifiers, _layout, _table_labels
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading
 from ccl_jax.data.sets.folders._manifest import Value
 from ccl_jax.data.sets.folders._settings import FOLDERS, NAMES, SITES, Ambiguous, NothingSaid
 from ccl_jax.data.sets.folders._table_labels import Candidates, Certainty, correspond
 from ccl_jax.data.sets.folders._tables import Rows
+from ccl_jax.data.sets.formats import spreadsheets
 
 _FEWEST_STUDIES = 5  # Fewer folders in a short table may be classes.
 
@@ -204,10 +205,6 @@ def unusable_label_files(facts: Facts) -> dict[File, str]:
                     "its rows match no file name, DICOM header or folder. Add a column with the path "
                     "of each image."
                 )
-    exported = {file.stem for file in facts.stock.tables}
-    for file in facts.stock.skipped.get(_files.SPREADSHEET, ()):
-        if words(file.name) & {"label", "labels"} and file.stem not in exported:
-            problems[file] = "spreadsheets cannot be read. Save it as CSV."
     return problems
 
 
@@ -220,7 +217,8 @@ def _repeats_folder_names(rows: Rows, folders: set[str]) -> bool:
 
 
 def _looks_like_labels(file: File, header: Sequence[str]) -> bool:
-    if "labels" in words(file.name) and file.name.lower().endswith(".csv") and len(header) > 1:
+    is_tabular = file.name.lower().endswith((".csv", *spreadsheets.SUFFIXES))
+    if "labels" in words(file.name) and is_tabular and len(header) > 1:
         return True
     # Any JSON object is parsed into the columns file and label.
     has_files = any(map(_columns.is_file, header)) and not file.name.lower().endswith(".json")
@@ -339,8 +337,8 @@ def _without_labels(facts: Facts, readings: Sequence[FolderReading]) -> str:
         also = f" To select a column of {facts.tables[0].file}, pass --label_column=NAME."
     elif tables := [file for file in stock.tables if not file.name.lower().endswith(".txt")]:
         also = f" {tables[0]} lists none of the images."
-    elif sheets := stock.skipped.get(_files.SPREADSHEET):
-        also = f" Spreadsheets are not supported: save {sheets[0].name} as CSV."
+    elif sheets := stock.spreadsheets:
+        also = f" If {sheets[0]} has the labels, pass --labels={sheets[0]}."
     if classes and facts.tree.is_archive_structure(readings[0]):
         return (
             f"{stock.root}: no labels were found, and the folders seem to be patients, studies or "

@@ -1,4 +1,4 @@
-"""Parses files that may list images: CSV, JSON, Parquet, and lines such as `0001.jpg 3`.
+"""Parses files that may list images: CSV, spreadsheets, JSON, Parquet, and lines such as `0001.jpg 3`.
 
 All cells are text, so that identifiers such as 007 and 1.10 keep their spelling.
 """
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ccl_jax.data.sets.file_names import composed, suffixes
-from ccl_jax.data.sets.formats import csv_files
+from ccl_jax.data.sets.formats import csv_files, spreadsheets
 
 Rows = list[list[str]]
 
@@ -33,6 +33,8 @@ def read_rows(path: pathlib.Path) -> Rows:
         try:
             found = csv_files.open_csv(path)
         except ValueError:
+            if f".{ending}" in spreadsheets.SUFFIXES:
+                raise
             return []  # Empty, or no table.
         rows = [found.header or [], *csv_files.rows(path, found)][found.header is None :]
     width = max(map(len, rows), default=0)

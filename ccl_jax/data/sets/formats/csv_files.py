@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.sets.file_names import composed, suffixes
+from ccl_jax.data.sets.formats import spreadsheets
 from ccl_jax.data.sets.formats.archives import read_bytes
 
 HEAD_BYTES, _HEAD_ROWS = 2**20, 50
@@ -68,6 +69,8 @@ def is_unicode(path: pathlib.Path) -> bool:
 
 def _decode(path: pathlib.Path) -> tuple[str, bool]:
     """The text by its byte-order mark, else as UTF-8, else by the code page of western Windows."""
+    if path.name.lower().endswith(spreadsheets.SUFFIXES):
+        return spreadsheets.read_text(path), True  # All rules for CSV then apply to the sheet.
     content = read_bytes(path)
     if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         return content.decode("utf-16", errors="replace"), True
