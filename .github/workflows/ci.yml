@@ -26,3 +26,5 @@ jobs:
         with:
           python-version: "3.11"
       - run: bash .ci/run
+        env:
+          PYTHON: python
