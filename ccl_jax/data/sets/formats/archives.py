@@ -45,7 +45,8 @@ def unpacked(path: pathlib.Path, remedy: str) -> Iterator[pathlib.Path]:
             else:
                 with tarfile.open(path, "r|*") as archive:
                     _extract(archive, folder)
-        except DAMAGE as error:
+        # In Python 3.11.2, which Debian 12 has, a damaged gzip header causes an AttributeError.
+        except (*DAMAGE, AttributeError) as error:
             if isinstance(error, OSError) and error.errno:
                 raise  # As of a full disk.
             with path.open("rb") as file:
