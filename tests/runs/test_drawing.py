@@ -64,6 +64,7 @@ def test_figures_are_drawn_at_once_where_jax_has_started(tmp_path):
         assert (tmp_path / "a").read_text() == str(os.getpid())
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_comparison_has_all_figures_without_drawing_any_itself(tmp_path):
     program = """

@@ -71,6 +71,7 @@ def test_methods_and_pytorch_side_by_side(tmp_path, capsys):
         assert "Skipping the comparison with PyTorch: it is not installed" in printed
 
 
+@pytest.mark.slow
 def test_where_the_time_of_a_step_goes(tmp_path, capsys):
     """Passes and layers that there are have times; only CCL has cross-features."""
     quick = [flag for flag in QUICK if "repeats" not in flag]
