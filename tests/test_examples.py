@@ -1,5 +1,6 @@
 """Examples in the README and in docs/ run as they stand there, and print what is shown below them."""
 
+import collections
 import importlib
 import importlib.util
 import json
@@ -264,6 +265,8 @@ def committed(folder: str) -> list[dict]:
 
 def mean_and_std(runs: list[dict], metric: str) -> str:
     percent = [100 * run["summary"][metric] for run in runs]
+    if len(percent) == 1:
+        return f"{percent[0]:.2f}"
     return f"{np.mean(percent):.2f} ± {np.std(percent, ddof=1):.2f}"
 
 
@@ -295,23 +298,32 @@ def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
 
 
 def test_the_table_of_situations_follows_from_the_records():
-    study = catalogue.load("which_method", "cifar10-situations")
-    runs = {run["id"]: run for run in committed("which_method-cifar10-situations")}
-    tuning.extend_grids(study, runs)
-    accuracy = {
-        (job.cell, job.method): f"{100 * runs[job.identity]['summary']['local_accuracy_mean']:.2f}"
-        for job in study.jobs(tuning.choices(study, runs))
-        if job.identity in runs
-    }
-    soap = catalogue.load("equal_budget", "cifar10-soap")
+    study = catalogue.load("equal_budget", "cifar10-soap")
     runs = {run["id"]: run for run in committed("equal_budget-cifar10-soap")}
-    table = rows((ROOT / "docs/results.md").read_text())
-    for cell in soap.cells:
-        jobs = [job for job in soap.jobs(None) if (job.cell, job.method) == (cell, soap.reference)]
-        own = [runs[job.identity] for job in jobs]
-        gossip = [accuracy.get((cell, method), "not run") for method in ("qg-dsgdm-n", "cga")]
-        assert (*cell, mean_and_std(own, "local_accuracy_mean"), *gossip) in table
-        assert max(run["summary"]["communication_rounds"] for run in own) <= 1950
+    table = {row[0]: row for row in rows((ROOT / "docs/results.md").read_text())}
+    for cell in study.cells:
+        jobs = [job for job in study.jobs(None) if job.cell == cell and job.identity in runs]
+        soap = [runs[job.identity] for job in jobs if job.method == study.reference]
+        rival = [runs[job.identity] for job in jobs if job.method != study.reference]
+        _, of_soap, _, of_rival, seeds = table[cell[0]]
+        assert (of_soap, len(soap)) == (mean_and_std(soap, "local_accuracy_mean"), 3)
+        assert (of_rival, len(rival)) == (mean_and_std(rival, "local_accuracy_mean"), int(seeds))
+        assert max(run["summary"]["communication_rounds"] for run in soap + rival) <= 1950
+
+
+def test_the_table_of_equal_schedules_follows_from_the_records():
+    accuracies = collections.defaultdict(lambda: collections.defaultdict(list))
+    for run in committed("equal_budget-cifar10"):
+        settings = run["settings"]
+        if "validation" in settings and run["status"] == "done":
+            method = (settings.get("algorithm"), settings.get("local_steps"))
+            accuracies[method][settings["lr"]].append(100 * run["summary"]["local_accuracy_mean"])
+    best = [
+        max(np.mean(seeds) for seeds in by_rate.values() if len(seeds) == 2)
+        for by_rate in accuracies.values()
+    ]
+    expected = tuple(f"{accuracy:.1f}" for accuracy in sorted(best, reverse=True))
+    assert expected in rows((ROOT / "docs/results.md").read_text())
 
 
 def test_the_table_of_the_recommended_preset_follows_from_the_records():
