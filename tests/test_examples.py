@@ -356,7 +356,7 @@ def test_the_best_cifar10_result_follows_from_the_records():
     page = (ROOT / "docs/results.md").read_text()
     table = rows(page.partition("## The best result on CIFAR-10\n")[2].partition("\n## ")[0])[2:]
     gossip = committed("main_table-cifar10")
-    methods = [committed("fast-cifar10"), gossip[0::2], gossip[1::2]]
+    methods = [committed("record-cifar10"), committed("fast-cifar10"), gossip[0::2], gossip[1::2]]
     for row, runs in zip(table, methods, strict=True):
         assert row[1:-1] == (
             str(len(runs)),
@@ -366,8 +366,9 @@ def test_the_best_cifar10_result_follows_from_the_records():
             f"{records.communication_rounds(runs[0])[-1]:,}",
             f"{runs[0]['summary']['bytes_sent_per_agent'] / 1e9:.1f}",
         )
-    best = [run["summary"]["local_accuracy_mean"] for run in methods[0]]
-    assert min(best) >= 0.88 and f"{np.mean(best):.1%}" in README.read_text()
+    for runs in methods[:2]:
+        best = [run["summary"]["local_accuracy_mean"] for run in runs]
+        assert min(best) >= 0.88 and f"{np.mean(best):.1%}" in README.read_text()
 
 
 def test_the_page_of_algorithms_lists_all_of_them():
