@@ -144,6 +144,18 @@ def test_the_folders_outside_and_inside_patient_folders_may_both_be_classes(tmp_
     assert labels(tmp_path, labels="folders") == labels(tmp_path, folders_first=True)
 
 
+def test_sites_are_not_silently_classes_if_patient_folders_have_other_names(tmp_path):
+    truth = {f"{'ab'[k // 4]}/MRN77{k}/{CLASSES[k % 2]}/IM0": CLASSES[k % 2] for k in range(8)}
+    for path in truth:
+        scan(tmp_path / "dicom" / path, path.split("/")[1])
+        touch(tmp_path / "png", f"{path}.png")
+    with pytest.raises(Ambiguous, match="--labels=folders or --labels=site/part/class"):
+        read(tmp_path / "dicom")
+    assert labels(tmp_path / "dicom", labels="site/part/class") == truth
+    # Without headers, nothing shows that the middle folders are patients.
+    assert "pass --labels=site/part/class" in " ".join(read(tmp_path / "png").notes)
+
+
 def test_sites_without_a_common_class_may_be_classes(tmp_path):
     names = ("ill/Adams", "ill/Brown", "well/Clark", "well/Davis")
     touch(tmp_path, *(f"{name}/{k}.png" for name in names for k in range(3)))

@@ -87,22 +87,21 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
 
 def _check_inner_folders(facts: Facts, outer: FolderReading, notes: list[str]) -> None:
     """`<class>/<patient>/<series>/` may also be `<site>/<patient>/<class>/`."""
-    pairs = {
-        (names[:2], names[2])
-        for names in facts.tree.levels.values()
-        if len(names) == 3 and _identifiers.PATIENT_FOLDER.match(names[1])
-    }
+    pairs = {(names[:2], names[2]) for names in facts.tree.levels.values() if len(names) == 3}
     inner, flag = {name for _, name in pairs}, "site/part/class"
     if not 1 < len(inner) <= len(pairs) / 2 or all(
         map(_identifiers.ARCHIVE_FOLDER.fullmatch, inner)
     ):
         return
-    if _layout.are_diagnoses(pairs) and not facts.layout.folders_first:
+    has_patients = facts.tree.has_patients_at(1) or any(
+        _identifiers.PATIENT_FOLDER.match(middle) for (_, middle), _ in pairs
+    )
+    if has_patients and _layout.are_diagnoses(pairs) and not facts.layout.folders_first:
         by_outer = ("the outer folders", outer.classes, outer.flag)
         raise Ambiguous(_ambiguity(facts, by_outer, ("the inner folders", inner, flag)))
     notes.append(
         f"the classes are the outer folders ({_some(outer.classes)}). If these are sites, and the "
-        f"folders inside the patient folders ({_some(inner)}) are the classes, pass --labels={flag}."
+        f"innermost folders ({_some(inner)}) are the classes, pass --labels={flag}."
     )
 
 
