@@ -26,7 +26,9 @@ def load(file: str) -> None:
     # What lies beside the file comes before packages, and before what lies beside another extension. The
     # first place stays, where other processes may find `experiments`.
     sys.path.insert(1, str(path.parent))
-    beside = {entry.stem for entry in path.parent.iterdir()} - {"ccl_jax", "experiments"}
+    # An earlier extension of the same name stays loaded, because its checksum is found through its module.
+    kept = {"ccl_jax", "experiments", path.stem}
+    beside = {entry.stem for entry in path.parent.iterdir()} - kept
     others = {Path(each).absolute().parent for each in LOADED} - {path.parent}
     places = {name: getattr(module, "__file__", None) for name, module in sys.modules.items()}
     for name, place in places.items():

@@ -28,6 +28,7 @@ def test_what_is_ours_has_none():
 
 def test_two_files_of_one_name(tmp_path, monkeypatch):
     monkeypatch.setattr(extensions, "LOADED", [])
+    monkeypatch.delitem(sys.modules, "mine", raising=False)  # Other tests load files of this name.
     for module in (algorithms.base, losses.base):
         monkeypatch.setattr(module, "REGISTRY", dict(module.REGISTRY))
     for folder, text in (("a", METHOD), ("b", LOSS)):
