@@ -26,7 +26,7 @@ def load(file: str) -> None:
     # What lies beside the file comes before packages, and before what lies beside another extension. The
     # first place stays, where other processes may find `experiments`.
     sys.path.insert(1, str(path.parent))
-    # An earlier extension of the same name stays loaded, because its checksum is found through its module.
+    # An earlier extension of the same name stays loaded, because its checksum needs its module.
     kept = {"ccl_jax", "experiments", path.stem}
     beside = {entry.stem for entry in path.parent.iterdir()} - kept
     others = {Path(each).absolute().parent for each in LOADED} - {path.parent}

@@ -117,6 +117,8 @@ INTEGRATION = (
     *("tests/runs/", "tests/sites/", "tests/test_examples.py"),
 )
 QUICK_END_TO_END = ("tests/experiments/parity/", "tests/experiments/test_mains.py")
+# With --share, a test that is marked as frequent belongs to every sixth share.
+FREQUENT_SHARES = 6
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -128,18 +130,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def share_of(item: pytest.Item, shares: int) -> int:
+def is_in_share(item: pytest.Item, share: int, shares: int) -> bool:
     """The share of a test depends only on its name, so adding tests does not move the others."""
-    return zlib.crc32(item.nodeid.encode()) % shares + 1
+    if item.get_closest_marker("frequent"):
+        shares = min(shares, FREQUENT_SHARES)
+    return zlib.crc32(item.nodeid.encode()) % shares == (share - 1) % shares
 
 
 def keep_share(config: pytest.Config, items: list[pytest.Item], option: str) -> None:
     share, _, shares = option.partition("/")
     if not (share.isdigit() and shares.isdigit() and 1 <= int(share) <= int(shares)):
         raise pytest.UsageError(f"--share={option} is not of the form K/N with 1 <= K <= N.")
-    others = [item for item in items if share_of(item, int(shares)) != int(share)]
+    others = [item for item in items if not is_in_share(item, int(share), int(shares))]
     config.hook.pytest_deselected(items=others)
-    items[:] = [item for item in items if share_of(item, int(shares)) == int(share)]
+    items[:] = [item for item in items if is_in_share(item, int(share), int(shares))]
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -156,7 +160,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if name in seen:
                 item.add_marker(pytest.mark.slow)
             seen.add(name)
-        if item.get_closest_marker("guarantee"):
+        if item.get_closest_marker("guarantee") or item.get_closest_marker("frequent"):
             item.add_marker(pytest.mark.slow)
     if option := config.getoption("share"):
         keep_share(config, items, option)

@@ -1,6 +1,7 @@
 """Imports go one way, which docs/code.md says; those inside of functions, too."""
 
 import ast
+import functools
 import graphlib
 import re
 import subprocess
@@ -32,8 +33,9 @@ def imports(node: ast.AST, with_types: bool) -> Iterator[str]:
         yield from imports(child, with_types)
 
 
-TREES = {module: ast.parse(file.read_text()) for module, file in FILES.items()}
-IMPORTS = {module: set(imports(tree, with_types=True)) for module, tree in TREES.items()}
+@functools.cache
+def imports_of(module: str, with_types: bool = True) -> set[str]:
+    return set(imports(ast.parse(FILES[module].read_text()), with_types))
 
 
 def room(module: str) -> str:
@@ -48,14 +50,14 @@ def test_they_go_the_way_that_the_docs_say():
     depth = {room: number for number, row in enumerate(rows) for room in row}
     inside = FILES.keys() - DOORS
     assert {room(module) for module in inside} == depth.keys()
-    across = [(a, b) for a in inside for b in IMPORTS[a] if room(a) != room(b)]
+    across = [(a, b) for a in inside for b in imports_of(a) if room(a) != room(b)]
     assert [(a, b) for a, b in across if depth[room(a)] >= depth[room(b)]] == []
 
 
 def test_each_layer_of_sites_imports_only_the_layers_below_it():
     def imported_by(layer):
         prefix = f"ccl_jax.sites.{layer}"
-        found = set().union(*(IMPORTS[module] for module in FILES if module.startswith(prefix)))
+        found = set().union(*(imports_of(module) for module in FILES if module.startswith(prefix)))
         return {
             module.removeprefix("ccl_jax.") for module in found if not module.startswith(prefix)
         }
@@ -77,7 +79,7 @@ def test_private_modules_stay_inside_their_package():
 
     # `compat` rebuilds old functions from the parts of new ones.
     importers = [module for module in FILES.keys() - DOORS if room(module) != "compat"]
-    assert [(a, b) for a in importers for b in IMPORTS[a] if not is_visible(b, a)] == []
+    assert [(a, b) for a in importers for b in imports_of(a) if not is_visible(b, a)] == []
 
 
 def test_the_trainer_datasets_and_sites_load_on_first_use():
@@ -101,5 +103,5 @@ def test_the_page_lists_every_package():
 
 
 def test_none_goes_in_a_circle():
-    at_run_time = {module: set(imports(tree, with_types=False)) for module, tree in TREES.items()}
+    at_run_time = {module: imports_of(module, with_types=False) for module in FILES}
     graphlib.TopologicalSorter(at_run_time).prepare()

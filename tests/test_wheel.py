@@ -128,7 +128,7 @@ def test_digits(run):
     assert (workdir / "comparison.json").is_file()
 
 
-@pytest.mark.guarantee
+@pytest.mark.frequent
 def test_a_study_of_ones_own(run):
     (run.folder / "mine.toml").write_text(STUDY)
     code, _, err = run("-m", "experiments.study", "--study=mine.toml")

@@ -203,7 +203,7 @@ def test_prototypes_are_the_same_wherever_the_agents_are(name, devices, options)
 @pytest.mark.parametrize(
     "name, devices, options",
     [
-        ("dsgd", 4, {}),
+        pytest.param("dsgd", 4, {}, marks=pytest.mark.frequent),
         pytest.param("isolated", 2, {"local_steps": 2}, marks=pytest.mark.slow),
         pytest.param("sgp", 2, {"form": "pmap", "local_steps": 2}, marks=pytest.mark.slow),
         pytest.param("dsgd", 2, {"batch_devices": 4}, marks=pytest.mark.slow),
@@ -431,6 +431,7 @@ print(prepare(config).plan.devices)
 """
 
 
+@pytest.mark.frequent
 def test_a_method_that_starts_jax_has_its_virtual_devices():
     """optax tries its optimizer on two numbers before data are read."""
     own = {k: v for k, v in os.environ.items() if k not in ("XLA_FLAGS", "JAX_NUM_CPU_DEVICES")}

@@ -189,6 +189,7 @@ def fine_tuned(tmp_path_factory):
     return dataclasses.replace(run, consensus=moved)
 
 
+@pytest.mark.frequent
 def test_a_fine_tuned_network_is_exported_whole(fine_tuned, tmp_path):
     path = export.export(fine_tuned, "pretrained", path=tmp_path / "mine")
     network = pretrained.load(str(path))

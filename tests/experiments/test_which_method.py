@@ -35,6 +35,7 @@ def test_the_recommended_preset_has_the_settings_of_the_benchmark():
     assert _tuned_presets.get("recommended").items() <= benchmark.items()
 
 
+@pytest.mark.frequent
 def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys, monkeypatch):
     assert run(f"--workdir={tmp_path}") == 0
     gossip, ccl, tree = (

@@ -137,7 +137,12 @@ def train_agents(case, built, batches):
 
 @pytest.mark.usefixtures("float64", "default_promotion")
 @pytest.mark.parametrize(
-    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 200))]
+    "seed",
+    [
+        *range(3),
+        *(pytest.param(seed, marks=pytest.mark.frequent) for seed in range(3, 10)),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 200)),
+    ],
 )
 def test_exact_averages_match_one_model_or_warn(seed):
     case = draw(seed)

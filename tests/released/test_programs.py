@@ -53,7 +53,7 @@ def stored(pattern: str) -> list[Path]:
 SESSIONS = [page for page in stored("*/*.md") if "```pycon" in page.read_text()]
 
 
-@pytest.mark.slow
+@pytest.mark.frequent
 @pytest.mark.parametrize("page", SESSIONS, ids=named)
 def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, default_promotion):  # noqa: F811
     monkeypatch.chdir(tmp_path)
@@ -81,7 +81,7 @@ def test_example_programs_learn(file):
         assert min(printed) > 90
 
 
-@pytest.mark.slow
+@pytest.mark.frequent
 @pytest.mark.parametrize(
     "page", [page for page in stored("*/*.md") if page not in SESSIONS], ids=named
 )
@@ -156,7 +156,15 @@ assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("file", stored("*/*.py"), ids=named)
+@pytest.mark.parametrize(
+    "file",
+    [
+        # The oldest notebooks are the most likely to break.
+        pytest.param(file, marks=pytest.mark.frequent if file.parent.name == "2e3e69d" else ())
+        for file in stored("*/*.py")
+    ],
+    ids=named,
+)
 def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     cells = file.read_text().rstrip("\n").split("\n\n# %%\n")
     today = test_notebooks.read(file.stem).cells

@@ -104,7 +104,7 @@ def test_it_goes_on_as_it_would_have_and_then_longer(stored):
     assert [row["epoch"] for row in RunDirectory(folder).read_metrics()] == [1, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.frequent
 def test_the_same_command_goes_on_although_defaults_have_changed(stored):
     """As fmnist's epochs did, 100 in 2e3e69d and then 200, and the epochs between evaluations."""
     folder, _ = stored

@@ -35,6 +35,7 @@ def test_confusion_has_shares_and_numbers(tmp_path, drawn):
     assert matplotlib.image.imread(tmp_path / "c.png").std() > 0
 
 
+@pytest.mark.frequent
 def test_confusion_of_many_classes_has_no_numbers(tmp_path, drawn):
     plots.confusion(np.eye(1000, dtype=int), list(map(str, range(1000))), tmp_path / "c.png")
     assert len(drawn[0].axes[0].texts) == 0 and max(drawn[0].get_size_inches()) < 14

@@ -52,14 +52,14 @@ def changed(tmp_path, config=None, drop=(), steps=None, arrays=None):
     return path
 
 
-@pytest.mark.guarantee
 @pytest.mark.parametrize(
     "name, terms",
     [
-        ("ring5_lenet5_qg_ccl", 5),
-        ("ring5_lenet5_dsgdm_mv", 5),
-        ("full4_lenet5_dsgdm", 5),
-        ("ring4_resnet20_qg_ccl", 4),  # No final parameters are recorded.
+        pytest.param("ring5_lenet5_qg_ccl", 5, marks=pytest.mark.guarantee),
+        pytest.param("ring5_lenet5_dsgdm_mv", 5, marks=pytest.mark.guarantee),
+        pytest.param("full4_lenet5_dsgdm", 5, marks=pytest.mark.guarantee),
+        # No final parameters are recorded.
+        pytest.param("ring4_resnet20_qg_ccl", 4, marks=pytest.mark.frequent),
     ],
 )
 def test_the_authors_runs_are_replayed(name, terms, capsys):
