@@ -164,7 +164,7 @@ def test_pmap_with_state_in_the_network():
 @pytest.mark.parametrize(
     "name, blocks, options",
     [
-        ("qg-dsgdm-n", 2, {}),
+        pytest.param("qg-dsgdm-n", 2, {}, marks=pytest.mark.frequent),
         pytest.param(
             "dsgdm-n",
             1,

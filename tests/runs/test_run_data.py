@@ -269,7 +269,10 @@ def test_a_batch_size_of_0_fits_the_data():
 
 @pytest.mark.parametrize(
     "split",
-    ["--partition=iid", pytest.param("--partition=dirichlet-clean", marks=pytest.mark.slow)],
+    [
+        pytest.param("--partition=iid", marks=pytest.mark.frequent),
+        pytest.param("--partition=dirichlet-clean", marks=pytest.mark.slow),
+    ],
 )
 def test_small_data_of_ones_own_train_without_a_batch_size(split, tmp_path, capsys):
     rng = np.random.default_rng(0)
