@@ -17,7 +17,7 @@ from PIL import Image
 
 from ccl_jax.data.sets import folders
 
-_REPETITIONS = 3
+_REPETITIONS = 5
 
 
 def write_export(root: Path, count: int) -> None:
@@ -46,14 +46,17 @@ def measure(root: Path) -> tuple[float, float, float]:
 
 def main() -> None:
     """Prints several measurements for each size on the command line."""
-    for count in map(int, sys.argv[1:]):
-        with (
-            tempfile.TemporaryDirectory() as folder,
-            ProcessPoolExecutor(1, max_tasks_per_child=1) as pool,
-        ):
-            write_export(Path(folder), count)
-            for _ in range(_REPETITIONS):
-                cpu, wall, megabytes = pool.submit(measure, Path(folder)).result()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessPoolExecutor(1, max_tasks_per_child=1) as pool,
+    ):
+        roots = {count: Path(folder, str(count)) for count in map(int, sys.argv[1:])}
+        for count, root in roots.items():
+            write_export(root, count)
+        # The sizes alternate, so that a change in the machine's speed affects all of them.
+        for _ in range(_REPETITIONS):
+            for count, root in roots.items():
+                cpu, wall, megabytes = pool.submit(measure, root).result()
                 print(f"{count:,} files: {cpu:.2f} s CPU, {wall:.2f} s wall, {megabytes:.0f} MB")
 
 
