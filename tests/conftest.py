@@ -126,12 +126,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
     )
     parser.addoption(
-        "--share", metavar="K/N", help="divide the tests into N shares, and run share K (1 to N)"
+        "--share",
+        metavar="K/N",
+        help="run share K of N (1 to N); a test marked as frequent is in every sixth share",
     )
 
 
 def is_in_share(item: pytest.Item, share: int, shares: int) -> bool:
-    """The share of a test depends only on its name, so adding tests does not move the others."""
+    """Depends only on the name and markers of the test, so adding tests does not move the others."""
     if item.get_closest_marker("frequent"):
         shares = min(shares, FREQUENT_SHARES)
     return zlib.crc32(item.nodeid.encode()) % shares == (share - 1) % shares

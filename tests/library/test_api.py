@@ -46,7 +46,6 @@ def test_the_docstring_describes_all_arguments_and_the_result(name):
         assert named <= described
 
 
-# The examples of the trainer take most of the time, so CI runs this test separately.
 @pytest.mark.frequent
 @pytest.mark.parametrize("name", NAMES)
 def test_the_example_prints_what_it_shows(name, registries, tmp_path, monkeypatch):
