@@ -71,6 +71,17 @@ def test_unequal_agents_of_e3ae6277_keep_their_order_and_their_muon(
     assert ended["local_loss_mean"] == pytest.approx(loss, rel=1e-4)
 
 
+def test_a_finished_run_of_753723fb_is_read_and_extended(tmp_path):
+    """The expected values are those of one further epoch with that release."""
+    run, data = ccl_jax.load_run(unpack("753723fb/ccl", tmp_path)), datasets.load("digits")
+    right = run.predict(data.test_images).argmax(axis=-1) == data.test_labels
+    assert (run.step, float(np.mean(right))) == (42, pytest.approx(run.row["consensus_accuracy"]))
+    ended = ccl_jax.train(run.config.replace(resume=True, quiet=True, epochs=4))
+    assert ended["cross_entropy"] == pytest.approx(1.727203, rel=1e-4)
+    assert ended["local_loss_mean"] == pytest.approx(1.733136, rel=1e-4)
+    assert (ended["bytes_sent_per_agent"], ended["communication_rounds"]) == (4_883_200, 112)
+
+
 def checksums(folder: Path) -> dict[str, str]:
     files = (path for path in folder.rglob("*") if path.is_file())
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}

@@ -4,7 +4,7 @@
     2  66217f7, 26427b1   more settings; dataset.json; what losses and the network remember has names
     3  e3ae6277           checkpoints, metrics and records count the communication rounds; a real site
                           stores its run's identity, and the consensus model in its last checkpoint
-    4  after e3ae6277     unequal agents spread their samples over the epoch, and Muon's state follows
+    4  753723fb           unequal agents spread their samples over the epoch, and Muon's state follows
                           `matrix_axes`; earlier runs resume with their own rules (`_stored_rules`);
                           a real site stores its group, without which it regroups on resuming;
                           privacy.json; `has_grey_images` in dataset.json; the rules of the manifest
