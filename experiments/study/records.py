@@ -301,6 +301,8 @@ def _dataset(config: Config) -> Any:
     """A dataset is read once for many runs."""
     read_by = ("dataset", "data_dir", "image_size", "domain")
     read_by += ("group_column", "site_column", "verify_checksums", "download", "mirror")
+    # These select the labels and sites of a folder, the default image size and the normalisation.
+    read_by += ("labels", "label_column", "partition", "model", "dp_epsilon")
     return _first_set(Config(**{name: getattr(config, name) for name in read_by}))
 
 
