@@ -43,7 +43,7 @@ _KEYS: dict[str, Any] = {
     **{"target": float | int | list, "budgets": float | int | list},
 }
 _TUNE_KEYS: dict[str, Any] = {
-    **dict.fromkeys(["lr", "lr_times", "seeds", "each", "methods"], list),
+    **dict.fromkeys(["lr", "lr_times", "seeds", "each", "at", "methods"], list),
     **dict.fromkeys(["options", "same_lr", "ranges"], dict),
     **dict.fromkeys(["epochs", "eval_every", "trials", "extend"], int),
     **{"validation": float | int, "keep": float | int, "sampler": str},
@@ -235,6 +235,9 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
     each, tuned = (tuple(table.get(key, [])) for key in ("each", "methods"))
     for axis in each:
         look_up("axis", str(axis), axes or {"none": {}})
+    at = tuple(table.get("at", []))
+    for label in at:
+        look_up("axis label", str(label), {x: None for labels in axes.values() for x in labels})
     options = {m: _labels(f"tune.options.{m}", x) for m, x in table.get("options", {}).items()}
     same, wide = table.get("same_lr", {}), table.get("ranges", {})
     for method in (*tuned, *options, *same, *same.values(), *wide):
@@ -266,6 +269,7 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         *(table.get("epochs"), table.get("eval_every"), keep, "lr_times" in table, tuned, trials),
         {method: _ranges(f"tune.ranges.{method}", own) for method, own in wide.items()},
         extend=extend,
+        at=at,
     )
 
 

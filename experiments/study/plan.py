@@ -77,6 +77,7 @@ class Tune:
       proposed: What a search has proposed so far for each method and cell; `tuning.propose` adds to it.
       extend: The largest number of learning rates that may be added beyond the ends of the grid.
       added: The rates that `tuning.extend_grids` has added for each method and cell.
+      at: Axis labels at which to tune, instead of the first label of their axis.
     """
 
     lr: tuple[float, ...]
@@ -95,6 +96,7 @@ class Tune:
     proposed: dict[tuple[str, Cell], list[Trial]] = dataclasses.field(default_factory=dict)
     extend: int = 0
     added: dict[tuple[str, Cell], list[float]] = dataclasses.field(default_factory=dict)
+    at: tuple[str, ...] = ()
 
 
 @compat.accepts_old_form("one_target", targets=tuple)
@@ -271,11 +273,12 @@ class Study:
         return self.defaults.replace(**changed)
 
     def tuning_cell(self, cell: Cell) -> Cell:
-        """The cell whose learning rate a cell takes: first labels, but for the axes `each`."""
-        return tuple(
-            label if axis in self.tune.each else next(iter(labels))
-            for (axis, labels), label in zip(self.axes.items(), cell, strict=True)
-        )
+        """Returns the cell whose tuned settings a cell uses."""
+        tuned_at = []
+        for (axis, labels), label in zip(self.axes.items(), cell, strict=True):
+            requested = [each for each in labels if each in self.tune.at]
+            tuned_at.append(label if axis in self.tune.each else [*requested, *labels][0])
+        return tuple(tuned_at)
 
     def tuned(self, method: str) -> bool:
         """Whether tuning chooses the settings of a method; not of a control."""

@@ -257,7 +257,8 @@ def _how_tuned(tune: Tune) -> str:
         "A diverged run counts as chance accuracy.",
         "If the winner's lead is within the standard deviation over seeds, the runner-up is also "
         "evaluated on the test set.",
-        "Grid points that are not listed reuse the settings tuned for the first label of their axis.",
+        "Grid points that are not listed reuse the settings tuned for "
+        f"{', '.join(tune.at) or 'the first label of their axis'}.",
         *(f"{method} uses the learning rate of {other}." for method, other in tune.same_lr.items()),
     ]
     return " ".join(sentences)
