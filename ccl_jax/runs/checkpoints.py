@@ -233,7 +233,9 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
             array = found[jax.tree_util.keystr(path)]
             if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
                 return jax.random.wrap_key_data(array, impl=jax.random.key_impl(leaf))
-            return jax.device_put(array, leaf.sharding)
+            # Committing an array to its device changes the step's key in the compilation cache.
+            is_committed = getattr(leaf, "committed", True)
+            return jax.device_put(array, leaf.sharding if is_committed else None)
 
         return jax.tree_util.tree_map_with_path(place, like)
 

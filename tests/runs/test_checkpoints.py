@@ -51,6 +51,18 @@ def same(a: TrainState, b: TrainState) -> None:
         np.testing.assert_array_equal(x, y)
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_restored_state_lowers_to_the_same_program(is_committed, tmp_path):
+    """Otherwise the first resumed run does not find its step in the compilation cache."""
+    saved(tmp_path / "c", [3])
+    fresh = make_state(0)
+    if is_committed:
+        fresh = fresh._replace(params=jax.device_put(fresh.params, jax.devices()[0]))
+    restored, _ = Checkpoints(tmp_path / "c").restore(fresh)
+    step = jax.jit(lambda state: state._replace(step=state.step + 1))
+    assert step.lower(restored).as_text() == step.lower(fresh).as_text()
+
+
 def test_a_state_comes_back_to_the_bit_with_its_progress(tmp_path):
     saved(tmp_path / "c", [3])
     state, progress = Checkpoints(tmp_path / "c").restore(make_state(0))
