@@ -9,7 +9,7 @@ from typing import Any
 
 from absl import flags
 
-from ccl_jax import compat, launcher, settings
+from ccl_jax import algorithms, compat, launcher, settings
 from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation, trackers
 from ccl_jax.runs.config import Config
@@ -155,9 +155,10 @@ def given_settings(values: flags.FlagValues, names: Iterable[str]) -> dict[str, 
 _COMMON = (
     *("dataset", "data_dir", "partition", "alpha"),
     *("agents", "topology", "compression", "local_steps", "drop"),
-    *("algorithm", "lambda_m", "lambda_d", "momentum", "hparam"),
+    *("algorithm", "momentum", "gossip_rate", "hparam"),
+    *("lambda_m", "lambda_d", "distance", "feature_loss", "baseline"),
     *("model", "lr", "schedule", "batch_size", "epochs", "seed", "seeds"),
-    *("devices", "workdir", "resume", "eval_every", "track"),
+    *("devices", "workdir", "resume", "eval_every"),
 )
 
 
@@ -171,6 +172,9 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     groups["Extensions"], groups["Cluster"] = ["extension"], ["slurm"]
     parts = [textwrap.dedent(description or "").strip()]
     parts += [f"{group}:\n{flag_list(values, names)}" for group, names in groups.items()]
+    if full:
+        known = f"Algorithms: {', '.join(sorted(algorithms.REGISTRY))}"
+        parts.append(textwrap.fill(known, width=100, break_on_hyphens=False))
     last = f"""\
 Defaults are in brackets. --noNAME turns off a flag whose default is True.
 --preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists all presets.

@@ -23,7 +23,8 @@ class TrainingSettings:
 
     algorithm: str = of_method(
         "qg-dsgdm-n",
-        f"method; `python -m experiments.methods` describes them: {listed(algorithms.REGISTRY)}",
+        "method, for example dsgdm-n, relaysgd, tree-all-reduce or isolated; "
+        "`python -m experiments.methods` describes all",
     )
     momentum: float | None = of_method(
         None, "momentum beta; default: the method's own", ranges.OPTIONS["momentum"]

@@ -262,6 +262,8 @@ def test_help_is_grouped_and_complete(main, capsys):
     assert run(main, "--help") == 0
     common = capsys.readouterr().out.splitlines()
     assert 30 < len(common) <= 80 and "--helpfull shows all flags." in common
+    listed = {line.split()[0] for line in common if line.startswith("  --")}
+    assert {"--gossip_rate", "--distance", "--feature_loss", "--baseline"} <= listed
     assert run(main, "--helpfull") == 0
     out, err = capsys.readouterr()
     assert err == ""
