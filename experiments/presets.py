@@ -9,11 +9,11 @@
     python -m experiments.cifar10 --preset=ring16/0.1 --data_dir=DIR
     python -m experiments.fmnist --preset=dpa2026/fmnist-ring16-0.1/qg-dsgdm --data_dir=DIR
 
-DATASET/GRAPH/ALPHA is CCL as published (arXiv:2310.15890): five datasets with their models, on the
-authors' four graphs, at two values of alpha. PAPER/EXPERIMENT/METHOD is a run from another paper and is
-listed with its published accuracy; dpa2026 is arXiv:2611.16871. small/METHOD is a method of the study
-which_method with its tuned learning rate, and small is the task of that study alone. Flags take
-precedence over a preset.
+DATASET/GRAPH/ALPHA is CCL with its authors' hyperparameters (arXiv:2310.15890). Six of these presets are
+commands in the authors' scripts; the others apply the same values to another dataset, graph or alpha.
+PAPER/EXPERIMENT/METHOD is a run from another paper and is listed with its published accuracy; dpa2026 is
+arXiv:2611.16871. small/METHOD is a method of the study which_method with its tuned learning rate, and
+small is the task of that study alone. Flags take precedence over a preset.
 """
 
 import sys
@@ -64,15 +64,12 @@ _DIVERGES = (
     "LeNet-5 has no normalisation: half of the runs at alpha 0.01 diverge in the first epoch. With "
     "--lambda_m=0.01 --lambda_d=0.01 --lr=0.03 all five runs of 100 epochs on ring16 trained."
 )
-_NO_COMMAND = (
-    "The authors' code has no command for ImageNet; the other datasets' settings are used."
-)
 SETTINGS = (
     Setting("cifar10", "resnet20", 50_000, 10, (32, 32, 3)),
     Setting("cifar100", "resnet20", 50_000, 100, (32, 32, 3)),
     Setting("fmnist", "lenet5", 60_000, 10, (28, 28, 1), _DIVERGES),
     Setting("imagenette", "mobilenetv2", 9_469, 10, (32, 32, 3)),
-    Setting("imagenet", "resnet18", 1_281_167, 1000, (224, 224, 3), _NO_COMMAND),
+    Setting("imagenet", "resnet18", 1_281_167, 1000, (224, 224, 3)),
 )
 
 # Agents, graph and averaging rate; the authors' "torus" is a circulant graph.
@@ -84,7 +81,14 @@ GRAPHS = {
 }
 ALPHAS = (0.1, 0.01)
 
-# The settings of CCL as published, by the names of the flags.
+# The presets for which the authors' scripts have a command. All of those commands use this seed.
+AUTHORS_COMMANDS = (
+    *("cifar10/ring16/0.01", "cifar10/dyck32/0.01", "cifar10/torus32/0.01"),
+    *("cifar100/ring16/0.01", "fmnist/ring16/0.01", "imagenette/ring16/0.01"),
+)
+AUTHORS_SEED = 123
+
+# CCL with the authors' hyperparameters, by the names of the flags.
 PRESETS: dict[str, dict[str, Any]] = {
     f"{setting.main}/{graph}/{alpha}": {
         "agents": agents,
@@ -183,13 +187,22 @@ def describe(name: str) -> str:
     forward = flops.forward(setting.model, setting.classes, setting.image_shape)
     gflop = (3 + degree) * images * forward / 1e9
     note = f"\nNote: {setting.note}" if setting.note else ""
+    if name in AUTHORS_COMMANDS:
+        origin = (
+            f"The authors' scripts contain this run. Add --seed={AUTHORS_SEED} for their partition."
+        )
+    else:
+        origin = "The authors' scripts do not contain this run; it reuses their hyperparameters."
     return f"""\
 CCL on QG-DSGDm-N (arXiv:2310.15890):
   python -m experiments.{main} --preset={short} --data_dir=DIR
+{origin}
 Settings: {published.as_flags(preset)}
 Cost: {EPOCHS * steps:,} steps; each agent sends {sent:,} bytes per step to {degree} neighbours.
   An epoch is {steps:,} steps of {agents} x {BATCH_SIZE} images, {images:,} including padding.
-  {gflop:,.0f} GFLOP per epoch, including the forward passes for cross-features.{note}"""
+  {gflop:,.0f} GFLOP per epoch, including the forward passes for cross-features.
+  GFLOP do not predict time: on a CPU, MobileNet-V2 takes over twice as long per GFLOP as ResNet-20.
+  To measure this device: python -m experiments.paper --size=full --row={main} --estimate{note}"""
 
 
 def message_bytes(setting: Setting) -> int:

@@ -92,6 +92,12 @@ def test_the_arithmetic_in_a_preset_by_hand():
     assert f"{gflop:,.0f} GFLOP per epoch" in content
 
 
+def test_only_the_commands_of_the_authors_are_attributed_to_them():
+    assert len(set(presets.AUTHORS_COMMANDS) & presets.PRESETS.keys()) == 6
+    assert "contain this run. Add --seed=123" in presets.describe("fmnist/ring16/0.01")
+    assert "do not contain this run" in presets.describe("fmnist/ring16/0.1")
+
+
 def configured(*argv):
     seen = []
     code = cli.run_main(
