@@ -186,8 +186,7 @@ def add_methods(study: Study, texts: Sequence[str]) -> Study:
         for assignment in assignments:
             name, _, value = assignment.partition("=")
             if name in _DECLARED and name != "hparam":
-                is_list = tuple[str, ...] in _DECLARED[name]
-                table[name] = [value] if is_list else _from_text(value, _DECLARED[name])
+                table[name] = _from_text(value, _DECLARED[name])
             else:
                 table.setdefault("hparam", []).append(assignment.removeprefix("hparam="))
         methods[text] = _settings(f"--add={text}", table)
@@ -198,7 +197,7 @@ def add_methods(study: Study, texts: Sequence[str]) -> Study:
 
 
 def _from_text(text: str, kinds: Sequence[Any]) -> Any:
-    return text if str in kinds else settings.literal(text)
+    return text if str in kinds or tuple[str, ...] in kinds else settings.literal(text)
 
 
 def check(study: Study) -> None:
@@ -339,6 +338,8 @@ def _settings(where: str, table: Any, *others: str) -> Settings:
             value = [f"{key}={each}" for key, each in value.items()]
         elif isinstance(value, list):
             value = list(map(str, value))
+        elif isinstance(value, str) and tuple[str, ...] in _DECLARED.get(name, ()):
+            value = [value]  # Like a repeatable flag that is passed once.
         read = name not in others
         found[name] = settings.read(Config, name, value, f"{where}.{name}") if read else value
     return found

@@ -43,7 +43,16 @@ from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments import commands, extensions, slurm
 from experiments.commands import FlagValues
-from experiments.study import catalogue, claims, ranking, records, search, tuning
+from experiments.study import (
+    catalogue,
+    claims,
+    grid,
+    ranking,
+    records,
+    search,
+    table_formats,
+    tuning,
+)
 from experiments.study.outcome import Outcome
 from experiments.study.plan import Job, Study
 from experiments.study.records import Record
@@ -403,11 +412,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         with time_limit(given["hours"]):
             for study in studies:
                 run(study, results, workers, given["tune_only"])
-                if study.ranking and (found := collect(study, results)):
-                    header, rows = ranking.table(Outcome(study, found))
-                    print(text_table(header, rows, texts=header.index("method") + 1))
+                if found := collect(study, results):
+                    print(_summary(Outcome(study, found)))
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _summary(outcome: Outcome) -> str:
+    """The table that a finished study prints."""
+    if not outcome.study.ranking:
+        return table_formats.terminal(grid.of(outcome, outcome.metric))
+    header, rows = ranking.table(outcome)
+    return text_table(header, rows, texts=header.index("method") + 1)
 
 
 def submit(study: Study, results: Path, values: flags.FlagValues) -> None:

@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+import networkx as nx
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
@@ -78,14 +79,40 @@ class Outcome:
         return self._difference([cell], method, name)
 
     def _difference(self, cells: Sequence[Cell], method: str, name: str) -> Difference:
-        pair = method, self.study.reference_of(method) or method
-        return statistics.paired(*(self._means(cells, which, name) for which in pair))
+        reference = self.study.reference_of(method) or method
+        groups = self._groups(cells, (method, reference))
+        return statistics.paired(*(self._means(groups, each, name) for each in (method, reference)))
 
-    def _means(self, cells: Sequence[Cell], method: str, name: str) -> dict[int, float]:
-        """Seed -> mean over cells, of the seeds that have a value in each."""
-        values = [self.values(cell, method, name) for cell in cells]
-        seeds = set.intersection(*map(set, values)) if values else set()
-        return {seed: sum(v[seed] for v in values) / len(values) for seed in sorted(seeds)}
+    def _groups(self, cells: Sequence[Cell], methods: Sequence[str]) -> list[list[Cell]]:
+        """Groups the cells that share a run of one of the methods.
+
+        For example, RelaySGD runs on the same chain in the cells of all graphs with 32 agents.
+        """
+        graph = nx.Graph()
+        graph.add_nodes_from(cells)
+        for method in methods:
+            first_cell: dict[str, Cell] = {}
+            for cell in cells:
+                for record in self.runs(cell, method).values():
+                    graph.add_edge(cell, first_cell.setdefault(record["id"], cell))
+        return [sorted(group) for group in nx.connected_components(graph)]
+
+    def _means(self, groups: Sequence[Sequence[Cell]], method: str, name: str) -> dict[int, float]:
+        """Returns the mean over groups of cells, for each seed that has a value in every cell.
+
+        Each run counts once in its group, and the groups have equal weights.
+        """
+        values = {cell: self.values(cell, method, name) for group in groups for cell in group}
+        seeds = set.intersection(*map(set, values.values())) if values else set()
+
+        def mean_of(group: Sequence[Cell], seed: int) -> float:
+            by_run = {self.runs(cell, method)[seed]["id"]: values[cell][seed] for cell in group}
+            return sum(by_run.values()) / len(by_run)
+
+        return {
+            seed: sum(mean_of(group, seed) for group in groups) / len(groups)
+            for seed in sorted(seeds)
+        }
 
     def _compared(self, cell: Cell, method: str) -> frozenset[tuple[str, str]]:
         """The ids of what is compared, of each seed that both have."""
@@ -127,26 +154,30 @@ class Outcome:
         return [row for row in rows if row in kept]
 
     def table_of(self, comparisons: Iterable[Comparison]) -> Table:
-        """Both accuracies of each comparison, and what can be said of their difference."""
+        """The difference and the verdict of each comparison, with both accuracies for a single cell.
+
+        A mean over cells has no accuracies, because it depends on which two methods are compared.
+        """
         rows = []
         for method, cells, found in comparisons:
             reference = self.study.reference_of(method) or ""
             row = {"grid point": _describe_cells(cells), "method": method, "baseline": reference}
-            baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
-            own, baseline = self._paired_spreads(cells, method, reference)
-            row[heading(self.metric)] = show_spread(own, self.metric)
-            row[baseline_heading] = show_spread(baseline, self.metric)
+            if len(cells) == 1:
+                baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
+                own, baseline = self._paired_spreads(cells[0], method, reference)
+                row[heading(self.metric)] = show_spread(own, self.metric)
+                row[baseline_heading] = show_spread(baseline, self.metric)
             rows.append(row | said(found, self.metric) | {"seeds": str(found.n)})
         return as_table(rows)
 
-    def _paired_spreads(self, cells: Sequence[Cell], method: str, reference: str) -> list[Spread]:
+    def _paired_spreads(self, cell: Cell, method: str, reference: str) -> list[Spread]:
         """Summarizes a method and its baseline over the seeds that both have completed.
 
         The paired difference uses the same seeds, so it equals the difference of the two means even if
         some runs are missing or have diverged. If the methods have no seed in common, there is no paired
         difference, and each summary covers all seeds of its method.
         """
-        own, baseline = (self._means(cells, each, self.metric) for each in (method, reference))
+        own, baseline = (self.values(cell, each, self.metric) for each in (method, reference))
         if common := sorted(own.keys() & baseline.keys()):
             own = {seed: own[seed] for seed in common}
             baseline = {seed: baseline[seed] for seed in common}

@@ -73,7 +73,7 @@ def run(config: Config, results: Path) -> Record:
         resume=(directory.path / "config.json").exists(),
         figures=False,
     )
-    prepared = preparation.prepare(own, _dataset(config))
+    prepared = preparation.prepare(own, dataset(config))
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
@@ -104,11 +104,11 @@ def of(directory: RunDirectory, config: Config) -> Record:
             ends[f"{name}_mean"] = sum(values) / len(values)
     evaluated = [row for row in rows if row.get("local_accuracy_mean") is not None]
     curves = {name: [row.get(name) for row in evaluated] for name in (*plan.CURVES, *names)}
-    dataset = DatasetInfo.from_json(directory.read_json("dataset.json"))
+    info = DatasetInfo.from_json(directory.read_json("dataset.json"))
     cost = wall_clock.cost(
         config.replace(batch_size=directory.settings()["batch_size"]),
-        dataset.num_classes,
-        *backbones.computed(config, dataset),
+        info.num_classes,
+        *backbones.computed(config, info),
     )
     if summary.get("communication_rounds") is not None and rows[-1]["step"]:
         cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
@@ -119,7 +119,7 @@ def of(directory: RunDirectory, config: Config) -> Record:
             "id": plan.identity(config),
             "settings": plan.settings_of(config),
             "seed": config.seed,
-            "classes": dataset.num_classes,
+            "classes": info.num_classes,
             "status": "diverged" if diverged else "done",
             **diverged,
             "summary": {name: _short(value) for name, value in ends.items()},
@@ -297,8 +297,8 @@ def value(record: Record, name: str) -> Any:
 _first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
 
 
-def _dataset(config: Config) -> Any:
-    """A dataset is read once for many runs."""
+def dataset(config: Config) -> Any:
+    """Returns the dataset of a run, which is read once for many runs."""
     read_by = ("dataset", "data_dir", "image_size", "domain")
     read_by += ("group_column", "site_column", "verify_checksums", "download", "mirror")
     # These select the labels and sites of a folder, the default image size and the normalisation.

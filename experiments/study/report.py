@@ -5,9 +5,12 @@
     python -m experiments.report --study=rounds --bandwidth_mbps=10 --latency_ms=50 --gflops=2
     python -m experiments.report --all
 
-The report is RESULTS/STUDY-DATA/results.md. Its figures (PNG) and learning curves (curves.csv) are
-written to the same directory. If that directory contains a finding.md, the report starts with it: write
-a first paragraph of at most 25 words, followed by at most five bullets.
+The report is RESULTS/STUDY-DATA/results.md. Its figures (PNG), learning curves (curves.csv) and tables
+for a paper (table.tex, table.md and table.csv) are written to the same directory. If that directory
+contains a finding.md, the report starts with it: write a first paragraph of at most 25 words, followed
+by at most five bullets.
+
+With --only or fewer --seeds, an existing report is kept, and the new one is written to partial/.
 """
 
 import html
@@ -26,20 +29,23 @@ from ccl_jax.runs.reporting.statistics import (
     NO_DIFFERENCE,
     WIDEST_POINTS,
 )
-from ccl_jax.runs.summary import describe_test_set
 from experiments import commands, csv_files
 from experiments.study import (
     _ranking_figures,
     beside_published,
     command,
     figures,
+    grid,
     ranking,
     records,
+    table_formats,
     tuning,
 )
 from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, heading
-from experiments.study.plan import CURVES, Cell, Study, Tune
+from experiments.study.plan import CURVES, Study, Tune
 from experiments.study.records import Record
+from experiments.study.table_formats import escape_markdown as escape
+from experiments.study.table_formats import markdown
 from experiments.study.wall_clock import Link
 
 PAGE = "results.md"
@@ -47,8 +53,9 @@ _COMMAND = "python -m experiments.report"
 
 # Notes below tables.
 _MEANS = (
-    "Mean ± standard deviation over seeds. Differences are paired by seed. If a study has more than "
-    f"{MOST_SHORT_ROWS} comparisons, the table shows the {MOST_SHORT_ROWS} most significant."
+    "Differences are paired by seed. In a mean over grid points, those that share a run count as one. "
+    f"If a study has more than {MOST_SHORT_ROWS} comparisons, the table shows the "
+    f"{MOST_SHORT_ROWS} most significant."
 )
 _READING = (
     "Mean ± standard deviation over the seeds that did not diverge. Differences refer to the first "
@@ -70,11 +77,12 @@ _MEGABYTES = (
 
 
 def write(outcome: Outcome, results: Path, total: int) -> Path:
-    """Writes the page of a study of so many runs, its figures and curves.csv; returns their folder."""
+    """Writes the page of a study of so many runs, its tables and figures; returns their folder."""
     where = _folder(outcome.study, results)
     where.mkdir(parents=True, exist_ok=True)
     drawings = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
     (where / PAGE).write_text(page(outcome, drawings, results, total), encoding="utf-8")
+    table_formats.write(outcome, where)
     header, rows = figures.table_of_curves(outcome)
     if rows:
         with (where / "curves.csv").open("w", encoding="utf-8", newline="") as file:
@@ -87,9 +95,20 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
 
 
 def _folder(study: Study, results: Path) -> Path:
-    """A report with added methods has its own folder, because the study's finding does not cover it."""
+    """Returns the folder of a report.
+
+    A report with added methods has its own, because the study's finding does not cover it. A report of
+    some grid points, methods or seeds replaces only a report of the same selection.
+    """
     folder = command.folder(study, results)
-    return folder / "added" if study.added else folder
+    if study.added:
+        folder /= "added"
+    is_partial = study.only or not set(study.own_seeds) <= set(study.seeds)
+    if is_partial and (folder / PAGE).exists():
+        same_command = rf"experiments\.study {re.escape(study.options)}( --results=.*)?$"
+        if not re.search(same_command, (folder / PAGE).read_text(encoding="utf-8"), re.MULTILINE):
+            folder /= "partial"
+    return folder
 
 
 def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, total: int) -> str:
@@ -99,10 +118,14 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     known = records.known(results) if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())
-    short = outcome.short_comparisons()
-    summary = _table(outcome.table_of(short) if short or published[1] else every, _MEANS)
     if study.ranking:
-        summary = _table(ranking.table(outcome), _RANKING)
+        summary = [markdown(ranking.table(outcome), _RANKING)]
+    else:
+        accuracies = grid.of(outcome, outcome.metric)
+        summary = [
+            markdown(accuracies.table(), escape(accuracies.caption)),
+            markdown(outcome.table_of(outcome.short_comparisons()), _MEANS),
+        ]
     assumed = outcome.link._asdict().items() - Link()._asdict().items()
     times = [_time(outcome.records), *([f"{_time(tuning_runs)} for tuning"] if tuning_runs else [])]
     parts = [
@@ -110,8 +133,8 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         f"**{verdict}**",
         _test_images(outcome),
         *map(_image, drawings[:1]),
-        _table(published, _PUBLISHED),
-        summary,
+        markdown(published, _PUBLISHED),
+        *summary,
         found,
         f"Question: {escape(study.question)}" if study.question else "",
         f"Claim: {escape(study.claim)}" if study.claim else "",
@@ -124,28 +147,28 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     folded = [
         (
             "Differences by method",
-            _table(outcome.table_of(outcome.comparisons(True)), caution(outcome)),
+            markdown(outcome.table_of(outcome.comparisons(True)), caution(outcome)),
         ),
         (
             "Differences in the other metrics",
-            _table(outcome.table_of_other_metrics(), _OTHER_METRICS),
+            markdown(outcome.table_of_other_metrics(), _OTHER_METRICS),
         ),
-        ("All results", _table(every, _READING)),
-        ("Other published metrics", _table(beside_published.others(outcome))),
+        ("All results", markdown(every, _READING)),
+        ("Other published metrics", markdown(beside_published.others(outcome))),
         (
             "Accuracy at equal traffic",
-            _table(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
+            markdown(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
         ),
-        ("Cost to reach the target accuracy", _table(_to_target(outcome), outcome.link.text())),
-        ("Runs that diverged", _table(_diverged(outcome))),
+        ("Cost to reach the target accuracy", markdown(_to_target(outcome), outcome.link.text())),
+        ("Runs that diverged", markdown(_diverged(outcome))),
     ]
     if study.tune is not None:
         tuned, second = (
             tuning.table_of_tuning(study, known),
             tuning.table_of_runners_up(study, known),
         )
-        folded += [("Tuning", _table(tuned, _how_tuned(study.tune)))]
-        folded += [("Tuning runners-up on the test set", _table(second))]
+        folded += [("Tuning", markdown(tuned, _how_tuned(study.tune)))]
+        folded += [("Tuning runners-up on the test set", markdown(second))]
     folded += [(drawing.title, _image(drawing)) for drawing in drawings[1:]]
     folded += [
         ("Settings and environment", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))
@@ -159,37 +182,14 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
 
 
 def _test_images(outcome: Outcome) -> str:
-    """States whose images the accuracies are measured on, by grid point if that differs."""
-    cells_by_test_set: dict[str, list[Cell]] = {}
-    for cell, method in outcome.pairs:
-        test_set = describe_test_set(outcome.study.config(method, cell))
-        cells_by_test_set.setdefault(test_set, []).append(cell)
-    descriptions = []
-    for test_set, cells in cells_by_test_set.items():
-        elsewhere = {label for cell, _ in outcome.pairs if cell not in cells for label in cell}
-        labels = dict.fromkeys(label for cell in cells for label in cell if label not in elsewhere)
-        distinguish = elsewhere and labels
-        descriptions.append(f"{test_set} ({', '.join(labels)})" if distinguish else test_set)
-    if not descriptions:
+    """States whose images the accuracies are measured on."""
+    if not outcome.pairs:
         return ""
     return (
-        f"Accuracy is measured on {escape(' or on '.join(descriptions))}. All agents share this test "
-        "set. Consensus accuracy evaluates the average of the agents' models; local accuracy evaluates "
-        "each agent's own model."
+        f"Accuracy is measured on {escape(grid.describe_test_sets(outcome))}. All agents share this "
+        "test set. Consensus accuracy evaluates the average of the agents' models; local accuracy "
+        "evaluates each agent's own model."
     )
-
-
-def escape(text: str) -> str:
-    """A text as Markdown shows it, without tags, columns and mathematics of its own."""
-    return re.sub(r"([\\<|$])", r"\\\1", " ".join(text.split()))
-
-
-def _table(table: Table, note: str = "") -> str:
-    """A table in Markdown, and a note below it; "" without rows."""
-    header, rows = table
-    line = lambda cells: f"| {' | '.join(map(escape, cells))} |"
-    lines = [line(header), "|" + "---|" * len(header), *map(line, rows)]
-    return "\n".join([*lines, *(["", note] if note else [])]) if rows else ""
 
 
 def _image(drawing: figures.Drawing) -> str:

@@ -1,10 +1,12 @@
 """A user's own study file: what is wrong in it, the code it needs, and the command that names both."""
 
+import itertools
 import json
 import re
 import shlex
 
 import pytest
+from PIL import Image
 
 from experiments import commands
 from experiments.study import catalogue, command, plan, records
@@ -291,5 +293,34 @@ def test_its_data_are_downloaded_as_it_says(write, monkeypatch):
     asked = []
     monkeypatch.setattr(records, "_first_set", asked.append)
     text = SMALL.replace("alpha = 1.0", 'download = false\nmirror = "https://files.example"')
-    records._dataset(catalogue.load(write(text)).jobs()[0].config)
+    records.dataset(catalogue.load(write(text)).jobs()[0].config)
     assert (asked[0].download, asked[0].mirror) == (False, "https://files.example")
+
+
+def test_a_folder_is_read_with_the_labels_and_the_partition_of_the_plan(write, tmp_path):
+    for number, path in enumerate(
+        itertools.product(["north", "south"], ["cat", "dog", "fox"], "abcde")
+    ):
+        file = tmp_path.joinpath("photos", *path).with_suffix(".png")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (8, 8), (number, 5 * number, 7)).save(file)
+    folder = f'dataset = "folder"\ndata_dir = "{tmp_path / "photos"}"\n'
+    for setting, classes in [('partition = "sites"', 3), ('labels = "class/part"', 2)]:
+        study = catalogue.load(write(SMALL.replace("alpha = 1.0", folder + setting)))
+        assert records.dataset(study.jobs()[0].config).num_classes == classes
+
+
+def test_one_value_of_a_repeatable_setting_needs_no_list(write):
+    text = SMALL.replace("alpha = 1.0", 'feature_loss = "moon:1"\nhparam = "nesterov=false"')
+    config = catalogue.load(write(text)).jobs()[0].config
+    assert (config.feature_loss, config.hparam) == (("moon:1",), ("nesterov=false",))
+
+
+def test_an_axis_is_tuned_at_the_requested_label(write):
+    axis = "[axes.size]\nsmall = { agents = 2 }\nlarge = { agents = 4 }\n"
+    tune = '[tune]\nlr = [0.1, 0.3]\nvalidation = 0.2\nseeds = [9]\nat = ["large"]\n'
+    study = catalogue.load(write(SMALL + axis + tune))
+    assert {job.config.agents for job in study.tuning_jobs()} == {4}
+    assert study.tuning_cell(("small",)) == ("large",)
+    with pytest.raises(ValueError, match="unknown axis label 'huge'"):
+        catalogue.load(write(SMALL + axis + tune.replace("large", "huge")))

@@ -50,7 +50,7 @@ def test_over_all_cells_by_hand(found):
     head, rows = found.table_of(found.comparisons(average=True))
     assert head[:3] == ["grid point", "method", "baseline"]
     assert rows[0][:3] == ["mean of 2", "ccl", "plain"]
-    assert rows[0][5:] == ["+2.00 [+2.00, +2.00]", "higher", "3"]
+    assert rows[0][3:] == ["+2.00 [+2.00, +2.00]", "higher", "3"]
     assert rows[2][-2:] == ["cannot tell", "2"]
 
 
@@ -93,6 +93,30 @@ def test_comparisons_of_the_same_runs_count_once(tmp_path):
     assert f"multiple comparisons (this study has {number})" in report.caution(found)
     assert found.cells_of("kept") == [("alpha 0.1",)]
     assert overall(found, "kept").n == 3
+
+
+def test_a_run_that_several_cells_share_counts_once_in_a_mean(write):
+    """`chain` has one run for both graphs of 32 agents, as RelaySGD has in the paper's table."""
+    plan = catalogue.load(
+        write("""
+        seeds = [0]
+        [axes.graph]
+        "ring 16" = { topology = "ring", agents = 16 }
+        "ring 32" = { topology = "ring", agents = 32 }
+        "Dyck 32" = { topology = "dyck", agents = 32 }
+        [methods]
+        gossip = {}
+        chain = { topology = "chain" }
+        [data.digits]
+        """)
+    )
+    accuracies = {("ring", 16): 0.5, ("ring", 32): 0.3, ("dyck", 32): 0.4}
+    accuracies |= {("chain", 16): 0.9, ("chain", 32): 0.2}
+    runs = [(job, made_up(job)) for job in plan.jobs()]
+    for job, record in runs:
+        record["summary"]["consensus_accuracy"] = accuracies[job.config.topology, job.config.agents]
+    expected = ((0.9 - 0.5) + (0.2 - (0.3 + 0.4) / 2)) / 2
+    assert overall(outcome.Outcome(plan, runs), "chain").mean == pytest.approx(expected)
 
 
 def test_curves_against_rounds_bytes_and_time(found, study):
@@ -140,10 +164,7 @@ def test_a_page_opens_with_eight_rows_at_most(tmp_path):
     # Three comparisons in four cells: averages.
     _, rows = many.table_of(many.short_comparisons())
     assert len(rows) == 3
-    assert rows[0] == [
-        *("mean of 4", "ccl", "plain", "83.15 ± 1.15", "81.15 ± 1.15"),
-        *("+2.00 [+2.00, +2.00]", "higher", "3"),
-    ]  # 82 points, and 1 + 0.1 * (0.1 + 1 + 2 + 3) / 4 more from seed to seed.
+    assert rows[0] == ["mean of 4", "ccl", "plain", "+2.00 [+2.00, +2.00]", "higher", "3"]
 
 
 def test_a_run_is_not_compared_with_itself(tmp_path):

@@ -41,6 +41,16 @@ evaluates the average of the agents' models; local accuracy evaluates each agent
 
 Mean and 95% confidence interval. Ticks mark individual grid points. Very wide intervals are clipped.
 
+| method | alpha 0.1 | alpha 1 |
+|---|---|---|
+| plain | 81.01 ± 1.01 | 81.10 ± 1.10 |
+| ccl | 83.01 ± 1.01 | 83.10 ± 1.10 |
+| both | 81.01 ± 1.01 | 81.10 ± 1.10 |
+| far | 81.01 ± 1.01 | 81.10 ± 1.56 (n = 2, 1 diverged) |
+
+Consensus accuracy (%) on all test images of digits: mean ± standard deviation over 3 seeds (0, 1, 2). \
+Runs that diverged are excluded.
+
 | grid point | method | baseline | consensus accuracy (%) | baseline (%) \
 | difference [95% interval] | verdict | seeds |
 |---|---|---|---|---|---|---|---|
@@ -51,8 +61,8 @@ Mean and 95% confidence interval. Ticks mark individual grid points. Very wide i
 | alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower | 3 |
 | alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.56 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
 
-Mean ± standard deviation over seeds. Differences are paired by seed. If a study has more than 8 \
-comparisons, the table shows the 8 most significant.
+Differences are paired by seed. In a mean over grid points, those that share a run count as one. \
+If a study has more than 8 comparisons, the table shows the 8 most significant.
 
 - It does.
 
@@ -139,7 +149,7 @@ def test_the_figures_of_the_page_are_beside_it(found, tmp_path):
     for name in re.findall(r"!\[[^]]+\]\((.*)\)", text):
         assert matplotlib.image.imread(where / name).std() > 0
     assert {file.name for file in where.iterdir()} == {
-        *("results.md", "curves.csv"),
+        *("results.md", "curves.csv", "table.md", "table.tex", "table.csv"),
         *(f"{drawing.name}.png" for drawing in figures.of_page(found)),
     }
     lines = (where / "curves.csv").read_text().splitlines()
@@ -202,7 +212,7 @@ def test_without_comparisons_the_page_has_all_accuracies():
     plan = catalogue.load("first_three")
     job = next(job for job in plan.jobs() if job.method == plan.reference)
     text = page(outcome.Outcome(plan, [(job, made_up(job))]))
-    assert "| DSGDm-N | 1 | 80.00 |" in text.split("<details>")[0]
+    assert "| DSGDm-N | 80.00 |" in text.split("<details>")[0]
 
 
 def test_an_accuracy_stands_beside_the_published_one_without_a_comparison(tmp_path):
@@ -215,7 +225,7 @@ def test_an_accuracy_stands_beside_the_published_one_without_a_comparison(tmp_pa
     first, rest = text.split("<details>", 1)
     assert "**No comparison is complete yet.**" in first and "differences.png" not in first
     assert "| alpha 0.1 | DSGD | 85.61 ± 2.96 | 80.00 | −5.61 |" in first
-    assert first.count("|---|\n") == 1 and "\n1 run in 60 s. " in first
+    assert first.count("|---|\n") == 2 and "\n1 run in 60 s. " in first
     assert "| setting | method | budget (MB) | accuracy at 50%" in rest
 
 
@@ -282,7 +292,7 @@ def test_the_command(partly, tmp_path, capsys):
     line = "    python -m experiments.report --study=first_three "
     assert f"{line}{' '.join(flags)} --results={tmp_path}\n" in text
     assert report.main(["report", "--study=first_three", f"--results={tmp_path}", "--seeds=0"]) == 0
-    assert f"{line}--seeds=0 --results={tmp_path}\n" in (partly / "results.md").read_text()
+    assert f"{line}--seeds=0 --results={tmp_path}\n" in (partly / "partial/results.md").read_text()
     # A page of some seeds does not lose the others' runs.
     assert len(records.read(partly / "runs.jsonl")) == 8
     assert report.main(["report", "--study=first_three", "--gflops=0"]) == 2
@@ -306,6 +316,24 @@ def test_all_pages_are_made_again_by_the_commands_they_name(partly, tmp_path, ca
     # All others are there.
     assert (partly / "results.md").read_text() == before
     assert report.main(["report", "--all", f"--results={tmp_path}/none"]) == 2
+
+
+@pytest.mark.parametrize("selection", ["--only=L_mv", "--seeds=0"])
+def test_a_partial_report_does_not_replace_the_full_one(selection, partly, tmp_path, monkeypatch):
+    monkeypatch.setattr(figures, "of_page", lambda found: [])
+    full = ["report", "--study=first_three", f"--results={tmp_path}"]
+    # Without a full report, a selection is written and rewritten in the study's own folder.
+    for _ in range(2):
+        assert report.main([*full, selection]) == 0
+        assert not (partly / "partial").exists()
+    partial = (partly / "table.tex").read_text()
+    assert report.main(full) == 0
+    before = {file: file.read_bytes() for file in partly.iterdir() if file.name != "runs.jsonl"}
+    assert report.main([*full, selection]) == 0
+    assert {file: file.read_bytes() for file in before} == before
+    assert (
+        (partly / "partial/table.tex").read_text() == partial != (partly / "table.tex").read_text()
+    )
 
 
 def test_ctrl_c_ends_all_pages(tmp_path, monkeypatch):

@@ -1,0 +1,115 @@
+"""Tables with a row per method and a column per grid point, in every format."""
+
+import csv
+import shutil
+import subprocess
+
+import pytest
+
+from experiments.study import catalogue, grid, outcome, table_formats
+from tests.support.reported import made_up
+
+LABELS = ["[plain]_1 & 50%", r"*λ_m ≤ {1} #2 $ ^ ~ \x <a|b>", "=é, −1"]
+PLAN = f"""
+title = "R&D: 100% of my_methods"
+seeds = [0, 1, 2]
+metrics = ["consensus_accuracy", "label_divergence"]
+[axes.graph]
+"ring_16" = {{ agents = 16 }}
+"ring & 24" = {{ agents = 24 }}
+"ring 32" = {{ agents = 32 }}
+"ring 40" = {{ agents = 40 }}
+[axes.alpha]
+"α 0.1" = {{ alpha = 0.1 }}
+"α 1" = {{ alpha = 1.0 }}
+[methods]
+'{LABELS[0]}' = {{}}
+'{LABELS[1]}' = {{ lambda_m = 0.1 }}
+'{LABELS[2]}' = {{ alpha = 1.0, lr = 0.2 }}
+[overrides.'{LABELS[1]}']
+"ring 40" = "skip"
+[data.digits]
+"""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """The tables of a study with awkward labels, a skipped method, and runs that cells share."""
+    path = tmp_path_factory.mktemp("tables")
+    (path / "mine.toml").write_text(PLAN, encoding="utf-8")
+    study = catalogue.load(str(path / "mine.toml"))
+    table_formats.write(outcome.Outcome(study, [(job, made_up(job)) for job in study.jobs()]), path)
+    return path
+
+
+def test_csv_has_the_labels_and_plain_numbers(folder):
+    with (folder / "table.csv").open(encoding="utf-8", newline="") as file:
+        rows = list(csv.DictReader(file))
+    # The apostrophe keeps a spreadsheet from reading a formula.
+    assert [row["method"] for row in rows] == 2 * [*LABELS[:2], f"'{LABELS[2]}"]
+    first, second, _, divergence, *_ = rows
+    assert (first["metric"], divergence["metric"]) == ("consensus accuracy (%)", "label divergence")
+    # The accuracies at alpha 1 are 80, 81.1 and 82.2.
+    columns = [f"ring & 24, α 1: {name}" for name in ("mean", "std", "runs", "diverged")]
+    assert [float(first[column]) for column in columns] == pytest.approx([81.1, 1.1, 3, 0])
+    assert float(divergence[columns[0]]) == 0.5
+    assert (second["ring 40, α 1: mean"], second["ring 40, α 1: runs"]) == ("", "0")
+
+
+def test_markdown_has_a_table_and_a_caption_for_each_metric(folder):
+    _, table, caption, _, other = (folder / "table.md").read_text(encoding="utf-8").split("\n\n")
+    header, _, first, second, _ = table.splitlines()
+    assert header.startswith("| method | ring_16, α 0.1 | ring_16, α 1 | ring & 24, α 0.1 |")
+    assert first == f"| {LABELS[0]} |" + 4 * " 81.01 ± 1.01 | 81.10 ± 1.10 |"
+    assert r"\<a\|b>" in second and second.endswith("| – | – |")
+    assert caption == (
+        "Consensus accuracy (%) on all test images of digits: mean ± standard deviation over 3 seeds "
+        "(0, 1, 2). Entries with identical settings show the same runs."
+    )
+    assert other.startswith("Label divergence: mean ±")
+
+
+def test_latex_escapes_labels_and_groups_the_columns_by_graph(folder):
+    lines = (folder / "table.tex").read_text(encoding="utf-8").splitlines()
+    assert lines[2].startswith(r"\caption{R\&D: 100\% of my\_methods. Consensus accuracy (\%) on")
+    assert r" & \multicolumn{2}{c}{ring\_16} & \multicolumn{2}{c}{ring \& 24} \\" in lines
+    entries = 2 * r" & 81.01 $\pm$ 1.01 & 81.10 $\pm$ 1.10"
+    assert lines.count(rf"{{[}}plain{{]}}\_1 \& 50\%{entries} \\") == 2
+    assert table_formats.escape_latex(LABELS[1]) == (
+        r"{*}$\lambda$\_m $\leq$ \{1\} \#2 \$ \textasciicircum{} \textasciitilde{} "
+        r"\textbackslash{}x $<$a$|$b$>$"
+    )
+
+
+@pytest.mark.skipif(not shutil.which("pdflatex"), reason="requires pdflatex")
+def test_latex_compiles_without_packages(folder):
+    document = r"\documentclass{article}\begin{document}\input{table}\end{document}"
+    (folder / "main.tex").write_text(document)
+    command = ["pdflatex", "-halt-on-error", "-interaction=nonstopmode", "main.tex"]
+    result = subprocess.run(command, cwd=folder, capture_output=True, errors="replace", check=False)
+    assert result.returncode == 0, result.stdout
+
+
+def test_an_entry_states_its_runs_if_some_are_missing_or_diverged(study):
+    jobs = [job for job in study.jobs() if job.method != "ccl" or job.config.seed == 0]
+    table = grid.of(outcome.Outcome(study, [(job, made_up(job)) for job in jobs]), study.metrics[0])
+    rows = {method: entries for method, *entries in table.table()[1]}
+    assert rows["ccl"] == ["82.00 (n = 1)", "82.00 (n = 1)"]
+    assert rows["far"] == ["81.01 ± 1.01", "81.10 ± 1.56 (n = 2, 1 diverged)"]
+    assert table.caption.endswith("Runs that diverged are excluded.")
+
+
+def test_a_study_without_axes_and_with_one_seed():
+    study = catalogue.load("first_three", seeds=[7])
+    found = outcome.Outcome(study, [(job, made_up(job)) for job in study.jobs()[:1]])
+    table = grid.of(found, "consensus_accuracy")
+    assert table_formats.terminal(table).splitlines() == [
+        "method   consensus accuracy (%)",
+        "-------  ----------------------",
+        "DSGDm-N                   87.07",
+        "",
+        "Consensus accuracy (%) on all test images of digits, for one seed (7).",
+    ]
+    assert r"Method & \multicolumn{1}{c}{consensus accuracy (\%)} \\" in table_formats.latex(
+        table, ""
+    )
