@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Sets up this checkout and runs it: needs Python, and nothing that is installed.
 
-    python3 run.py                       trains three methods on handwritten digits
+    python3 run.py                       compares five methods on handwritten digits
+    python3 run.py --agents=16           with flags, runs experiments/digits.py
     python3 run.py test                  runs the quick tests; further arguments go to pytest
     python3 run.py solar                 trains a detector at eleven sites with photographs of their own
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import NoReturn
 
 HERE = Path(__file__).resolve().parent
+PACKAGES_PER_MESSAGE = 20
 
 
 def find_python() -> str:
@@ -81,12 +83,37 @@ def install(python: Path, extra: str) -> None:
     pip += [
         f"--constraint={(HERE / name).as_uri()}" for name in constraints
     ]  # uv splits at spaces.
-    if subprocess.run([*pip, "-e", f"{HERE}{extra}"], stdout=2, check=False).returncode:
+    if not run_installer([*pip, "-e", f"{HERE}{extra}"]):
         fail(
             "packages could not be installed, for the reason above; where there is no pip, as in "
             'environments of uv, set CCL_INSTALLER="uv pip"'
         )
     done.write_text(stamp)
+
+
+def run_installer(command: list[str]) -> bool:
+    """Runs pip or uv, and returns whether it succeeded. Its output is shown only if it fails."""
+    log: list[str] = []
+    try:
+        process = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        )
+    except OSError as error:
+        tell(f"{command[0]}: {error.strerror}")
+        return False
+    with process:
+        packages = 0
+        for line in process.stdout or ():
+            log.append(line)
+            if line.startswith("Collecting "):
+                packages += 1
+                if packages % PACKAGES_PER_MESSAGE == 0:
+                    tell(f"  {packages} packages found")
+            elif line.startswith("Installing collected packages: "):
+                tell(f"  unpacking {line.count(',') + 1} packages")
+    if process.returncode:
+        tell("".join(log).rstrip())
+    return process.returncode == 0
 
 
 def tell(text: str) -> None:
@@ -102,7 +129,7 @@ def fail(text: str) -> NoReturn:
 
 def main() -> None:
     """Runs what the command line asks for in place of this process."""
-    name, *flags = sys.argv[1:] or ["digits"]
+    name, *flags = sys.argv[1:] or ["first_look"]
     if name in ("-h", "--help"):
         print((__doc__ or "").strip())
         return

@@ -63,15 +63,26 @@ def test_without_pip_it_says_how_to_do_with_uv(tmp_path, monkeypatch, capfd):
     assert "No module named pip" in error and 'set CCL_INSTALLER="uv pip"' in error
 
 
+@pytest.mark.parametrize("code", [0, 1])
+def test_the_installer_shows_progress_and_its_log_only_on_failure(code, capfd):
+    lines = [f"Collecting p{k}" for k in range(45)] + ["Installing collected packages: a, b, c"]
+    program = f"import sys; print(*{lines}, sep='\\n'); print('why', file=sys.stderr); exit({code})"
+    assert run.run_installer([sys.executable, "-c", program]) == (code == 0)
+    out, err = capfd.readouterr()
+    assert out == ""  # Only results go to stdout.
+    progress = ["  20 packages found", "  40 packages found", "  unpacking 3 packages"]
+    assert err.splitlines()[:3] == progress
+    assert sorted(err.splitlines()[3:]) == sorted([*lines, "why"] if code else [])
+
+
+def test_an_installer_that_does_not_exist_is_named(capfd):
+    assert not run.run_installer(["no-such-installer", "install"])
+    assert capfd.readouterr().err == "no-such-installer: No such file or directory\n"
+
+
 def test_packages_are_installed_when_requirements_change(tmp_path, monkeypatch):
     commands = []
-
-    def pip(command, **how):
-        assert how == {"stdout": 2, "check": False}  # On stdout are results only.
-        commands.append(command[-1])
-        return subprocess.CompletedProcess(command, 0)
-
-    monkeypatch.setattr(run.subprocess, "run", pip)
+    monkeypatch.setattr(run, "run_installer", lambda words: commands.append(words[-1]) or True)
     for name in ("setup.cfg", "requirements.txt"):
         (tmp_path / name).write_text("numpy")
     monkeypatch.setattr(run, "HERE", tmp_path)
@@ -87,8 +98,8 @@ def test_packages_are_installed_when_requirements_change(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("folder, is_constrained", [(".venv", True), ("mine", False)])
 def test_only_its_own_environment_is_constrained(folder, is_constrained, tmp_path, monkeypatch):
-    commands, done = [], subprocess.CompletedProcess([], 0)
-    monkeypatch.setattr(run.subprocess, "run", lambda words, **_: commands.extend(words) or done)
+    commands = []
+    monkeypatch.setattr(run, "run_installer", lambda words: commands.extend(words) or True)
     monkeypatch.setattr(run, "HERE", tmp_path)
     for name in ("setup.cfg", "requirements.txt", "constraints.txt"):
         (tmp_path / name).touch()
@@ -101,10 +112,7 @@ def test_only_its_own_environment_is_constrained(folder, is_constrained, tmp_pat
 def test_packages_are_compiled_once(tmp_path, monkeypatch, keeps_none, option):
     """At their first import; at the installation where imports keep no bytecode."""
     commands = []
-    done = subprocess.CompletedProcess([], 0)
-    monkeypatch.setattr(
-        run.subprocess, "run", lambda command, **_: commands.append(command) or done
-    )
+    monkeypatch.setattr(run, "run_installer", lambda words: commands.append(words) or True)
     monkeypatch.setattr(sys, "dont_write_bytecode", keeps_none)
     monkeypatch.setattr(run, "HERE", tmp_path)
     for name in ("setup.cfg", "requirements.txt"):
