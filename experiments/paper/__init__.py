@@ -1,0 +1,1 @@
+"""The command that runs the CCL paper's experiments, with its time estimate and its verdict."""
