@@ -51,6 +51,7 @@ class Request:
     round_crop_down: bool = False
     legacy: bool = False
     folders_first: bool = False
+    lenient: bool = False
 
 
 class TfdsName(NamedTuple):
@@ -179,6 +180,7 @@ def load(
     progress: bool = True,
     legacy: bool = False,
     folders_first: bool = False,
+    lenient: bool = False,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -207,6 +209,8 @@ def load(
         split: without DICOM and HEIC files, and with labels, sites and groups taken literally.
       folders_first: Whether to read them as for a stored run of format 3, which uses the class folders
         if a label file is unusable, and ignores tables of patients or studies.
+      lenient: Whether to read image files as for a stored run of format 4, which uses the most
+        plausible reading of a doubtful folder instead of raising an error.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -255,6 +259,7 @@ def load(
         round_crop_down=round_crop_down,
         legacy=legacy,
         folders_first=folders_first,
+        lenient=lenient,
     )
     found: Any = None
     try:

@@ -89,7 +89,7 @@ class Published:
         if place is None:
             raise FilesMissing(self._lacking("--data_dir is not set", otherwise=""))
         found = self._read(request, place)
-        notes = [] if found.divided else [no_test_images_note(place)]
+        notes = [*self._on_test_images(place, found), *found.notes]
         for edition in self.editions:
             if tuple(found.train_labels[: len(edition.begins)]) == edition.begins:
                 if edition.parts and len(found.train_labels) == self.sizes[0]:
@@ -129,6 +129,18 @@ class Published:
             *(train, found.train_labels, test, found.test_labels, len(self.class_names)),
             *(self.mean, self.std, 255.0, found.class_names, tuple(notes)),
         )
+
+    def _on_test_images(self, place: pathlib.Path, found: Arrays) -> list[str]:
+        """Reports if other images take the place of the published test set."""
+        if not found.divided:
+            return [no_test_images_note(place)]
+        if not found.tests_on_validation:
+            return []
+        note = (
+            f"{place} has no labelled test images, so the validation images are used for testing. "
+            f"They may differ from the test set of {self.title}."
+        )
+        return [note]
 
     def find(self, place: pathlib.Path, packed: bool = False) -> list[pathlib.Path]:
         """Folders of the original files, or archives of them, which are preferred if `packed`.
@@ -192,7 +204,7 @@ class Published:
             return Arrays(*in_memory(found[0]), *in_memory(found[1]), found[2])
         if request.searched:  # Whatever else lies there can be another set of the same shape.
             raise FilesMissing(self._lacking(f"{place} does not contain the dataset"))
-        other = self._read_other(place)
+        other = self._read_other(place, request.lenient)
         if verify:
             raise ValueError(
                 f"{place}: no checksums are published for this file format. Omit "
@@ -200,7 +212,7 @@ class Published:
             )
         return other
 
-    def _read_other(self, place: pathlib.Path) -> Arrays:
+    def _read_other(self, place: pathlib.Path, lenient: bool) -> Arrays:
         """Reads arrays, a table, or image files with a list of labels."""
         files = [place] if place.suffix == ".npz" else list(place.glob("*.npz"))
         try:
@@ -213,14 +225,21 @@ class Published:
                     f"{place} contains no labelled images. Pass the folder or archive of "
                     f"{self.title} as --data_dir."
                 )
-            train, test, names, *_ = folders.find(place, names=self.class_names)
+            listed = folders.find_published(place, names=self.class_names, lenient=lenient)
         except ValueError as error:
             if place.is_file():
                 raise
             # A folder can have files of other sets, too.
             cause = None if isinstance(error, folders.NothingSaid) else error
             raise self._nothing(place, cause) from cause
-        return Arrays(*in_memory(train), *in_memory(test), names, divided=not test.drawn)
+        return Arrays(
+            *in_memory(listed.train),
+            *in_memory(listed.test),
+            listed.class_names,
+            divided=not listed.test.drawn,
+            tests_on_validation=bool(listed.manifest and listed.manifest.tests_on_validation),
+            notes=listed.notes,
+        )
 
     def _check(self, path: pathlib.Path) -> None:
         if (found := sha256(path)) not in [file.sha256 for file in self.files]:

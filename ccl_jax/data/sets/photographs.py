@@ -2,12 +2,13 @@
 
 import contextlib
 import dataclasses
+import pathlib
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
+from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset, no_test_images_note
 from ccl_jax.data.datasets import (
     FilesMissing,
-    Images,
     Request,
     TfdsName,
     in_memory,
@@ -42,6 +43,15 @@ _IMAGENETTE_FILE = File(
 )
 
 
+class _Files(NamedTuple):
+    """The images of a published dataset, its classes, and notes for the user."""
+
+    train: ImageStore
+    test: ImageStore
+    class_names: tuple[str, ...]
+    notes: tuple[str, ...] = ()
+
+
 @register(
     "imagenette",
     sized=True,
@@ -58,21 +68,23 @@ def load_imagenette(request: Request) -> AnyKind:
         f"--data_dir, or run `python -m experiments.prepare --dataset={request.name} "
         "--data_dir=DIR`",
     )
-    if found[2] != IMAGENETTE_CLASSES:
+    if found.class_names != IMAGENETTE_CLASSES:
+        classes = ", ".join(found.class_names[:3])
         raise ValueError(
-            f"{request.data_dir} is not Imagenette: it has the classes {', '.join(found[2][:3])}, "
+            f"{request.data_dir} is not Imagenette: it has the classes {classes}, "
             f"..., but Imagenette has {', '.join(IMAGENETTE_CLASSES[:3])}, ... For other images, "
             "pass --dataset=folder."
         )
-    dataset = _make(request, found[0], found[1], tuple(_imagenette.CLASS_NAMES.values()))
+    dataset = _make(request, found.train, found.test, tuple(_imagenette.CLASS_NAMES.values()))
+    dataset = dataclasses.replace(dataset, notes=found.notes)
     with contextlib.suppress(OSError, ValueError):  # A stream may have images that cannot be read.
-        have, shown = min(decode(found[0].read(0)).shape[:2]), dataset.image_shape[0]
+        have, shown = min(decode(found.train.read(0)).shape[:2]), dataset.image_shape[0]
         if have in (160, 320) and have < shown:  # One of the small versions.
             note = (
                 f"{request.name}: images of {have} pixels are upscaled to {shown}. Higher "
                 "resolutions are available at https://github.com/fastai/imagenette."
             )
-            return dataclasses.replace(dataset, notes=(note,))
+            return dataclasses.replace(dataset, notes=(*found.notes, note))
     return dataset
 
 
@@ -98,12 +110,13 @@ def load_imagenet(request: Request) -> AnyKind:
         "Download it from https://image-net.org, arrange it as train/<class>/ and val/<class>/ "
         "and pass its folder as --data_dir, or see `python -m experiments.prepare --help`",
     )
-    if len(found[2]) != 1000:
+    if len(found.class_names) != 1000:
         raise ValueError(
-            f"{request.data_dir} has {len(found[2])} classes, but ImageNet has 1000. For a subset "
-            "or another dataset, pass --dataset=folder-full."
+            f"{request.data_dir} has {len(found.class_names)} classes, but ImageNet has 1000. For a "
+            "subset or another dataset, pass --dataset=folder-full."
         )
-    return _make(request, *found)
+    dataset = _make(request, found.train, found.test, found.class_names)
+    return dataclasses.replace(dataset, notes=found.notes)
 
 
 @register("folder", sized=True)
@@ -124,6 +137,7 @@ def load_folder(request: Request) -> AnyKind:
         site_column=request.site_column,
         legacy=request.legacy,
         folders_first=request.folders_first,
+        lenient=request.lenient,
     )
     dataset = decode_folder(request, found)
     if isinstance(dataset, Dataset):
@@ -167,7 +181,7 @@ def _constant_notes(dataset: AnyKind, found: folders.Found) -> tuple[str, ...]:
 load_folder_full = register("folder-full", sized=True)(load_folder)
 
 
-def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
+def _image_files(request: Request, below: Sequence[str], remedy: str) -> _Files:
     """The images of train/ and val/ in data_dir, or in a folder `below` it, or prepared by TFDS."""
     place = request.data_dir
     if place is None:
@@ -176,9 +190,9 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
         )
     roots = [root for root in (place, *(place / b for b in below)) if (root / "train").is_dir()]
     if roots:
-        return folders.find(roots[0], folders.FOLDERS)[:3]
+        return _with_published_split(request, roots[0])
     if found := prepared(request):
-        return found
+        return _Files(*found)
     # Beside images, or a file given in place of a folder, none is downloaded.
     doubtful = not place.is_dir() or any(map(is_image, place.glob("*/*")))
     raise (ValueError if doubtful else FilesMissing)(
@@ -186,10 +200,30 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> Images:
     )
 
 
+def _with_published_split(request: Request, root: pathlib.Path) -> _Files:
+    """Accuracies on held-out training images would be mistaken for those on the published split."""
+    found = folders.find_published(root, folders.FOLDERS, lenient=request.lenient)
+    notes = found.notes
+    if found.test.drawn:
+        if not request.lenient:
+            own = "folder-full" if _is_streamed(request) else "folder"
+            raise ValueError(
+                f"{root} has no labelled images in val/, which are the test set of {request.name}. "
+                f"Unpack the validation images into {root / 'val'}, or pass --dataset={own} to test "
+                "on a part of the training images instead."
+            )
+        notes = (no_test_images_note(root), *notes)
+    return _Files(found.train, found.test, found.class_names, notes)
+
+
+def _is_streamed(request: Request) -> bool:
+    return request.name == "imagenet" or request.name.endswith("-full")
+
+
 def _make(request: Request, train: ImageStore, test: ImageStore, names: Sequence[str]) -> AnyKind:
     """ImageNet and what is called -full is streamed, at 224x224 unless asked otherwise; others not."""
     constants = (IMAGENET_MEAN, IMAGENET_STD, 255.0, tuple(names))
-    if request.name != "imagenet" and not request.name.endswith("-full"):
+    if not _is_streamed(request):
         side, round_down = request.image_size or 32, request.round_crop_down
         arrays = (*in_memory(train, side, round_down), *in_memory(test, side, round_down))
         return Dataset(request.name, *arrays, len(names), *constants, round_crop_down=round_down)

@@ -81,6 +81,7 @@ def read_source(
             round_crop_down=rounds_crop_down(config),
             legacy=columns.legacy,
             folders_first=columns.folders_first,
+            lenient=columns.lenient,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,

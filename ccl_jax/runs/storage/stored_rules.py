@@ -14,6 +14,7 @@ _FORMAT_WITH_PATIENTS = 3
 _FORMAT_WITH_SPREADING = 4
 _FORMAT_WITH_MATRIX_AXES = 4
 _FORMAT_WITH_MANIFEST = 4
+_FORMAT_WITH_STRICT_FOLDERS = 5
 
 
 def layout(config: Config) -> Layout:
@@ -28,8 +29,15 @@ def layout(config: Config) -> Layout:
         group_column = site_column = NONE
     legacy = bool(stored) and formats.of(stored) < _FORMAT_WITH_PATIENTS
     folders_first = legacy or (bool(stored) and predates_manifest(config))
+    lenient = _format(config) < _FORMAT_WITH_STRICT_FOLDERS
     return Layout(
-        config.labels, config.label_column, group_column, site_column, legacy, folders_first
+        config.labels,
+        config.label_column,
+        group_column,
+        site_column,
+        legacy,
+        folders_first,
+        lenient,
     )
 
 

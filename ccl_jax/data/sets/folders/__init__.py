@@ -14,6 +14,7 @@ from ccl_jax.data.sets.folders._images import FolderImages, Found
 from ccl_jax.data.sets.folders._manifest import Manifest, Row
 from ccl_jax.data.sets.folders._manifest_file import write_csv
 from ccl_jax.data.sets.folders._prediction import find_all
+from ccl_jax.data.sets.folders._published import find_published
 from ccl_jax.data.sets.folders._reader import (
     find,
     find_in_folders,
@@ -39,6 +40,7 @@ __all__ = [
     "find",
     "find_all",
     "find_in_folders",
+    "find_published",
     "find_site",
     "find_sites",
     "for_partition",

@@ -82,12 +82,14 @@ class Manifest:
       rows: One row for each file. The images are in the order of the dataset.
       notes: What the user should know about the reading, one line each.
       has_separate_sites: Whether each site's folder was read by itself.
+      tests_on_validation: Whether validation images are the test images, because there are no others.
     """
 
     root: pathlib.Path
     rows: Sequence[Row] = dataclasses.field(repr=False)
     notes: tuple[str, ...] = ()
     has_separate_sites: bool = False
+    tests_on_validation: bool = False
 
     @property
     def images(self) -> list[Row]:

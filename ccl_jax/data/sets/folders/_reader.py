@@ -54,12 +54,14 @@ def find(
     site_column: str | None = NONE,
     legacy: bool = False,
     folders_first: bool = False,
+    lenient: bool = False,
 ) -> Found:
     """Lists a folder as one dataset.
 
     `names` are the classes of a published dataset. The other options are those of `Layout`.
     """
-    layout = Layout(labels, column, group_column, site_column, legacy, folders_first or legacy)
+    folders_first = folders_first or legacy
+    layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient)
     manifest = resolve(collect(root, layout), fewest_classes=2)
     check_training_classes(manifest)
     manifest = validate(manifest, layout, names=names)

@@ -37,6 +37,7 @@ class Layout:
         and groups and sites come from the first matching column.
       folders_first: For runs of formats 1 to 3. Tables are only joined by file name, and class folders
         are used if a label file is unusable or doubtful.
+      lenient: For runs of formats 1 to 4. Every folder gets its most plausible reading.
     """
 
     labels: str | None = None
@@ -45,6 +46,7 @@ class Layout:
     site_column: str | None = None
     legacy: bool = False
     folders_first: bool = False
+    lenient: bool = False
 
     @property
     def pattern(self) -> str | None:

@@ -64,7 +64,13 @@ def validate(
         images = _hold_out_by_site(root, images, needs_draw)
     notes = [f"{root}: {note}" for note in _describe_groups(manifest.sources("group"), images)]
     skipped = sorted((row for row in rows if row.skipped), key=lambda row: not row.label.text)
-    return dataclasses.replace(manifest, rows=images + skipped, notes=(*manifest.notes, *notes))
+    given = {row.split.text for row in manifest.images}
+    return dataclasses.replace(
+        manifest,
+        rows=images + skipped,
+        notes=(*manifest.notes, *notes),
+        tests_on_validation=VALIDATION in given and TEST not in given,
+    )
 
 
 def check_training_classes(manifest: Manifest) -> None:

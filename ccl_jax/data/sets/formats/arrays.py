@@ -19,7 +19,8 @@ class Arrays(NamedTuple):
 
     Unless it is `divided`, a part was taken for testing. `source` is the column of a table with the
     labels. `mixed_scales` describes images on a larger pixel scale than most others, if there are any.
-    `files` has the first table of each split.
+    `files` has the first table of each split. `tests_on_validation` means that the test images are
+    named as validation images. `notes` has the remarks of the reader.
     """
 
     train_images: np.ndarray
@@ -34,6 +35,8 @@ class Arrays(NamedTuple):
     mixed_scales: str = ""
     test_users: np.ndarray | None = None
     files: tuple[pathlib.Path, ...] = ()
+    tests_on_validation: bool = False
+    notes: tuple[str, ...] = ()
 
 
 class Shown(NamedTuple):

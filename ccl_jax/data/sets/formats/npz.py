@@ -43,7 +43,8 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
         users = arrays.composed(file["users"]) if "users" in file else None
         others = {*train, *test, "class_names", "users"}
         unused = tuple(name for name in file.files if name not in others)
-    return arrays.assemble(images, labels, names, users, unused)
+    found = arrays.assemble(images, labels, names, users, unused)
+    return found._replace(tests_on_validation=bool(test) and "test" not in words(test[0] or ""))
 
 
 def _find(names: Sequence[str], parts: Sequence[str | None], kinds: Sequence[str]) -> str | None:

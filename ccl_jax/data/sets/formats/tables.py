@@ -41,7 +41,10 @@ def read(
     labels = {f"{file}: labels": columns.labels for file, columns in found.items()}
     first = next(iter(found.values()))
     whole = arrays.assemble(images, labels, names or first.classes, first.users)
-    return whole._replace(source=first.source, files=tuple(found))
+    uses_validation = any(file in found for file in parts.get("val", ()))
+    return whole._replace(
+        source=first.source, files=tuple(found), tests_on_validation=uses_validation
+    )
 
 
 def read_images(path: pathlib.Path, side: int, column: str | None = None) -> arrays.Shown:
