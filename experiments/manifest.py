@@ -98,7 +98,11 @@ def _show(values: flags.FlagValues) -> None:
     root = Path(values.data_dir)
     output = _output(values.output)
     layout = folders.Layout(
-        values.labels, values.label_column, values.group_column, values.site_column
+        values.labels,
+        values.label_column,
+        values.group_column,
+        values.site_column,
+        skip=values.skip,
     )
     manifest = folders.read_manifest(root, layout)
     with commands.new_text(output) as file:
@@ -126,10 +130,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     values = commands.FlagValues().define_texts(
         data_dir="folder that contains the images",
         output="CSV file to create; the contact sheet is written next to it; default: manifest.csv",
-        labels="label file, folders, names, or a folder layout such as site/class; default: auto-detect",
+        labels="label file, folders, names, or a layout that names each folder level as class, site, "
+        "patient, split or part (ignored), such as site/class/patient; default: auto-detect",
         label_column="column of the label file that has the labels; default: auto-detect",
         group_column="column that has the patients, or folders, dicom or none; default: auto-detect",
         site_column="column that has the sites, or folders, dicom or none; default: auto-detect",
+        skip="comma-separated names or patterns of files and folders to skip; the masks of other images "
+        "are also skipped, unless one entry is none",
     )
     flags.DEFINE_bool("figures", True, "draw the contact sheet", flag_values=values)
     return commands.run(lambda: _show(values), values, argv, __doc__)

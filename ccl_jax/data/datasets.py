@@ -52,6 +52,7 @@ class Request:
     legacy: bool = False
     folders_first: bool = False
     lenient: bool = False
+    skip: str | None = None
 
 
 class TfdsName(NamedTuple):
@@ -173,6 +174,7 @@ def load(
     label_column: str | None = None,
     group_column: str | None = None,
     site_column: str | None = None,
+    skip: str | None = None,
     round_crop_down: bool = False,
     verify_checksums: bool = False,
     download: bool = True,
@@ -192,13 +194,15 @@ def load(
         dataset's default. Published datasets that are stored as arrays, such as CIFAR-10, are
         downsampled by averaging, so it must divide their size. Other arrays have a fixed size.
       labels: The source of the labels of your own images: a label file, "folders", or a pattern of
-        folder levels such as "site/class". By default it is detected.
+        folder levels such as "site/class/patient". By default it is detected.
       label_column: The column of a label file that holds the labels. By default it is detected.
       group_column: The column of a label file whose groups are not divided between the training and
         test sets; or "folders", "dicom" or "none". By default, patients are detected in columns such
         as patient_id, in DICOM headers and in paths such as patient_01/.
       site_column: The column of a label file that names the sites, or "folders", "dicom" or "none".
         The default is a column such as site.
+      skip: Comma-separated names or patterns of files and folders to skip, such as "thumbs,*_old.png".
+        The masks of other images are also skipped, unless one entry is "none".
       round_crop_down: Whether to round the offset of the centre crop down, as transformers does,
         instead of half to even. It applies to image folders that are loaded into memory.
       verify_checksums: Whether to compare the files with the published checksums.
@@ -232,6 +236,7 @@ def load(
         ("label_column", label_column, ("folder", "folder-full", "table", "hub")),
         ("group_column", group_column, ("folder", "folder-full")),
         ("site_column", site_column, ("folder", "folder-full")),
+        ("skip", skip, ("folder", "folder-full")),
         ("verify_checksums", verify_checksums or None, checked),
     ):
         if value is not None and kind not in takers:
@@ -260,6 +265,7 @@ def load(
         legacy=legacy,
         folders_first=folders_first,
         lenient=lenient,
+        skip=skip,
     )
     found: Any = None
     try:

@@ -114,8 +114,8 @@ class DataSettings:
     labels: str | None = setting(
         None,
         "source of the labels of your own images: a label file or manifest, folders (folder "
-        "names), names (file name prefixes), or a folder layout such as site/class; default: "
-        "auto-detect",
+        "names), names (file name prefixes), or a layout that names each folder level as class, "
+        "site, patient, split or part (ignored), such as site/class/patient; default: auto-detect",
         may_differ=True,
     )
     label_column: str | None = setting(
@@ -139,4 +139,10 @@ class DataSettings:
         None,
         "comma-separated list of all classes, including any without images; a site then does not reveal "
         "which classes it has; default: the classes that occur in the data",
+    )
+    skip: str | None = setting(
+        None,
+        "comma-separated names or patterns of files and folders in --data_dir to skip, for example "
+        "'thumbs,*_old.png'; the masks of other images are also skipped, unless one entry is none",
+        may_differ=True,
     )

@@ -51,7 +51,7 @@ from experiments.site_report._predictions import Predictions, Predictor, Repetit
 from experiments.site_report._training import SubsetTrainer
 
 SETTINGS = (
-    *("data_dir", "labels", "label_column", "site_column", "group_column"),
+    *("data_dir", "labels", "label_column", "site_column", "group_column", "skip"),
     *(
         "model",
         "train",

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import pathlib
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,7 +21,7 @@ from ccl_jax.data.datasets import (
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.images import constant_notes, decode, reading_notes
 from ccl_jax.data.sets import _imagenette, folders
-from ccl_jax.data.sets.file_names import is_image
+from ccl_jax.data.sets.file_names import is_image, part_of
 from ccl_jax.data.sets.tfds import prepared
 
 AnyKind = Dataset | StreamedDataset
@@ -107,8 +108,9 @@ def load_imagenet(request: Request) -> AnyKind:
     found = _image_files(
         request,
         ("imagenet", "ILSVRC2012", "ILSVRC/Data/CLS-LOC"),
-        "Download it from https://image-net.org, arrange it as train/<class>/ and val/<class>/ "
-        "and pass its folder as --data_dir, or see `python -m experiments.prepare --help`",
+        "Download it from https://image-net.org, unpack the archive of each class into "
+        "train/<class>/, the validation images into val/ and the development kit next to them, and "
+        "pass their folder as --data_dir, or see `python -m experiments.prepare --help`",
     )
     if len(found.class_names) != 1000:
         raise ValueError(
@@ -138,6 +140,7 @@ def load_folder(request: Request) -> AnyKind:
         legacy=request.legacy,
         folders_first=request.folders_first,
         lenient=request.lenient,
+        skip=request.skip,
     )
     dataset = decode_folder(request, found)
     if isinstance(dataset, Dataset):
@@ -202,18 +205,34 @@ def _image_files(request: Request, below: Sequence[str], remedy: str) -> _Files:
 
 def _with_published_split(request: Request, root: pathlib.Path) -> _Files:
     """Accuracies on held-out training images would be mistaken for those on the published split."""
+    if not request.lenient:
+        _check_unpacked(request, root)
     found = folders.find_published(root, folders.FOLDERS, lenient=request.lenient)
-    notes = found.notes
-    if found.test.drawn:
-        if not request.lenient:
-            own = "folder-full" if _is_streamed(request) else "folder"
-            raise ValueError(
-                f"{root} has no labelled images in val/, which are the test set of {request.name}. "
-                f"Unpack the validation images into {root / 'val'}, or pass --dataset={own} to test "
-                "on a part of the training images instead."
-            )
-        notes = (no_test_images_note(root), *notes)
+    test_folders = found.test.paths[0].relative_to(root).parent.parts
+    if not request.lenient and (found.test.drawn or part_of(test_folders[0]) == "train"):
+        own = "folder-full" if _is_streamed(request) else "folder"
+        raise ValueError(
+            f"{root} has no labelled images in val/, which are the test set of {request.name}. "
+            f"Unpack the validation images into {root / 'val'}, or pass --dataset={own} to test on a "
+            "part of the training images instead."
+        )
+    notes = (no_test_images_note(root), *found.notes) if found.test.drawn else found.notes
     return _Files(found.train, found.test, found.class_names, notes)
+
+
+def _check_unpacked(request: Request, root: pathlib.Path) -> None:
+    """ImageNet's archives have no enclosing folders, and that of the training images is nested."""
+    packed = [path for path in root.glob("train/*.tar") if not path.with_suffix("").is_dir()]
+    if classes := sorted(path for path in packed if re.fullmatch(r"n\d{8}", path.stem)):
+        raise ValueError(
+            f"{len(classes):,} classes of {request.name} are still packed. Unpack each archive into a "
+            f"folder of its name, for example {classes[0]} into {classes[0].with_suffix('')}."
+        )
+    if not (root / "val").is_dir() and any(root.glob("ILSVRC2012_val_*.JPEG")):
+        raise ValueError(
+            f"The validation images of {request.name} lie directly in {root}. Move them into "
+            f"{root / 'val'}."
+        )
 
 
 def _is_streamed(request: Request) -> bool:

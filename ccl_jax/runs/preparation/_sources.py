@@ -68,6 +68,7 @@ def read_source(
         "label_column": config.label_column,
         "group_column": columns.group_column,
         "site_column": columns.site_column,
+        "skip": config.skip,
         "verify_checksums": config.verify_checksums,
     }
     of_others: dict[str, Any] = {}

@@ -38,6 +38,7 @@ def layout(config: Config) -> Layout:
         legacy,
         folders_first,
         lenient,
+        config.skip,
     )
 
 

@@ -138,7 +138,9 @@ def test_metadata_puts_series_folders_in_doubt_but_not_class_folders(tmp_path):
 def test_the_folders_outside_and_inside_patient_folders_may_both_be_classes(tmp_path):
     truth = {f"{'ab'[k // 4]}/patient{k}/{CLASSES[k % 2]}/0.png": CLASSES[k % 2] for k in range(8)}
     touch(tmp_path, *truth)
-    with pytest.raises(Ambiguous, match="--labels=folders or --labels=site/part/class"):
+    with pytest.raises(
+        Ambiguous, match="--labels=class/patient/part .* --labels=site/patient/class"
+    ):
         read(tmp_path)
     assert labels(tmp_path, labels="site/part/class") == truth
     assert labels(tmp_path, labels="folders") == labels(tmp_path, folders_first=True)
@@ -149,20 +151,22 @@ def test_sites_are_not_silently_classes_if_patient_folders_have_other_names(tmp_
     for path in truth:
         scan(tmp_path / "dicom" / path, path.split("/")[1])
         touch(tmp_path / "png", f"{path}.png")
-    with pytest.raises(Ambiguous, match="--labels=folders or --labels=site/part/class"):
+    with pytest.raises(
+        Ambiguous, match="--labels=class/patient/part .* --labels=site/patient/class"
+    ):
         read(tmp_path / "dicom")
     assert labels(tmp_path / "dicom", labels="site/part/class") == truth
     # Without headers, nothing shows that the middle folders are patients.
-    assert "pass --labels=site/part/class" in " ".join(read(tmp_path / "png").notes)
+    assert "pass --labels=site/patient/class" in " ".join(read(tmp_path / "png").notes)
 
 
 def test_sites_without_a_common_class_may_be_classes(tmp_path):
     names = ("ill/Adams", "ill/Brown", "well/Clark", "well/Davis")
     touch(tmp_path, *(f"{name}/{k}.png" for name in names for k in range(3)))
-    assert "--labels=class/part --group_column=folders" in str(read(tmp_path).notes)
-    flags = {"labels": "class/part", "group_column": "folders"}
-    assert set(labels(tmp_path, **flags).values()) == set(CLASSES)
-    assert len(groups(tmp_path, **flags)) == 4
+    assert "--labels=class/patient" in str(read(tmp_path).notes)
+    for flags in ({"labels": "class/patient"}, {"labels": "class/part", "group_column": "folders"}):
+        assert set(labels(tmp_path, **flags).values()) == set(CLASSES)
+        assert len(groups(tmp_path, **flags)) == 4
 
 
 def test_the_row_of_a_missing_file_labels_no_other_file(series, tmp_path):

@@ -292,7 +292,7 @@ def test_classes_inside_patient_folders(tmp_path):
         tmp_path,
         *(f"{SITES[k // 20]}/patient_{k // 4}/{COLOURS[k % 2]}/{k}.png" for k in range(40)),
     )
-    assert "--labels=site/part/class" in notes_of(find_sites(tmp_path, Layout()))
+    assert "--labels=site/patient/class" in notes_of(find_sites(tmp_path, Layout()))
     sites = find_sites(tmp_path, Layout(labels="site/part/class"))
     assert sites["south"].class_names == ("blue", "red") and len(groups_of(sites)) == 10
 

@@ -278,7 +278,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
             {"a.csv": "file,label\nx.png,ant"},
             r"named label\. a\.csv lists none of the images",
         ),
-        (FLAT, {"cases.xlsx": ""}, r"named label\. If cases\.xlsx has the labels"),
+        (FLAT, {"cases.xlsx": ""}, r"named label\. cases\.xlsx cannot be read as a table"),
         (PARTS, {}, "no labels were found, and the images are in photos_part_0, photos_part_1"),
         (
             {

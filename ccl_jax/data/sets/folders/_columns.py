@@ -3,7 +3,7 @@
 import re
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets.file_names import words
+from ccl_jax.data.sets.file_names import part_of, words
 from ccl_jax.data.sets.formats import csv_files
 
 LABEL_WORDS = (
@@ -69,6 +69,18 @@ def is_label(name: str) -> bool:
 def is_metadata(name: str) -> bool:
     """Returns whether a column usually accompanies labels, as the age and the site do."""
     return is_origin(name) or bool(words(name) & _METADATA_WORDS)
+
+
+def has_role(name: str) -> bool:
+    """Returns whether a column is named like one of labels, groups, sites or the split."""
+    is_split = "split" in words(name) or ("is" in words(name) and bool(part_of(name)))
+    return is_split or is_origin(name) or not words(name).isdisjoint(LABEL_WORDS)
+
+
+def is_known(cell: str) -> bool:
+    """Returns whether a cell is a usual column name, unlike values such as img_1 and class_2."""
+    is_short = len(cell.split()) <= 2  # Titles and legends also mention files and labels.
+    return is_short and not re.search(r"[\d/\\]|\.\w", cell) and (is_file(cell) or has_role(cell))
 
 
 def _match(pattern: str, name: str) -> re.Match[str] | None:

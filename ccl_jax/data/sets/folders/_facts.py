@@ -4,14 +4,18 @@ import dataclasses
 import functools
 import os
 import pathlib
+import re
+from collections.abc import Collection
 from typing import NamedTuple
 
 from ccl_jax.data.sets.file_names import File, words
-from ccl_jax.data.sets.folders import _columns, _files, _join, _manifest_file, _tables
+from ccl_jax.data.sets.folders import _columns, _files, _join, _manifest_file, _skipping, _tables
 from ccl_jax.data.sets.folders._layout import Tree
 from ccl_jax.data.sets.folders._lookup import FileIndex
 from ccl_jax.data.sets.folders._manifest import LABEL_FILE, Row
-from ccl_jax.data.sets.folders._settings import FOLDERS, NAMES, SITES, Layout, NothingSaid
+from ccl_jax.data.sets.folders._settings import FOLDERS, NAMES, SITES, Layout, NothingSaid, is_off
+
+_MATLAB_LABELS = re.compile(r".*(anno|label).*\.mat", re.IGNORECASE)
 
 
 class Problem(NamedTuple):
@@ -29,6 +33,9 @@ class Facts:
       stock: The files, and their DICOM headers.
       layout: The user's flags.
       selected: The label files that --labels selects.
+      pattern: The folder levels that --labels names. If they include no class, `layout.labels` is None.
+      site: The path of this folder, if it is read as one of several sites.
+      classes: The classes that other sites are known to have.
       manifests: The rows of the manifest files.
       tables: The tables that are joined to images. Selected ones come last.
       unmatched: The rows of the tables that match no image.
@@ -38,6 +45,9 @@ class Facts:
     stock: _files.Stock
     layout: Layout
     selected: list[File]
+    pattern: str | None = None
+    site: str = ""
+    classes: Collection[str] = ()
     manifests: dict[File, _tables.Rows] = dataclasses.field(default_factory=dict)
     tables: list[_join.Table] = dataclasses.field(default_factory=list)
     unmatched: dict[File, _tables.Rows] = dataclasses.field(default_factory=dict)
@@ -46,11 +56,44 @@ class Facts:
     @functools.cached_property
     def tree(self) -> Tree:
         """The folders that contain images."""
-        return Tree(self.stock, self.layout.legacy)
+        return Tree(self.stock, dataclasses.replace(self.layout, labels=self.pattern), self.classes)
+
+    @functools.cached_property
+    def index(self) -> FileIndex:
+        """Finds the files that cells name."""
+        return FileIndex(self.stock)
+
+    def names_image(self, cell: str) -> bool:
+        """Returns whether the cell of a table is the name or path of an image."""
+        return bool(self.index.find(cell).files)
+
+    @property
+    def guesses_layout(self) -> bool:
+        """Whether no flag says what the folders are, so that their reading must be checked."""
+        layout = self.layout
+        is_stated = self.pattern or layout.labels_from_paths or layout.site_column == FOLDERS
+        return layout.strict and not is_stated
+
+    def unreadable_origins(self) -> list[File]:
+        """Returns the tables that have the patients or sites, but cannot be joined."""
+        settings = (self.layout.group_column, self.layout.site_column)
+        if self.layout.legacy or all(map(is_off, settings)):
+            return []
+        selected = {setting.rpartition("/")[2].lower() for setting in settings if setting}
+        return [
+            file
+            for file, (_, cells) in self.problems.items()
+            if any(_columns.is_origin(cell) or cell.lower() in selected for cell in cells)
+        ]
 
     def may_label(self, file: File) -> bool:
         """Returns whether the flags allow a table to provide labels."""
         return self.layout.labels is None or file in self.selected
+
+    def is_exported(self, file: File) -> bool:
+        """Returns whether a file is a spreadsheet that has also been saved in a text format."""
+        stock = self.stock
+        return file in stock.spreadsheets and any(file.stem == other.stem for other in stock.tables)
 
     def other_rows(self) -> list[Row]:
         """Returns the manifest's rows for all files that are not images."""
@@ -86,9 +129,18 @@ class Facts:
         return any(table.column_named(name) for table in self.tables)
 
 
-def collect(root: pathlib.Path, layout: Layout, remedy: str = "") -> Facts:
-    """Lists a folder and joins its tables. `remedy` is the advice for a folder without images."""
-    stock = _files.take_stock(root, layout.legacy)
+def collect(
+    root: pathlib.Path,
+    layout: Layout,
+    remedy: str = "",
+    site: str = "",
+    classes: Collection[str] = (),
+) -> Facts:
+    """Lists a folder and joins its tables.
+
+    `remedy` is the advice for a folder without images. For `site` and `classes`, see `Facts`.
+    """
+    stock = _skipping.without_matches(_files.take_stock(root, layout.legacy), layout.skip, site)
     if not stock.images:
         if stock.tables and not remedy:
             remedy = (
@@ -96,49 +148,73 @@ def collect(root: pathlib.Path, layout: Layout, remedy: str = "") -> Facts:
             )
         raise NothingSaid(_files.describe_lack_of_images(stock, remedy or "Check --data_dir."))
     selected, meaning = _selected_files(stock, layout)
-    facts = Facts(stock, layout, selected)
-    # A competition's sample submission has labels, but they are not the true ones.
-    files = [file for file in stock.tables if "submission" not in words(file.name)]
-    if not layout.folders_first:
-        files += _label_spreadsheets(stock)
-    if layout.legacy and selected:
-        files = []
+    facts = Facts(stock, layout, selected, layout.pattern, site, classes)
+    if layout.pattern and not layout.labels_from_paths:
+        facts.layout = dataclasses.replace(layout, labels=None)
+    if layout.strict and not any(map(is_off, _skipping.parse(layout.skip))):
+        facts.stock = _skipping.without_masks(stock)
+    errors = _read_tables(facts)
+    if facts.manifests:
+        facts.stock = stock  # A manifest itself says which images are skipped.
+    elif facts.unmatched:
+        _join_tables(facts, meaning)
+    for file, error in errors.items():
+        cells = _tables.first_cells(root / str(file))
+        if facts.manifests:
+            if "manifest" in words(file.name) and layout.strict and not selected:
+                raise error
+        elif file in selected or _may_describe_images(facts, file, cells):
+            facts.problems[file] = Problem(error, cells)
+    return facts
+
+
+def _read_tables(facts: Facts) -> dict[File, ValueError]:
+    """Fills in the manifests and the unmatched rows; returns the errors of the other tables."""
+    layout = facts.layout
     errors = {}
-    for file in dict.fromkeys([*files, *selected]):
+    for file in dict.fromkeys([*_possible_tables(facts), *facts.selected]):
         try:
-            rows = _tables.read_rows(root / str(file))
+            rows = _tables.read_rows(facts.stock.root / str(file), layout, facts.names_image)
         except ValueError as error:
             errors[file] = error
             continue
         if not _manifest_file.is_manifest(rows):
             facts.unmatched[file] = rows
-        elif facts.may_label(file) and (selected or not layout.folders_first):
+        elif facts.may_label(file) and (facts.selected or not layout.folders_first):
             facts.manifests[file] = rows
-    if (facts.unmatched or errors) and not facts.manifests:
-        index = FileIndex(stock)
-        _join_tables(facts, index, meaning)
-        for file, unparsed in errors.items():
-            cells = _tables.first_cells(root / str(file))
-            refers = any(_columns.group_unit(cell) or index.find(cell).files for cell in cells)
-            is_named = file in stock.spreadsheets or words(file.name) & {*_columns.LABEL_WORDS}
-            if refers or is_named or file in selected:
-                facts.problems[file] = Problem(unparsed, cells)
-    return facts
+    return errors
 
 
-def _label_spreadsheets(stock: _files.Stock) -> list[File]:
-    """The spreadsheets whose names say that they have labels, unless they were saved as CSV."""
-    exported = {file.stem for file in stock.tables}
-    return [
-        file
-        for file in stock.spreadsheets
-        if words(file.name) & {"label", "labels", "manifest"}
-        and file.stem not in exported
-        and not file.name.startswith("~$")  # Excel creates this file while a workbook is open.
-    ]
+def _possible_tables(facts: Facts) -> list[File]:
+    stock, layout = facts.stock, facts.layout
+    if layout.legacy and facts.selected:
+        return []
+    # Excel creates a file that starts with ~$ while a workbook is open.
+    sheets = [file for file in stock.spreadsheets if not file.name.startswith("~$")]
+    if layout.strict:
+        matlab = [file for file in stock.others if _MATLAB_LABELS.fullmatch(file.name)]
+        others = [*sheets, *matlab]
+    elif layout.folders_first:
+        others = []
+    else:
+        others = [
+            file
+            for file in sheets
+            if words(file.name) & {"label", "labels", "manifest"} and not facts.is_exported(file)
+        ]
+    # A competition's sample submission has labels, but they are not the true ones.
+    return [file for file in (*stock.tables, *others) if "submission" not in words(file.name)]
 
 
-def _join_tables(facts: Facts, index: FileIndex, selected_meaning: str | None) -> None:
+def _may_describe_images(facts: Facts, file: File, cells: Collection[str]) -> bool:
+    """Whether a table that cannot be parsed is too important to ignore."""
+    if facts.is_exported(file) or file.name.lower().endswith(".mat"):
+        return False
+    is_named = words(file.name) & {*_columns.LABEL_WORDS, "manifest"}
+    return bool(is_named) or any(_columns.group_unit(c) or facts.names_image(c) for c in cells)
+
+
+def _join_tables(facts: Facts, selected_meaning: str | None) -> None:
     order = {file: number for number, file in enumerate(facts.unmatched)}
     pending = {file: rows for file, rows in facts.unmatched.items() if rows and rows[0]}
     # A table of patients may need another table that names the patient of each file.
@@ -147,7 +223,7 @@ def _join_tables(facts: Facts, index: FileIndex, selected_meaning: str | None) -
         if facts.layout.folders_first:
             meaning = _join.FILE
         join = _join.Join(
-            facts.stock, index, file, pending[file], facts.tables, facts.layout.legacy
+            facts.stock, facts.index, file, pending[file], facts.tables, facts.layout.legacy
         )
         try:
             table = join.run(meaning)
@@ -166,20 +242,28 @@ def _join_order(rows: _tables.Rows) -> tuple[bool, int]:
 
 def _selected_files(stock: _files.Stock, layout: Layout) -> tuple[list[File], str | None]:
     """The files that --labels names, and the meaning of their rows if the flag includes it."""
-    if layout.labels is None or layout.labels_from_paths:
+    if layout.labels is None or layout.labels_from_paths or layout.pattern:
         return [], None
     name, _, suffix = layout.labels.rpartition(":")
     meaning = suffix if name and suffix in _join.MEANINGS else None
     name = name if meaning else layout.labels
+    if files := _files_named(stock, name):
+        return files, meaning
+    several = [_files_named(stock, each.strip()) for each in name.split(",")]
+    if all(several):
+        return [file for files in several for file in files], meaning
+    raise ValueError(
+        f"--labels={name} is neither an existing file nor a folder layout. Pass the path of a label "
+        f"file, {FOLDERS}, {NAMES}, or a layout such as {SITES} that names each level as class, site, "
+        "patient, split or part."
+    )
+
+
+def _files_named(stock: _files.Stock, name: str) -> list[File]:
     for path in (pathlib.Path(name).expanduser().absolute(), stock.root / name):
         if path.is_file():
             folder = os.path.relpath(path.parent, stock.root)
             if folder.split("/")[0] == "..":  # If the root is a link, ".." would lead elsewhere.
                 folder = str(path.parent.absolute())
-            return [File("" if folder == "." else folder, path.name)], meaning
-    if files := [file for file in (*stock.tables, *stock.spreadsheets) if file.name == name]:
-        return files, meaning
-    raise ValueError(
-        f"--labels={name} is neither an existing file nor a folder layout. Pass the path of a "
-        f"label file, or one of {FOLDERS}, {NAMES}, {SITES} or class/part."
-    )
+            return [File("" if folder == "." else folder, path.name)]
+    return [file for file in (*stock.tables, *stock.spreadsheets) if file.name == name]

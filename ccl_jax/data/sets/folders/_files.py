@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ccl_jax.data import _heic, dicom
-from ccl_jax.data.sets.file_names import File, composed, is_hidden, pillow_suffixes
+from ccl_jax.data.sets.file_names import File, composed, is_hidden, part_of, pillow_suffixes
 from ccl_jax.data.sets.formats import spreadsheets
 
 # What can list images and labels, also with .gz behind it; and what usually lies beside images.
@@ -24,7 +24,7 @@ UNSUPPORTED = "files in an unsupported format"
 NEEDS_PYDICOM = f"DICOM files, which require `{dicom.INSTALL}`"
 NEEDS_PILLOW_HEIF = f"HEIC files, which require `{_heic.INSTALL}`"
 NO_DICOM_IMAGE = "DICOM files that are damaged or contain no image"
-_SPREADSHEET = "spreadsheets, which are read only with --labels=FILE"
+_SPREADSHEET = "spreadsheets that are not used"
 _OTHER_OBJECT = "DICOM objects that are not images"
 _BROKEN_LINK = "broken symbolic links"
 CONVERTED = "DICOM or HEIC files next to a converted copy of the same name"
@@ -165,13 +165,18 @@ def without_suffix(name: str) -> str:
     return _SUFFIX.sub("", name)
 
 
+def first_archive(stock: Stock, split: str | None = None) -> File | None:
+    """Returns an archive that has not been unpacked, optionally one whose path names a split."""
+    archives = (f for f in stock.others if f.name.lower().endswith((".zip", ".tar", ".gz", ".tgz")))
+    return next((file for file in archives if split in (None, part_of(str(file)))), None)
+
+
 def describe_lack_of_images(stock: Stock, remedy: str) -> str:
     """Returns the error for a folder without images. `remedy` applies if its files suggest none."""
     problem = f"{stock.root} contains no images in a readable format (.jpg, .png, .webp, ...)."
     for reason, files in stock.set_aside.items():
         if reason not in (_ACCOMPANYING, _SPREADSHEET):
             return f"{problem} It has {len(files):,} {reason}, for example {files[0]}."
-    packed, others = (".zip", ".tar", ".gz", ".tgz"), stock.others
-    if archive := next((file for file in others if file.name.lower().endswith(packed)), None):
+    if archive := first_archive(stock):
         remedy = f"It contains the archive {archive}: unpack it first."
     return f"{problem} {remedy}"

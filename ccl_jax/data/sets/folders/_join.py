@@ -11,7 +11,7 @@ from ccl_jax.data.sets.file_names import File, part_of, pillow_suffixes, suffixe
 from ccl_jax.data.sets.folders import _columns, _identifiers, _lookup
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._lookup import Divider, FileIndex
-from ccl_jax.data.sets.folders._settings import Ambiguous
+from ccl_jax.data.sets.folders._settings import Ambiguous, flag
 from ccl_jax.data.sets.folders._tables import Rows
 
 FILE = "file"
@@ -103,10 +103,13 @@ class Join:
             if is_named or not _columns.group_unit(self._names[group_key]):
                 raise Ambiguous(
                     f"The rows of {self._file} are ambiguous: their numbers fit both the file names and "
-                    f"the patients, with different results. Pass --labels={self._file}:{FILE} or "
-                    f"--labels={self._file}:{PATIENT}."
+                    f"the patients, with different results. Pass {self._flag(FILE)} or "
+                    f"{self._flag(PATIENT)}."
                 )
         return self._table(group_key, by_group, is_by_file=False)
+
+    def _flag(self, meaning: str) -> str:
+        return flag("labels", f"{self._file}:{meaning}")
 
     def _file_table(self, key: int) -> Table:
         return self._table(key, self._by_file(key), is_by_file=True)
@@ -138,7 +141,9 @@ class Join:
             if is_other and not is_certain and not _columns.group_unit(name):
                 continue
             if self._is_enough(len(cells) if is_certain else len(set(cells))):
-                ranks[column] = (is_certain, bool(name), len(set(cells)))
+                # Another column may name the masks, which are skipped.
+                has_images = any(self._find(cell).files[0] in self._index.images for cell in cells)
+                ranks[column] = (has_images, is_certain, bool(name), len(set(cells)))
         return max(ranks, key=ranks.__getitem__, default=None)
 
     def _names_files(self, column: int) -> bool:
@@ -160,7 +165,7 @@ class Join:
                 f"The numbers in column {key + 1} of {self._file} are ambiguous: as file names, they "
                 f"leave {unlisted:,} images unlisted. If they are patients, name the column patient_id "
                 "and add a table with the columns file and patient_id. If they are file names, pass "
-                f"--labels={self._file}:{FILE}."
+                f"{self._flag(FILE)}."
             )
         return table
 

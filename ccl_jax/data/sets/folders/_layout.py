@@ -1,38 +1,21 @@
 """Reads classes, sites and the split from the names of folders."""
 
 import collections
+import functools
 import pathlib
-import re
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.file_names import PARTS, File, composed, part_of
-from ccl_jax.data.sets.folders import _columns, _identifiers
+from ccl_jax.data.sets.file_names import File, composed, part_of, words
+from ccl_jax.data.sets.folders import _files, _identifiers, _roles
 from ccl_jax.data.sets.folders._files import Stock
-from ccl_jax.data.sets.folders._settings import FOLDERS, SITES
+from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, Layout, flag
 
 FOLDER_NAMES = "the folder names"
 
-# Words in the names of folders that group images and do not say what they show.
-_GROUPS = frozenset(
-    [
-        *("image", "images", "img", "imgs", "photo", "photos", "picture", "pictures", "frames"),
-        *("part", "parts", "batch", "chunk", "split", "fold", "shard", "disc", "disk", "folder"),
-        *("data", "dataset", "files", "raw", "original", "all", "unlabeled", "unlabelled"),
-        *("dicom", "dvd"),
-    ]
-)
-# Words in the names of folders that say where images are from.
-_OWNERS = frozenset(
-    [
-        *("site", "hospital", "clinic", "center", "centre", "client", "agent", "user", "p"),
-        *("patient", "subject", "person", "case", "camera", "device", "domain", "location"),
-    ]
-)
-# Folders beside the images of sets for detection and segmentation.
-OTHER_TASKS = frozenset(["label", "labels", "mask", "masks", "annotations"])
-_PART_NAMES = frozenset(name for names in PARTS.values() for name in names)
+# These words only mean a split at a level that the user has declared to have the splits.
+_OTHER_SPLITS = {"trainval": "train", "eval": "test", "evaluation": "test", "holdout": "test"}
 
 Levels = dict[str, tuple[str, ...]]
 """The levels of each folder with images, without splits and folders that enclose all images."""
@@ -56,19 +39,82 @@ class FolderReading(NamedTuple):
         """The names of the classes."""
         return set(self.labels.values())
 
+    @property
+    def pattern(self) -> str:
+        """The layout that states this reading."""
+        return "class" if self.flag == FOLDERS else self.flag
+
 
 class Tree:
-    """The folders that contain images. For `legacy`, see `Layout`.
+    """The folders that contain images.
+
+    Args:
+      stock: The files.
+      layout: The user's flags. A pattern in --labels may name the split and enclosing folders.
+      classes: Names that are known to be classes, even if one of them encloses all images.
 
     Attributes:
       levels: The names that may be classes, sites or patients.
       splits: The split of each folder inside train/, test/ or val/.
     """
 
-    def __init__(self, stock: Stock, legacy: bool = False) -> None:
+    def __init__(self, stock: Stock, layout: Layout, classes: Collection[str] = ()) -> None:
         self._stock = stock
-        self._legacy = legacy
-        self.levels, self.splits = _take_levels(stock)
+        self._layout = layout
+        stated = layout.pattern.split("/") if layout.pattern else []
+        self._stated = [word for word in stated if word != "split"]
+        named = [word for word in stated if word != "part"]
+        if layout.strict and len(named) > len(set(named)):
+            raise ValueError(
+                f"The layout {layout.pattern} repeats a role. Name one level for each role, and write "
+                "part for the other levels."
+            )
+        self.levels, self.splits = _take_levels(stock, stated, classes)
+
+    @functools.cached_property
+    def _training_folders(self) -> collections.Counter[str]:
+        """The number of images in each. Test images may lie in one folder, without labels."""
+        return collections.Counter(
+            image.folder
+            for image in self._stock.images
+            if image.folder in self.levels and self.splits.get(image.folder, "train") == "train"
+        )
+
+    @functools.cached_property
+    def _depths(self) -> collections.Counter[int]:
+        depths: collections.Counter[int] = collections.Counter()
+        for folder, count in self._training_folders.items():
+            depths[len(self.levels[folder])] += count
+        return depths
+
+    @property
+    def depth(self) -> int:
+        """The number of levels that most training images have."""
+        return max(self._depths, key=lambda depth: (self._depths[depth], depth), default=0)
+
+    @property
+    def least_depth(self) -> int:
+        """The number of levels that all training images in folders have."""
+        return min(filter(None, self._depths), default=0)
+
+    @functools.cached_property
+    def usual_paths(self) -> set[tuple[str, ...]]:
+        """The first `depth` levels of the training folders that have that many."""
+        depth = self.depth
+        paths = (self.levels[folder] for folder in self._training_folders)
+        return {path[:depth] for path in paths if len(path) >= depth}
+
+    @property
+    def examples(self) -> tuple[File, File]:
+        """Two training images with the usual number of levels, from distant folders."""
+        depth = self.depth
+        folders = {folder for folder in self._training_folders if len(self.levels[folder]) == depth}
+        images = [image for image in self._stock.images if image.folder in folders]
+        return min(images), max(images)
+
+    def stated(self, role: str) -> dict[File, str]:
+        """Returns the "site" or "patient" of each image, if the layout in --labels names that level."""
+        return self.names_at(self._stated.index(role)) if role in self._stated else {}
 
     def names_at(self, level: int, depth: int = 0) -> dict[File, str]:
         """Returns the folder name at a level, for each image that is at least `depth` levels deep."""
@@ -80,32 +126,40 @@ class Tree:
 
     def read(self, pattern: str) -> FolderReading:
         """Reads the levels as a pattern such as site/class names them."""
-        words = pattern.split("/")
-        labels = self.names_at(words.index("class"), len(words))
-        sites = self.names_at(words.index("site"), len(words)) if "site" in words else {}
+        roles = [word for word in pattern.split("/") if word != "split"]
+        level = roles.index("class")
+        # An image without a folder for its patient still has a class.
+        depth = level + 1 if "patient" in roles else len(roles)
+        labels = self.names_at(level, depth)
+        if self.splits and self._layout.strict:
+            labels = self._without_test_containers(labels)
+        sites = self.names_at(roles.index("site"), depth) if "site" in roles else {}
+        sites = {image: site for image, site in sites.items() if image in labels}
         return FolderReading(FOLDERS if pattern == "class" else pattern, labels, sites)
+
+    def _without_test_containers(self, labels: dict[File, str]) -> dict[File, str]:
+        """A folder such as test/images/ holds images without labels."""
+        training = {
+            name for image, name in labels.items() if image.folder in self._training_folders
+        }
+        containers = {n for n in set(labels.values()) - training if _roles.are_containers([n])}
+        return {image: name for image, name in labels.items() if name not in containers}
 
     def patterns(self) -> list[str]:
         """Returns the plausible patterns; [] if most images are in no class folder."""
-        depths = collections.Counter(
-            len(self.levels[image.folder])
-            for image in self._stock.images
-            # Test images may lie in one folder, without labels.
-            if image.folder in self.levels and self.splits.get(image.folder, "train") == "train"
-        )
+        depths = self._depths
         if depths[0] > depths.total() / 2:
             return []
         if depths[1] >= depths.total() - depths[0] - depths[1]:
             return ["class"]
-        pairs = {names[:2] for names in self.levels.values() if len(names) > 1}
-        outer = {first for first, _ in pairs}
-        inner = {second for _, second in pairs}
-        shared = len(inner) > 1 and len(pairs) >= 1.5 * len(inner)
-        if are_containers(inner) or (not shared and _are_numbered(inner)):
+        outer, inner, shared = self._outer_levels
+        if _roles.are_containers(inner) or (not shared and _roles.are_numbered(inner)):
             return ["class"]
-        if are_containers(outer):
+        # Unpacking one archive for each split gives train/train/ and test/test/.
+        repeats_splits = self._layout.strict and self.splits and all(map(part_of, outer))
+        if _roles.are_containers(outer) or repeats_splits:
             return ["part/class"]
-        if shared and _are_numbered(outer) and _stems(outer) <= _OWNERS:
+        if shared and _roles.are_origins(outer):
             return [SITES]
         if self.has_patients_at(1):
             return ["class"]
@@ -113,13 +167,29 @@ class Tree:
             return [SITES]
         return [SITES if shared else "part/class", "class/part"]
 
+    @functools.cached_property
+    def _outer_levels(self) -> tuple[set[str], set[str], bool]:
+        """The names at the first two levels, and whether the outer folders share the inner names."""
+        pairs = {names[:2] for names in self.levels.values() if len(names) > 1}
+        inner = {second for _, second in pairs}
+        return (
+            {first for first, _ in pairs},
+            inner,
+            len(inner) > 1 and len(pairs) >= 1.5 * len(inner),
+        )
+
     def has_patients_at(self, level: int) -> bool:
         """Returns whether the folders of a level are patients, by their names or the headers."""
-        names = self.names_at(level)
-        if self._legacy or not names:
+        names = {path[level] for path in self.levels.values() if len(path) > level}
+        if self._layout.legacy or not names:
             return False
-        is_named = all(map(_identifiers.PERSON_NAME.match, set(names.values())))
-        return is_named or self._follow_headers(names)
+        if all(map(_identifiers.PERSON_NAME.match, names)):
+            return True
+        if level == 0 and self._layout.strict and self._outer_levels[2]:
+            is_declared = self._layout.group_column == FOLDERS and self.depth == 2
+            if _roles.are_patients(names) or (is_declared and _roles.may_be_patients(names)):
+                return True
+        return bool(self._stock.headers) and self._follow_headers(self.names_at(level))
 
     def is_archive_structure(self, reading: FolderReading) -> bool:
         """Returns whether the supposed classes are the patients or series of a DICOM export."""
@@ -145,17 +215,57 @@ class Tree:
         names = set(folders.values())
         is_one_to_one = len(pairs) == len(names) == len({name for _, name in pairs})
         # A few folders may instead be sites or classes with one placeholder each.
-        return is_one_to_one and len(names) > (2 if _are_numbered(names) else 5)
+        return is_one_to_one and len(names) > (2 if _roles.are_numbered(names) else 5)
 
 
-def _take_levels(stock: Stock) -> tuple[Levels, dict[str, str]]:
-    """The names of folders without those for training and testing, and whose part each folder is.
-
-    What lies beside `train` and `test` is left out.
-    """
+def _take_levels(
+    stock: Stock, stated: Sequence[str], classes: Collection[str]
+) -> tuple[Levels, dict[str, str]]:
+    """The levels of each folder, and its split. Folders next to train/ and test/ are omitted."""
     folders = {image.folder for image in stock.images}
-    levels = {folder: (*filter(None, composed(folder).split("/")),) for folder in folders}
-    levels = _without_shared(stock.root, levels)
+    paths = {folder: (*filter(None, composed(folder).split("/")),) for folder in folders}
+    levels, enclosing = _without_shared(stock, paths, classes)
+    if "split" in stated:
+        return _with_stated_split(stock.root, paths, stated.index("split"), len(enclosing))
+    levels, splits = _without_splits(levels)
+    if splits and "train" not in splits.values():
+        raise ValueError(
+            _lack_of_training_images(stock, "has test or validation folders but no training folder")
+        )
+    levels, inner = _without_shared(stock, levels, classes)
+    # A layout with more levels than remain also names enclosing folders.
+    missing = len(stated) - max(map(len, levels.values()), default=0)
+    restored = (*enclosing, *inner)[-missing:] if missing > 0 else ()
+    return {folder: restored + names for folder, names in levels.items()}, splits
+
+
+def _with_stated_split(
+    root: pathlib.Path, paths: Levels, level: int, enclosing: int
+) -> tuple[Levels, dict[str, str]]:
+    """A layout may start at any of the `enclosing` folders, or inside them."""
+    for start in range(enclosing, -1, -1):
+        at = start + level
+        names = {folder: path[at] for folder, path in paths.items() if len(path) > at}
+        splits = {folder: split for folder, name in names.items() if (split := _split_named(name))}
+        if "train" in splits.values():
+            return {
+                folder: paths[folder][start:at] + paths[folder][at + 1 :] for folder in splits
+            }, splits
+    there = {path[enclosing + level] for path in paths.values() if len(path) > enclosing + level}
+    raise ValueError(
+        f"{root}: the level that --labels names as the split has no training folder (it has "
+        f"{spelling.examples(sorted(there)) or 'no folders'}). Correct the layout, or rename the "
+        "folders to train and test."
+    )
+
+
+def _split_named(name: str) -> str | None:
+    if {"train", "val"} <= words(name):
+        return "train"
+    return part_of(name) or next(filter(None, map(_OTHER_SPLITS.get, sorted(words(name)))), None)
+
+
+def _without_splits(levels: Levels) -> tuple[Levels, dict[str, str]]:
     inside = collections.defaultdict(set)  # Names by the names above them.
     for names in levels.values():
         for k, name in enumerate(names):
@@ -169,50 +279,43 @@ def _take_levels(stock: Stock) -> tuple[Levels, dict[str, str]]:
             kept[folder] = names
         elif part := divided[names[:place]].get(names[place] if names else ""):
             kept[folder], found[folder] = names[:place] + names[place + 1 :], part
-    if found and "train" not in found.values():
-        raise ValueError(
-            f"{stock.root} has test or validation folders but no training folder. Put the training "
-            "images in a folder named train."
-        )
-    return _without_shared(stock.root, kept), found
+    return kept, found
 
 
 def _divide(names: Iterable[str]) -> dict[str, str]:
     """The part of the set that each folder is for; {} where folders do not divide it."""
-    usual = {name: part_of(name) or "" for name in names if name.lower() in _PART_NAMES}
+    usual = {name: part_of(name) or "" for name in names if name.lower() in _roles.SPLIT_NAMES}
     # Alone, "Training" may be a class.
     parts = usual if len({*usual.values()}) > 1 else {name: part_of(name) or "" for name in names}
     return parts if len({*parts.values()}) > 1 and all(parts.values()) else {}
 
 
-def _without_shared(root: pathlib.Path, levels: Levels) -> Levels:
-    """Without the outer folders that all images lie in, as unpacking an archive makes them."""
+def _without_shared(
+    stock: Stock, levels: Levels, classes: Collection[str]
+) -> tuple[Levels, list[str]]:
+    """Removes the outer folders that all images lie in, as unpacking makes them, and returns them."""
+    enclosing = []
     while all(levels.values()) and len({names[0] for names in levels.values()}) == 1:
         (name,) = {names[0] for names in levels.values()}
-        if name.lower() in _PART_NAMES and part_of(name) != "train":
-            raise ValueError(
-                f"{root} has images only in {name}/ and no training images. Add a folder named "
-                f"train, or pass --data_dir={root / name}."
-            )
-        if all(len(names) == 1 for names in levels.values()):
+        is_innermost = all(len(names) == 1 for names in levels.values())
+        if name.lower() in _roles.SPLIT_NAMES and part_of(name) != "train":
+            problem = f"has images only in {name}/ and no training images"
+            inside = None if is_innermost else stock.root.joinpath(*enclosing, name)
+            raise ValueError(_lack_of_training_images(stock, problem, inside))
+        if is_innermost or name in classes:
             break  # It may be a class.
+        enclosing.append(name)
         levels = {place: names[1:] for place, names in levels.items()}
-    return levels
+    return levels, enclosing
 
 
-def _stems(names: Iterable[str]) -> set[str]:
-    """The words of names without numbers, and without single letters behind a word."""
-    found = set()
-    for name in names:
-        first, *others = re.findall(r"[^\W\d_]+", name.lower()) or [""]
-        found |= {first, *(word for word in others if len(word) > 1)}
-    return found - {""}
-
-
-def _are_numbered(names: Collection[str]) -> bool:
-    """Whether names differ in numbers or single letters only, as P001 and P002, or site_a and site_b."""
-    plain = {re.sub(r"\d+|(?<=[\W_])[a-z](?![a-z])", "#", name.lower()) for name in names}
-    return len(names) > 1 and len(plain) == 1
+def _lack_of_training_images(stock: Stock, problem: str, inside: pathlib.Path | None = None) -> str:
+    if archive := _files.first_archive(stock, "train"):
+        return (
+            f"{stock.root} {problem}. Unpack each archive, such as {archive}, into its own folder."
+        )
+    other = f", or pass {flag('data_dir', inside)}" if inside and inside.is_dir() else ""
+    return f"{stock.root} {problem}. Put the training images in a folder named train{other}."
 
 
 def are_diagnoses(pairs: Collection[tuple[Hashable, str]]) -> bool:
@@ -223,18 +326,3 @@ def are_diagnoses(pairs: Collection[tuple[Hashable, str]]) -> bool:
     patients = {patient for patient, _ in pairs}
     names = {name for _, name in pairs}
     return 1 < len(names) <= len(patients) / 2 and len(pairs) < 1.5 * len(patients)
-
-
-def are_owners(names: Collection[str]) -> bool:
-    """Whether folders may as well be for patients and the like as for classes: P001, P002 ..."""
-    stems = _stems(names)
-    return _are_numbered(names) and bool(stems) and not stems & {*_columns.LABEL_WORDS}
-
-
-def are_containers(names: Collection[str]) -> bool:
-    """Whether folders group images without saying what they show, as part_1 and part_2, or images."""
-    if {name.lower() for name in names} <= _GROUPS | OTHER_TASKS:
-        return True
-    if all(map(_identifiers.DISC.fullmatch, names)) and "cd1" in map(spelling.key, names):
-        return True  # Without a first disc, CD4 and CD8 are cell types.
-    return _are_numbered(names) and bool(_stems(names) & _GROUPS)

@@ -3,7 +3,8 @@
 import collections
 import dataclasses
 import pathlib
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -149,12 +150,19 @@ def is_column(source: str) -> bool:
     return " column" in source
 
 
+def has_negative_numbers(labels: Collection[str]) -> bool:
+    """Returns whether labels are integers that cannot be class indices."""
+    are_integers = all(re.fullmatch(r"-?(0|[1-9]\d*)([.,]0+)?", label) for label in labels)
+    return are_integers and any(label.startswith("-") for label in labels)
+
+
 def number_classes(
     root: pathlib.Path, rows: Sequence[Row], names: Sequence[str] | None = None
 ) -> tuple[np.ndarray, tuple[str, ...]]:
     """Returns `[n]` the class index of each row, and the class names, which may be given."""
     texts = np.array([row.label.text for row in rows])
-    if all(is_column(row.label.source) for row in rows):
+    are_names = names is None and has_negative_numbers({row.label.text for row in rows})
+    if all(is_column(row.label.source) for row in rows) and not are_names:
         labels, names = arrays.to_labels([f"{root}: {rows[0].label.source}"], [texts], names)
         return labels[0], arrays.all_names(labels, names)
     classes, indices = np.unique(texts, return_inverse=True)

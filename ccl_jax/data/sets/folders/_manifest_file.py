@@ -10,7 +10,7 @@ from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._manifest import Group, Manifest, Row, Value, drawn, is_column
-from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, is_off
+from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, flag, is_off
 from ccl_jax.data.sets.folders._tables import Rows
 
 _COLUMNS = (
@@ -52,12 +52,16 @@ def is_manifest(rows: Rows) -> bool:
 
 
 def read(stock: Stock, tables: Mapping[File, Rows], layout: Layout, notes: list[str]) -> list[Row]:
-    """Returns a row for each image from the only manifest among `tables`, and appends to `notes`."""
-    if len(tables) > 1:
-        flags = " or ".join(f"--labels={file}" for file in tables)
-        raise Ambiguous(f"{stock.root} contains several manifests. Pass {flags}.")
-    ((file, table),) = tables.items()
-    records = _records(file, table, layout)
+    """Returns a row for each image from manifests that agree, and appends to `notes`."""
+    (file, records), *others = ((f, _records(f, table, layout)) for f, table in tables.items())
+    for other, other_records in others:
+        if _content(other_records) != _content(records):
+            raise Ambiguous(
+                f"{stock.root} contains several manifests that disagree. Pass {flag('labels', file)} "
+                f"or {flag('labels', other)}."
+            )
+    if layout.strict:
+        records = _without_markers(file, records, notes)
     images = {_path(image): image for image in stock.images}
     # The classes keep their indices if they were first read from a column of integers.
     sources = {record["label_source"] for record in records} - {""}
@@ -100,18 +104,18 @@ def _records(file: File, table: Rows, layout: Layout) -> list[Record]:
     """The cells of each row by column, after applying the flags that select other columns."""
     header = [name.lower() for name in table[0]]
     positions = {name: header.index(name) for name in _COLUMNS if name in header}
-    for name, flag in (
+    for name, option in (
         ("label", "label_column"),
         ("site", "site_column"),
         ("patient", "group_column"),
     ):
-        setting = getattr(layout, flag)
+        setting = getattr(layout, option)
         if is_off(setting):
             positions.pop(name, None)
         elif setting is not None:
             if setting.lower() not in header:
                 raise ValueError(
-                    f"--{flag}={setting} is not a column of the manifest {file}. Omit the flag, "
+                    f"--{option}={setting} is not a column of the manifest {file}. Omit the flag, "
                     f"because the manifest already has the {name} of each image."
                 )
             positions[name] = header.index(setting.lower())
@@ -120,6 +124,32 @@ def _records(file: File, table: Rows, layout: Layout) -> list[Record]:
         empty | {name: row[position].removeprefix("'") for name, position in positions.items()}
         for row in table[1:]
     ]
+
+
+def _content(records: Sequence[Record]) -> set[tuple[str, ...]]:
+    """The values of the images that are used, regardless of their order and sources."""
+    names = ("path", "label", "site", "patient", "split")
+    return {tuple(each[name] for name in names) for each in records if not each["skipped"]}
+
+
+def _without_markers(file: File, records: Sequence[Record], notes: list[str]) -> list[Record]:
+    """Empties cells such as n/a. Errors such as #REF! remain, because they are refused later."""
+    cleaned = []
+    unknown_patients = set()
+    for record in records:
+        folders = record["path"].split("/")[:-1]  # A folder named nan is a real class.
+        markers = [
+            name
+            for name in ("label", "site", "split")
+            if spelling.is_missing(record[name]) and record[name] not in folders
+        ]
+        if spelling.may_be_missing(record["patient"]):
+            markers.append("patient")
+            unknown_patients.add(record["patient"])
+        cleaned.append({**record, **{name: "" for name in markers if record[name][:1] != "#"}})
+    if listed := spelling.examples(map(repr, sorted(unknown_patients - {""}))):
+        notes.append(f"{listed} in {file} is read as a missing value, not as a patient.")
+    return cleaned
 
 
 def _row(file: File, image: File, record: Record, label_source: str) -> Row:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
-from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _linking
+from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _linking, _roles
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._identifiers import HEADERS, PATIENT_FOLDER
 from ccl_jax.data.sets.folders._join import Table
@@ -53,7 +53,7 @@ def resolve(
         )
     if not groups:
         inside = {_inside_class(image, label.text) for image, label in labels.values.items()} - {""}
-        if len(inside) > 1:
+        if len(inside) > 1 and not _roles.are_containers(inside):
             notes.append(
                 f"the folders inside the class folders ({spelling.examples(sorted(inside))}) are not "
                 f"treated as groups. If each holds one patient or recording, pass "
@@ -69,6 +69,7 @@ def _detected(facts: Facts, labels: Labels) -> list[Source]:
         *_from_headers(facts, labels),
         *_from_paths(facts, labels),
         *_from_group_tables(facts, labels),
+        Source(FOLDER_NAMES, facts.tree.stated("patient"), "folder:"),
     ]
 
 
@@ -80,6 +81,8 @@ def _selected(facts: Facts, labels: Labels, name: str) -> list[Source]:
         return [Source(f"the column {name}", cells, prefix, _columns.group_unit(name) or PATIENT)]
     if name == DICOM:
         return _from_headers(facts, labels)
+    if stated := facts.tree.stated("patient"):
+        return [Source(FOLDER_NAMES, stated, "folder:")]
     values = {}
     for image, label in labels.values.items():
         others = [each for each in composed(image.folder).split("/") if each != label.text]

@@ -22,7 +22,7 @@ def find_all(
 
     The labels are known if a label file or a folder gives each image one of the `classes`.
     """
-    layout = Layout(group_column=NONE, site_column=NONE)
+    layout = Layout(group_column=NONE, site_column=NONE, skip=NONE)
     facts = collect(root, layout, "Pass a folder with image files.")
     indices = {name: index for index, name in enumerate(classes)}
     if set(classes) == set(_imagenette.CLASS_NAMES.values()):  # Its folders are WordNet IDs.

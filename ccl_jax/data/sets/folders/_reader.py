@@ -5,16 +5,24 @@ import contextlib
 import dataclasses
 import gc
 import pathlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
-from ccl_jax.data.sets.folders import _columns, _images, _labels, _table_labels
+from ccl_jax.data.sets.folders import (
+    _advice,
+    _columns,
+    _doubts,
+    _images,
+    _labels,
+    _roles,
+    _table_labels,
+)
 from ccl_jax.data.sets.folders._facts import Facts, collect
 from ccl_jax.data.sets.folders._files import take_stock
 from ccl_jax.data.sets.folders._images import Found
 from ccl_jax.data.sets.folders._join import Table
-from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, Tree
+from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading, Tree
 from ccl_jax.data.sets.folders._manifest import LABEL_FILE, Manifest, Row, Value, number_classes
 from ccl_jax.data.sets.folders._resolve import resolve, site_column
 from ccl_jax.data.sets.folders._settings import (
@@ -24,9 +32,10 @@ from ccl_jax.data.sets.folders._settings import (
     SITES,
     Ambiguous,
     Layout,
+    WrongRole,
     is_off,
 )
-from ccl_jax.data.sets.folders._validate import check_training_classes, validate
+from ccl_jax.data.sets.folders._validate import check_patients, check_training_classes, validate
 
 _OUTSIDE = "files outside the site folders"
 
@@ -55,15 +64,19 @@ def find(
     legacy: bool = False,
     folders_first: bool = False,
     lenient: bool = False,
+    skip: str | None = None,
 ) -> Found:
     """Lists a folder as one dataset.
 
     `names` are the classes of a published dataset. The other options are those of `Layout`.
     """
     folders_first = folders_first or legacy
-    layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient)
+    layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient, skip)
     manifest = resolve(collect(root, layout), fewest_classes=2)
-    check_training_classes(manifest)
+    if layout.strict:
+        _check_classes(manifest, layout)
+    else:
+        check_training_classes(manifest, any_source=False)
     manifest = validate(manifest, layout, names=names)
     found = _images.pooled(manifest, names)
     return found._replace(notes=(_images.summarize(manifest, found), *found.notes))
@@ -72,7 +85,10 @@ def find(
 @_without_garbage_collection()
 def find_site(root: pathlib.Path, layout: Layout) -> Found:
     """Lists the folder of one site, which may lack classes that other sites have."""
-    return _images.pooled(validate(resolve(collect(root, layout)), layout))
+    manifest = resolve(collect(root, layout))
+    if layout.strict:
+        check_patients(manifest)
+    return _images.pooled(validate(manifest, layout))
 
 
 @_without_garbage_collection()
@@ -98,7 +114,16 @@ def read_manifest(root: pathlib.Path, layout: Layout) -> Manifest:
     facts = collect(root, layout)
     if folders := _separate_sites(facts):
         return _read_separately(facts, folders)
-    return validate(resolve(facts, expect_sites=layout.labels is None), layout, per_site=True)
+    manifest = resolve(facts, expect_sites=layout.labels is None or bool(facts.selected))
+    _check_classes(manifest, layout)
+    return validate(manifest, layout, per_site=True)
+
+
+def _check_classes(manifest: Manifest, layout: Layout) -> None:
+    """The checks that need the images of all sites, before any are held out."""
+    if layout.strict:
+        check_training_classes(manifest, any_source=True)
+        check_patients(manifest)
 
 
 def _separate_sites(facts: Facts) -> list[str]:
@@ -115,15 +140,27 @@ def _separate_sites(facts: Facts) -> list[str]:
     are_splits = len({part_of(top[-1]) for top in tops} - {None}) > 1
     if are_splits or not (layout.site_column in (None, FOLDERS) or is_off(layout.site_column)):
         return []
+    if layout.strict and facts.pattern not in (None, SITES):
+        return []
     if layout.labels == SITES or layout.site_column == FOLDERS:
         return folders
+    if facts.guesses_layout and _doubts.about_names([top[-1] for top in tops], "sites"):
+        return []
     if layout.labels is None:
         if facts.tree.has_patients_at(0):
             return []
-        if len(patterns := facts.tree.patterns()) > 1 or SITES in patterns:
+        patterns = facts.tree.patterns()
+        if (len(patterns) > 1 or SITES in patterns) and _may_have_sites(facts):
             return folders
     listing = {tuple(file.folder.split("/"))[:depth] for file in _label_files(facts)}
     return folders if listing >= set(tops) else []
+
+
+def _may_have_sites(facts: Facts) -> bool:
+    if not facts.guesses_layout:
+        return True
+    has_classes = len({path[1:] for path in facts.tree.levels.values() if path[1:]}) > 1
+    return has_classes and not _doubts.about_sites(facts.tree)
 
 
 def _label_files(facts: Facts) -> list[File]:
@@ -152,7 +189,11 @@ def _shared_files(facts: Facts, folders: Sequence[str]) -> list[File]:
 
 def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
     """Reads each folder as its site would, so that a simulation has the split of the real sites."""
-    sites = {folder: _read_site(facts, folder) for folder in folders}
+    classes = _sibling_classes(facts.tree) if facts.layout.strict else set()
+    resolved = {folder: _resolve_site(facts, folder, classes) for folder in folders}
+    unsplit = [_at_site(folder, row) for folder, site in resolved.items() for row in site.images]
+    _check_classes(Manifest(facts.stock.root, unsplit), facts.layout)
+    sites = {folder: validate(site, facts.layout) for folder, site in resolved.items()}
     rows = [_at_site(folder, row) for folder, site in sites.items() for row in site.rows]
     inside = {row.file for row in rows}
     for row in (*map(Row, facts.stock.images), *facts.other_rows()):
@@ -161,12 +202,13 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
     notes = [note for site in sites.values() for note in site.notes]
     if not facts.layout.legacy:
         _check_class_spellings(sites)
-    classes = [name for site in sites.values() for name in {row.label.text for row in site.images}]
-    if facts.layout.labels is None and len(classes) == len(set(classes)):
-        notes.append(
-            f"no two sites share a class. If the outer folders ({spelling.examples(folders)}) are the "
-            f"classes and the inner ones patients, pass --labels=class/part --group_column={FOLDERS}."
+    if facts.guesses_layout and not _label_files(facts):
+        reading = FolderReading(
+            SITES,
+            {row.file: row.label.text for row in unsplit if row.file.folder in facts.tree.levels},
+            {row.file: row.site.text for row in unsplit if row.file.folder in facts.tree.levels},
         )
+        notes += [f"{facts.stock.root}: {note}" for note in _advice.report(facts.tree, reading)]
     counts = collections.Counter(
         identifier
         for site in sites.values()
@@ -181,19 +223,36 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
     return Manifest(facts.stock.root, rows, tuple(notes), has_separate_sites=True)
 
 
-def _read_site(whole: Facts, folder: str) -> Manifest:
+def _sibling_classes(tree: Tree) -> set[str]:
+    """The folders of the sites that have several. At another site, one of them may be alone."""
+    inside = collections.defaultdict(set)
+    for path in tree.levels.values():
+        inside[path[:1]].update(path[1:2])
+    names = {name for names in inside.values() if len(names) > 1 for name in names}
+    return {name for name in names if not _roles.are_containers([name])}
+
+
+def _resolve_site(whole: Facts, folder: str, classes: Collection[str]) -> Manifest:
     layout = dataclasses.replace(whole.layout, site_column=NONE)
     if layout.labels == SITES:
         layout = dataclasses.replace(layout, labels=None if layout.folders_first else FOLDERS)
-    facts = collect(whole.stock.root / folder, layout)
+    facts = collect(whole.stock.root / folder, layout, site=folder, classes=classes)
     try:
-        return validate(resolve(facts), layout)
+        return resolve(facts)
+    except WrongRole as error:
+        # The layouts in the site's own message would not fit the folder that the user has passed.
+        reading = whole.tree.read(SITES)
+        problem = f"{facts.stock.root}: {error.doubt}"
+        raise Ambiguous(_advice.explain(whole.tree, problem, reading)) from None
     except Ambiguous:
         # One site's <class>/<name>/ is ambiguous, but the sites share the names of the classes.
-        if _label_files(facts) or SITES not in whole.tree.patterns():
+        if _label_files(facts):
             raise
-    facts.layout = dataclasses.replace(layout, labels="class")
-    return validate(resolve(facts), layout)
+        if SITES not in whole.tree.patterns():
+            problem = f"{whole.stock.root}: the labels are ambiguous"
+            raise Ambiguous(_advice.explain(whole.tree, problem)) from None
+    layout = dataclasses.replace(layout, labels="class")
+    return resolve(dataclasses.replace(facts, layout=layout, pattern="class"))
 
 
 def _at_site(folder: str, row: Row) -> Row:
@@ -219,10 +278,11 @@ def _check_class_spellings(sites: Mapping[str, Manifest]) -> None:
 
 def site_folders(root: pathlib.Path, legacy: bool = False) -> tuple[pathlib.Path, ...]:
     """Returns the site folders of the layout `<site>/<class>/`, by name; () for other layouts."""
-    if (
-        not root.is_dir()
-        or SITES not in (tree := Tree(take_stock(root, legacy), legacy)).patterns()
-    ):
+    if not root.is_dir():
+        return ()
+    # The user has declared the folders to be domains, so their names are not questioned.
+    tree = Tree(take_stock(root, legacy), Layout(legacy=legacy, lenient=True))
+    if SITES not in tree.patterns():
         return ()
     found = set()
     for image, site in tree.read(SITES).sites.items():
@@ -232,9 +292,17 @@ def site_folders(root: pathlib.Path, legacy: bool = False) -> tuple[pathlib.Path
     return tuple(root / folder for _, folder in sorted(found))
 
 
+def _has_user_folders(facts: Facts) -> bool:
+    tree = facts.tree
+    are_many = facts.layout.strict and _roles.may_be_patients(set(tree.names_at(0).values()))
+    return SITES in tree.patterns() and (are_many or tree.has_patients_at(0))
+
+
 def for_partition(root: pathlib.Path, layout: Layout, partition: str) -> Layout:
     """Returns the layout in which the outer folders are sites, if a partition needs them to be."""
-    if not root.is_dir() or partition not in ("sites", "users") or layout.labels_from_paths:
+    if not root.is_dir() or partition not in ("sites", "users"):
+        return layout
+    if layout.labels_from_paths or layout.pattern:
         return layout
     facts = collect(root, layout)
     if facts.manifests or layout.site_column in (FOLDERS, DICOM):
@@ -242,9 +310,7 @@ def for_partition(root: pathlib.Path, layout: Layout, partition: str) -> Layout:
     if site_column(facts, {layout.label_column or ""}, [])[0]:
         return layout
     # With "users", each person is an agent's user, not a group that may be held out as a whole.
-    if partition == "users" and not (
-        SITES in facts.tree.patterns() and facts.tree.has_patients_at(0)
-    ):
+    if partition == "users" and not _has_user_folders(facts):
         return layout
     if layout.folders_first:
         return dataclasses.replace(layout, labels=layout.labels or SITES)

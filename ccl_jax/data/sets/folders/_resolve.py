@@ -1,20 +1,28 @@
 """Stage 2: resolves the facts to a label, a site, a patient and any given split for each image."""
 
 from ccl_jax.data.sets import imagenet, spelling
-from ccl_jax.data.sets.file_names import File, part_of
+from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders import (
+    _agreement,
     _columns,
     _identifiers,
     _labels,
     _manifest_file,
     _patients,
-    _table_labels,
+    _splits,
 )
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._labels import Labels
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
-from ccl_jax.data.sets.folders._manifest import TRAIN, Group, Manifest, Row, Value
-from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NothingSaid, is_off
+from ccl_jax.data.sets.folders._manifest import (
+    TRAIN,
+    Group,
+    Manifest,
+    Row,
+    Value,
+    has_negative_numbers,
+)
+from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NothingSaid, flag, is_off
 
 
 def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -> Manifest:
@@ -25,6 +33,8 @@ def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -
         rows = _manifest_file.read(facts.stock, facts.manifests, facts.layout, notes)
     else:
         _check_origins_are_readable(facts)
+        if facts.layout.strict:
+            _agreement.check(facts)
         rows = _image_rows(
             facts, _labels.resolve(facts, notes, fewest_classes, expect_sites), notes
         )
@@ -35,22 +45,21 @@ def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -
 
 def _check_origins_are_readable(facts: Facts) -> None:
     """Ignoring a table of patients would put images of one patient on both sides of the split."""
-    settings = (facts.layout.group_column, facts.layout.site_column)
-    if facts.layout.legacy or all(map(is_off, settings)):
-        return
-    selected = {setting.rpartition("/")[2].lower() for setting in settings if setting}
-    for file, (error, cells) in facts.problems.items():
-        has_origins = any(_columns.is_origin(cell) or cell.lower() in selected for cell in cells)
-        if has_origins and not facts.may_label(file):
-            raise ValueError(f"The patients or sites in {file} cannot be read: {error}")
+    for file in facts.unreadable_origins():
+        if not facts.may_label(file):
+            raise ValueError(
+                f"The patients or sites in {file} cannot be read: {facts.problems[file].error} To "
+                f"ignore this file, pass {flag('skip', file)}."
+            )
 
 
 def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
+    _check_class_indices(facts, labels)
     source = next(iter(labels.values.values())).source
     unlabelled = [image for image in facts.stock.images if image not in labels.values]
     published = imagenet.find_labels(facts.stock.root, unlabelled)
     values = labels.values | {i: Value(y, "ImageNet's label files") for i, y in published.items()}
-    splits = _given_splits(facts, notes)
+    splits = _splits.given(facts, notes)
     names = _class_names(facts, values, splits, notes)
     site_source, sites = _sites(facts, labels, notes)
     groups = _patients.resolve(facts, labels, sites, notes)
@@ -73,33 +82,16 @@ def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
     return rows
 
 
-def _given_splits(facts: Facts, notes: list[str]) -> dict[File, Value]:
-    """A column comes before a folder such as test/, and that before a file name such as test.csv."""
-    by_name: dict[File, Value] = {}
-    by_column: dict[File, Value] = {}
-    for table in facts.tables:
-        column, splits = _table_labels.split_column(table)
-        if facts.may_label(table.file):
-            if split := part_of(table.file.name):
-                by_name |= dict.fromkeys(table.images, Value(split, f"the name of {table.file}"))
-            source = f"{table.file}, column {column}"
-            by_column |= {image: Value(split, source) for image, split in splits.items()}
-        is_used = column and facts.may_label(table.file)
-        if (
-            not is_used
-            and not facts.tree.splits
-            and (name := column or table.column_named("split"))
-        ):
-            notes.append(
-                f"the column {name} of {table.file} is not used. A split must be in the label file, "
-                "with train, test or val in every row."
-            )
-    by_folder = {
-        image: Value(split, FOLDER_NAMES)
-        for image in facts.stock.images
-        if (split := facts.tree.splits.get(image.folder))
-    }
-    return by_name | by_folder | by_column
+def _check_class_indices(facts: Facts, labels: Labels) -> None:
+    """A label of -1 often marks an image without a class, so it needs the user's confirmation."""
+    texts = {value.text for value in labels.values.values()}
+    if labels.tables and facts.layout.label_column is None and has_negative_numbers(texts):
+        table, columns, _ = labels.tables[0]
+        raise ValueError(
+            f"{facts.stock.root / str(table.file)} contains the negative label {min(texts)}. Number "
+            f"the classes from 0, or pass {flag('label_column', min(columns))} to treat each number "
+            "as the name of a class."
+        )
 
 
 def _class_names(
@@ -124,6 +116,8 @@ def _class_names(
 def _sites(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[File, str]]:
     """The source of the sites, and the site of each image that has one."""
     layout, setting = facts.layout, facts.layout.site_column
+    if setting is None and not layout.labels_from_paths and (stated := facts.tree.stated("site")):
+        return FOLDER_NAMES, stated
     institutions = _identifiers.from_headers(facts.stock, "InstitutionName")
     if setting in (FOLDERS, DICOM) and not facts.has_column(setting):
         source, sites = _identifiers.HEADERS, institutions
@@ -178,6 +172,6 @@ def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str
         else:
             notes.append(
                 f"the sites are read from the column {chosen[table.file]}, not from the column {name}. "
-                f"To change this, pass --site_column={name}."
+                f"To change this, pass {flag('site_column', name)}."
             )
     return " or ".join(dict.fromkeys(chosen.values())), sites

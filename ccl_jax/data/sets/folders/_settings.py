@@ -1,6 +1,7 @@
 """The flags that select how a folder is read, and the errors that ask for them."""
 
 import dataclasses
+import shlex
 
 FOLDERS = "folders"
 """Selects the folder names, as the value of --labels, --site_column or --group_column."""
@@ -9,13 +10,16 @@ DICOM = "dicom"
 """Selects the DICOM headers, as the value of --site_column or --group_column."""
 
 NONE = "none"
-"""Turns the detection off, as the value of --site_column or --group_column."""
+"""Turns the detection off, as the value of --site_column, --group_column or --skip."""
 
 NAMES = "names"
 """Selects the prefixes of file names, such as cat in cat.0.jpg, as the value of --labels."""
 
 SITES = "site/class"
 """Selects class folders inside site folders, as the value of --labels."""
+
+
+_LEVELS = frozenset(["class", "site", "patient", "split", "part"])
 
 
 class NothingSaid(ValueError):
@@ -26,9 +30,17 @@ class Ambiguous(ValueError):
     """Several readings of a folder are plausible. The message has the flag for each."""
 
 
+class WrongRole(Ambiguous):
+    """The folders that would be classes or sites are named like something else."""
+
+    def __init__(self, message: str, doubt: str = "") -> None:
+        super().__init__(message)
+        self.doubt = doubt
+
+
 @dataclasses.dataclass(frozen=True)
 class Layout:
-    """How a folder is read. The first four attributes are those of `DataSettings`.
+    """How a folder is read. The first four attributes and `skip` are those of `DataSettings`.
 
     A stored run must keep its split, or it would be tested on images that it was trained on.
 
@@ -37,7 +49,8 @@ class Layout:
         and groups and sites come from the first matching column.
       folders_first: For runs of formats 1 to 3. Tables are only joined by file name, and class folders
         are used if a label file is unusable or doubtful.
-      lenient: For runs of formats 1 to 4. Every folder gets its most plausible reading.
+      lenient: For runs of formats 1 to 4. Every folder gets its most plausible reading, masks are
+        images, and tables are parsed and chosen as they were then.
     """
 
     labels: str | None = None
@@ -47,17 +60,28 @@ class Layout:
     legacy: bool = False
     folders_first: bool = False
     lenient: bool = False
+    skip: str | None = None
+
+    @property
+    def strict(self) -> bool:
+        """Whether the current rules apply, rather than those of a stored run."""
+        return not (self.lenient or self.folders_first or self.legacy)
 
     @property
     def pattern(self) -> str | None:
         """The folder levels that --labels names, such as site/class, or None."""
-        words = set((self.labels or "").split("/"))
-        return self.labels if "class" in words and words <= {"class", "site", "part"} else None
+        words = (self.labels or "").strip("/").split("/")
+        return "/".join(words) if _LEVELS.issuperset(words) else None
 
     @property
     def labels_from_paths(self) -> bool:
         """Whether --labels selects the names of folders or files instead of a label file."""
-        return self.labels in (FOLDERS, NAMES) or self.pattern is not None
+        return self.labels in (FOLDERS, NAMES) or "class" in (self.pattern or "")
+
+
+def flag(name: str, value: object) -> str:
+    """Returns a flag as it is typed in a shell."""
+    return f"--{name}={shlex.quote(str(value))}"
 
 
 def is_off(setting: str | None) -> bool:

@@ -3,7 +3,7 @@
 import enum
 import pathlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.dataset import PATIENT
@@ -12,8 +12,8 @@ from ccl_jax.data.sets.file_names import File, part_of, words
 from ccl_jax.data.sets.folders import _columns, _multi_label
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
-from ccl_jax.data.sets.folders._settings import Layout
-from ccl_jax.data.sets.formats import csv_files
+from ccl_jax.data.sets.folders._settings import Layout, flag
+from ccl_jax.data.sets.formats import csv_files, spreadsheets
 
 _ONE_HOT = "one-hot columns"
 _YES = {"1", "1.0", "true", "yes"}
@@ -83,6 +83,34 @@ def candidates(table: Table, layout: Layout) -> Candidates:
     return Candidates(table, {name: columns[name] for name in names}, certainty)
 
 
+def has_labels(table: Table) -> bool:
+    """Returns False for a table that only has metadata, or nothing but file names."""
+    return candidates(table, Layout()).certainty > Certainty.METADATA
+
+
+def with_known_classes(found: Candidates, classes: Collection[str]) -> Candidates:
+    """Chooses the only column whose cells are all `classes`. Numbers could match by chance."""
+    columns = {
+        name: cells
+        for name, cells in found.table.columns.items()
+        if all(cell in classes and not _NUMBER.fullmatch(cell) for cell in set(cells))
+    }
+    return Candidates(found.table, columns, Certainty.LIKELY) if len(columns) == 1 else found
+
+
+def column_advice(table: Table, names: Iterable[str] | None = None) -> str:
+    """Returns a sentence that offers the columns with several classes; "" if there are none."""
+    usable = []
+    for name in table.columns if names is None else names:
+        values = {cell for cell in table.columns[name] if not spelling.is_missing(cell)}
+        is_taken = names is None and (_columns.is_origin(name) or name == split_column(table)[0])
+        if 1 < len(values) <= max(2, len(table.images) // 2) and not is_taken:
+            usable.append(name)
+    if not usable:
+        return ""
+    return f" To select a column, pass --label_column=NAME with one of: {', '.join(usable)}."
+
+
 def _certainty_of_unknown(file: File, names: Sequence[str], is_only_column: bool) -> Certainty:
     if sum(not _columns.is_metadata(name) for name in names) != 1:
         return Certainty.METADATA
@@ -105,21 +133,19 @@ def read(
     table = found.table
     path = root / str(table.file)
     if len(found.columns) > 1:
-        raise ValueError(
-            f"{root}: the label column of {table.file} is ambiguous. Pass --label_column=NAME with "
-            f"one of: {', '.join(found.columns)}."
-        )
+        advice = column_advice(table, found.columns) or column_advice(table)
+        raise ValueError(f"{root}: the label column of {table.file} is ambiguous.{advice}")
     ((column, cells),) = found.columns.items()
+    is_selected = layout.label_column is not None
     if not layout.legacy:
         cells = ["" if spelling.is_missing(cell) else cell for cell in cells]
-        notes += _check_single_labels(path, set(cells), layout.label_column is not None)
+        notes += _check_single_labels(path, column, set(cells), is_selected)
     labels: dict[File, str] = {}
     for image, label in zip(table.images, cells, strict=True):
         if spelling.class_key(labels.setdefault(image, label)) != spelling.class_key(label):
             raise ValueError(
                 f"{path}: {image} has several labels ({labels[image]}, {label}), but each image "
-                "must have exactly one. Correct the rows, or select another file with --labels=FILE or "
-                "another column with --label_column=NAME."
+                "must have exactly one. Correct the rows."
             )
     splits = split_column(table)[1]
     unlabelled = [
@@ -127,19 +153,22 @@ def read(
         for image, label in labels.items()
         if not label and TEST not in (splits.get(image), *map(part_of, image.folder.split("/")))
     ]
-    if unlabelled and any(cells):
+    if unlabelled and any(cells) and not is_selected:
+        skipping = " Images without a label in the selected column are skipped."
+        advice = column_advice(table)
         raise ValueError(
             f"{path}: {len(unlabelled)} of {len(labels)} images have no label, for example "
             f"{unlabelled[0]}. Add the labels, or remove these rows. Markers such as n/a count as "
-            "empty cells."
+            f"empty cells.{advice and advice + skipping}"
         )
-    if unlabelled and part_of(table.file.name) != TEST:
+    if unlabelled and not any(cells) and part_of(table.file.name) != TEST:
         raise ValueError(
-            f"{root}: the column {column} of {table.file} is empty. Fill in the labels, or select "
-            "another column with --label_column=NAME."
+            f"{root}: the column {column} of {table.file} is empty. Fill in the labels."
+            f"{column_advice(table)}"
         )
     foreign = next((label for label in cells if not label.isascii()), None)
-    if foreign and path.suffix != ".parquet" and not csv_files.is_unicode(path):
+    is_text = path.suffix not in (".parquet", ".mat") and not spreadsheets.is_spreadsheet(path.name)
+    if foreign and is_text and not csv_files.is_unicode(path):
         notes.append(
             f"{table.file} is not valid UTF-8 and was decoded as Windows-1252. If the label {foreign} "
             "looks wrong, save the file as UTF-8."
@@ -147,14 +176,16 @@ def read(
     return {image: label for image, label in labels.items() if label}
 
 
-def _check_single_labels(path: pathlib.Path, labels: set[str], is_selected: bool) -> list[str]:
+def _check_single_labels(
+    path: pathlib.Path, column: str, labels: set[str], is_selected: bool
+) -> list[str]:
     """Refuses cells with several labels. Returns a note if in doubt, or if the user chose the column."""
     combined = _multi_label.certain(labels)
     if combined and not is_selected:
         raise ValueError(
             f"{path} has several labels for an image, for example {combined}. Multi-label "
-            "classification is not supported: keep one label per image, or pass --label_column=NAME "
-            "to treat each distinct cell of that column as a class."
+            "classification is not supported: keep one label per image, or pass "
+            f"{flag('label_column', column)} to treat each distinct cell of that column as a class."
         )
     if combined := combined or _multi_label.suspected(labels):
         return [

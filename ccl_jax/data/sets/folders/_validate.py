@@ -25,7 +25,10 @@ from ccl_jax.data.sets.folders._manifest import (
     number_classes,
     own_group,
 )
-from ccl_jax.data.sets.folders._settings import Layout
+from ccl_jax.data.sets.folders._settings import Layout, flag
+from ccl_jax.data.sets.folders._splits import BY_NAME
+
+_MOST_SKIPPED_FOLDERS = 10
 
 
 def validate(
@@ -73,17 +76,55 @@ def validate(
     )
 
 
-def check_training_classes(manifest: Manifest) -> None:
-    """Refuses a class folder that only the test images have, which is usually a misspelling."""
-    training = {row.label.text for row in manifest.images if row.split.text in ("", TRAIN)}
-    tested = TEST if any(row.split.text == TEST for row in manifest.images) else VALIDATION
-    for row in manifest.images if training else ():
-        label = row.label
-        if row.split.text == tested and label.source == FOLDER_NAMES and label.text not in training:
-            raise ValueError(
-                f"{manifest.root}: class {label.text!r} is in {tested}/ but has no training images. Add "
-                f"training images of this class, or remove it from {tested}/."
-            )
+def check_training_classes(manifest: Manifest, any_source: bool) -> None:
+    """Refuses a class that only the given test images have, which is usually a misspelling.
+
+    Without `any_source`, only class folders are checked.
+    """
+    images = manifest.images
+    training = {row.label.text for row in images if row.split.text in ("", TRAIN) or row.is_drawn}
+    has_test = any(row.split.text == TEST and not row.is_drawn for row in images)
+    tested = TEST if has_test else VALIDATION
+    untrained = [
+        row
+        for row in images
+        if row.split.text == tested
+        and row.label.text not in training
+        and (any_source or row.label.source == FOLDER_NAMES)
+    ]
+    if not training or not untrained:
+        return
+    first = untrained[0]
+    is_folder = first.split.source == FOLDER_NAMES
+    where = f"{tested}/" if is_folder else f"the split {tested} ({first.split.source})"
+    raise ValueError(
+        f"{manifest.root}: class {first.label.text!r} is in {where} but has no training images. Add "
+        f"training images of this class, or remove images such as {first.file}."
+        + _skipping_advice(untrained)
+    )
+
+
+def _skipping_advice(untrained: Sequence[Row]) -> str:
+    if all(row.label.source == FOLDER_NAMES for row in untrained):
+        folders = sorted({row.file.folder for row in untrained})
+        if len(folders) <= _MOST_SKIPPED_FOLDERS and not any("," in name for name in folders):
+            return f" To skip such classes, pass {flag('skip', ','.join(folders))}."
+    sources = {row.split.source for row in untrained}
+    if len(sources) == 1 and (source := sources.pop()).startswith(BY_NAME):
+        return f" To ignore this list, pass {flag('skip', source.removeprefix(BY_NAME))}."
+    return ""
+
+
+def check_patients(manifest: Manifest) -> None:
+    """Refuses classes that are the patients under another name."""
+    pairs = {(row.label.text, row.group.name) for row in manifest.images if row.group.unit != IMAGE}
+    labels = {row.label.text for row in manifest.images}
+    if 1 < len(pairs) == len(labels) == len(dict(pairs)) == len({group for _, group in pairs}):
+        raise ValueError(
+            f"{manifest.root}: the classes from {manifest.sources('label')} coincide with the patients "
+            f"from {manifest.sources('group')}, so a model would learn to recognise the patients. "
+            "Provide other labels or more patients. If this is intended, pass --group_column=none."
+        )
 
 
 def _with_two_splits(manifest: Manifest) -> list[Row]:

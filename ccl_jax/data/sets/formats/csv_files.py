@@ -1,6 +1,7 @@
 """CSV files as editors, Windows and spreadsheets save them."""
 
 import collections
+import contextlib
 import csv
 import io
 import itertools
@@ -10,7 +11,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.sets.file_names import composed, suffixes
-from ccl_jax.data.sets.formats import spreadsheets
 from ccl_jax.data.sets.formats.archives import read_bytes
 
 HEAD_BYTES, _HEAD_ROWS = 2**20, 50
@@ -35,25 +35,63 @@ class Csv(NamedTuple):
 
 def open_csv(path: pathlib.Path) -> Csv:
     """Tells the form of a CSV file, gzipped or not; a ValueError if it is empty or cannot be read."""
-    text = read_text(path)
+    return _parse(path, read_text(path))
+
+
+def all_rows(path: pathlib.Path, text: str, by_line: bool = False) -> list[list[str]]:
+    """Returns the header, if any, and the rows of the text of a file; [] if it is empty.
+
+    With `by_line`, the form is detected as for runs of format 4, which took each line for a row.
+    """
+    try:
+        found = _parse(path, text, by_line)
+    except ValueError:
+        return []
+    return ([] if found.header is None else [found.header]) + rows(path, found)
+
+
+def first_row(cells: Sequence[Sequence[str]]) -> int:
+    """Returns the index of the row at which a table starts, below any title."""
+    filled = [sum(bool(cell.strip()) for cell in row) for row in cells]
+    usual = collections.Counter(filter(None, filled)).most_common(1)[0][0]
+    # A column of row numbers has no name.
+    return next(
+        k
+        for k, row in enumerate(cells)
+        if filled[k] >= usual or (filled[k] == usual - 1 and filled[k] and not row[0].strip())
+    )
+
+
+def _parse(path: pathlib.Path, text: str, by_line: bool = False) -> Csv:
     lines = text[:HEAD_BYTES].splitlines(keepends=True)[: _HEAD_ROWS + 1]
     lines = lines[: max(1, len(lines) - (len(text) > HEAD_BYTES))]
-    separator = max(",;\t|", key=lambda each: sum(line.count(each) for line in lines))
-    rows = [next(csv.reader([line], delimiter=separator), []) for line in lines]
-    filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
-    if not any(filled):
+
+    def support(separator: str) -> tuple[int, int]:
+        # A separator occurs in every line, although the cells may contain more commas.
+        lines_with = 0 if by_line else sum(separator in line for line in lines)
+        return lines_with, sum(line.count(separator) for line in lines)
+
+    separator = max(",;\t|", key=support)
+    head, ends = _head(lines, separator, by_line)
+    if not any(cell.strip() for row in head for cell in row):
         raise ValueError(f"{path} is empty.")
-    # Above the table there may be a title. The column of row numbers has no name.
-    usual = collections.Counter(filter(None, filled)).most_common(1)[0][0]
-    first = next(
-        k
-        for k, row in enumerate(rows)
-        if filled[k] >= usual or (filled[k] == usual - 1 and not row[0].strip() and filled[k])
-    )
-    header = [cell.strip() for cell in rows[first]]
+    first = first_row(head)
+    header = [cell.strip() for cell in head[first]]
     named = _is_header(header)
-    start = len("".join(lines[: first + named]))
+    start = len("".join(lines[: [0, *ends][first + named]]))
     return Csv(text[start:], separator, header if named else None, len(header))
+
+
+def _head(lines: Sequence[str], separator: str, by_line: bool) -> tuple[list[list[str]], list[int]]:
+    """The first rows, and the number of lines up to the end of each. A quoted cell may span lines."""
+    if not by_line:
+        reader = csv.reader([*lines, _END], delimiter=separator)
+        with contextlib.suppress(csv.Error):
+            *complete, _ = [(row, reader.line_num) for row in reader]
+            if len(complete) > 1:  # Otherwise, a quotation mark may be unclosed.
+                return [row for row, _ in complete], [end for _, end in complete]
+    head = [next(csv.reader([line], delimiter=separator), []) for line in lines]
+    return head, list(range(1, len(lines) + 1))
 
 
 def read_text(path: pathlib.Path) -> str:
@@ -69,8 +107,6 @@ def is_unicode(path: pathlib.Path) -> bool:
 
 def _decode(path: pathlib.Path) -> tuple[str, bool]:
     """The text by its byte-order mark, else as UTF-8, else by the code page of western Windows."""
-    if path.name.lower().endswith(spreadsheets.SUFFIXES):
-        return spreadsheets.read_text(path), True  # All rules for CSV then apply to the sheet.
     content = read_bytes(path)
     if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         return content.decode("utf-16", errors="replace"), True

@@ -1,0 +1,49 @@
+"""Refuses tables that disagree about the patients, sites or split of the same images."""
+
+import collections
+from collections.abc import Iterator
+
+from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets.file_names import File
+from ccl_jax.data.sets.folders import _columns, _table_labels
+from ccl_jax.data.sets.folders._facts import Facts
+from ccl_jax.data.sets.folders._join import Table
+from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, flag, is_off
+
+_SPLIT = "split"
+
+
+def check(facts: Facts) -> None:
+    """Raises `Ambiguous` with the names of both files, unless --labels has chosen between them."""
+    if facts.selected or len(facts.tables) < 2:
+        return
+    first: dict[tuple[str, File], tuple[File, str]] = {}
+    shared = collections.defaultdict(dict)  # An example of each pair of values in two files.
+    for table in facts.tables:
+        for column, cells in _comparable_columns(table, facts.layout):
+            for image, cell in cells.items():
+                file, value = first.setdefault((spelling.key(column), image), (table.file, cell))
+                if file != table.file:
+                    shared[column, file, table.file].setdefault((value, cell), image)
+    for (column, one, other), pairs in shared.items():
+        differing = [image for (a, b), image in pairs.items() if a != b]
+        # Two files may use different names for the same patients or sites.
+        is_renaming = column != _SPLIT and len(pairs) == len(dict(pairs.keys())) == len(
+            {b for _, b in pairs}
+        )
+        if differing and not is_renaming:
+            raise Ambiguous(
+                f"{facts.stock.root}: {one} and {other} disagree about the {column} of "
+                f"{differing[0]}. Correct one of them, or pass {flag('skip', str(one))} or "
+                f"{flag('skip', str(other))}."
+            )
+
+
+def _comparable_columns(table: Table, layout: Layout) -> Iterator[tuple[str, dict[File, str]]]:
+    yield _SPLIT, _table_labels.split_column(table)[1]
+    for name in table.columns:
+        has_groups = _columns.group_unit(name) and not is_off(layout.group_column)
+        has_sites = _columns.site_rank(name) and not is_off(layout.site_column)
+        if has_groups or has_sites:
+            cells = table.cells(name).items()
+            yield name, {i: spelling.key(c) for i, c in cells if not spelling.may_be_missing(c)}

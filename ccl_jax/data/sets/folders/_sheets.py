@@ -1,0 +1,70 @@
+"""Finds the table of images in a workbook."""
+
+import csv
+import io
+import pathlib
+from collections.abc import Callable, Sequence
+
+from ccl_jax.data.sets.folders import _columns
+from ccl_jax.data.sets.folders._settings import Layout
+from ccl_jax.data.sets.formats import csv_files, spreadsheets
+
+_HEAD_ROWS = 50
+
+
+def read_rows(
+    path: pathlib.Path, layout: Layout, names_image: Callable[[str], bool]
+) -> list[list[str]]:
+    """Returns the rows of the sheet that describes the images, starting at its header.
+
+    `names_image` tells whether a cell names an image. It distinguishes the table from legends.
+    """
+    sheets = spreadsheets.read(path)
+    if not sheets:
+        raise ValueError(f"{path} is empty.")
+    if len(sheets) > 1:
+        tables = [sheet for sheet in sheets if _describes_images(sheet.cells, names_image)]
+        if len(tables) != 1 or not layout.strict:
+            names = ", ".join(sheet.name for sheet in tables or sheets)
+            raise ValueError(
+                f"{path} has several sheets ({names}). Save the one with the labels as "
+                f"{path.stem}.csv."
+            )
+        sheets = tables
+    if not layout.strict:
+        return _as_in_stored_runs(path, sheets[0].cells)
+    rows = _without_empty_lines(sheets[0].displayed())
+    return rows[csv_files.first_row(rows[:_HEAD_ROWS]) :] if rows else []
+
+
+def check_formulas(path: pathlib.Path, rows: Sequence[Sequence[str]], layout: Layout) -> None:
+    """Refuses formulas without a result, unless their column is of no use to the reader."""
+    flags = (layout.label_column, layout.group_column, layout.site_column)
+    selected = {flag.removeprefix("site/").lower() for flag in flags if flag}
+    for name, *cells in zip(*rows, strict=True):
+        is_used = _columns.is_file(name) or name.lower() in selected or _columns.has_role(name)
+        if is_used and spreadsheets.UNCOMPUTED in cells:
+            raise ValueError(
+                f"The column {name} of {path} has formulas whose results are not stored. Open the "
+                "file in a spreadsheet program, recalculate it and save it."
+            )
+
+
+def _describes_images(rows: Sequence[Sequence[str]], names_image: Callable[[str], bool]) -> bool:
+    head = [row for row in rows if any(row)][:_HEAD_ROWS]
+    # Legends have numbers and column names too, but the latter in a column instead of a row.
+    lists_images = sum(any(names_image(c) for c in row if not c.isdecimal()) for row in head) > 1
+    return lists_images or any(sum(map(_columns.is_known, row)) > 1 for row in head[:-2])
+
+
+def _without_empty_lines(rows: Sequence[Sequence[str]]) -> list[list[str]]:
+    """Removes the empty rows and columns, which people leave as margins."""
+    columns = [column for column in zip(*rows, strict=True) if any(column)]
+    return [list(row) for row in zip(*columns, strict=True) if any(row)]
+
+
+def _as_in_stored_runs(path: pathlib.Path, cells: Sequence[Sequence[str]]) -> list[list[str]]:
+    """Runs of format 4 parsed the sheet as text, and their split depends on the result."""
+    text = io.StringIO()
+    csv.writer(text, delimiter="\t", lineterminator="\n").writerows(_without_empty_lines(cells))
+    return csv_files.all_rows(path, text.getvalue(), by_line=True)
