@@ -38,7 +38,7 @@ _PACKAGE = str(Path(__file__).parent)
 # A command line inside a message keeps its flags. A value does not include the sentence's punctuation.
 _COMMAND_OR_FLAG = re.compile(
     r"(?P<command>\b(?:python3? -m|pip install|git|ccl_jax) [^`\n]*?(?=[.,;]\s|`|\n|$))"
-    r"|(?<![^\s(`])--(?P<name>[a-z][a-z_0-9]*)(?:=(?P<value>[^\s`]*[^\s`.,;:)]))?"
+    r"|(?<![^\s(`])--(?P<name>[a-z][a-z_0-9]*)(?:=(?P<value>'[^'\n]*'|[^\s`]*[^\s`.,;:)]))?"
 )
 _NEGATED = {"nodownload": "download", "nofigures": "figures", "noprogress": "progress"}
 _ONLY_IN_COMMANDS = ("help", "helpfull", "extension", "preset")
@@ -119,6 +119,8 @@ def _spell(flag: re.Match[str], spellings: Spellings) -> str:
     bare, template = spellings.get(name, (name, default))
     if value is None:
         return f"`{bare}`" if flag.string[: flag.start()][-1:] != "`" else bare
+    if value.startswith("'"):  # The quotes are for the shell.
+        value = value.strip("'")
     key, _, entry = value.partition("=")
     return template.format(value=_literal(value), key=key, entry=_literal(entry))
 
