@@ -38,7 +38,10 @@ from ccl_jax.training import evaluation, ridge
 _MAX_IMAGES = 1 << 25
 
 # Settings that describe how a site stores its own images.
-_OF_A_SITE = ("dataset", "labels", "label_column", "group_column", "site_column", "image_size")
+_OF_A_SITE = (
+    *("dataset", "labels", "label_column", "group_column", "site_column", "image_size"),
+    "skip",
+)
 
 PyTree = Any
 
