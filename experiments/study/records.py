@@ -299,7 +299,7 @@ _first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
 
 def dataset(config: Config) -> Any:
     """Returns the dataset of a run, which is read once for many runs."""
-    read_by = ("dataset", "data_dir", "image_size", "domain")
+    read_by = ("dataset", "data_dir", "image_size", "domain", "skip")
     read_by += ("group_column", "site_column", "verify_checksums", "download", "mirror")
     # These select the labels and sites of a folder, the default image size and the normalisation.
     read_by += ("labels", "label_column", "partition", "model", "dp_epsilon")
