@@ -218,7 +218,7 @@ class Published:
         try:
             if len(files) == 1:
                 return npz.read(files[0], self.class_names)
-            if found := tables.read(place, names=self.class_names):
+            if found := self._read_tables(place):
                 return found
             if place.is_file():
                 raise ValueError(
@@ -240,6 +240,13 @@ class Published:
             tests_on_validation=bool(listed.manifest and listed.manifest.tests_on_validation),
             notes=listed.notes,
         )
+
+    def _read_tables(self, place: pathlib.Path) -> Arrays | None:
+        try:
+            return tables.read(place, names=self.class_names)
+        except ValueError as error:
+            message = str(error).replace("--label_column=", "--dataset=table --label_column=")
+            raise ValueError(message) from error
 
     def _check(self, path: pathlib.Path) -> None:
         if (found := sha256(path)) not in [file.sha256 for file in self.files]:

@@ -139,7 +139,7 @@ def test_the_folders_outside_and_inside_patient_folders_may_both_be_classes(tmp_
     truth = {f"{'ab'[k // 4]}/patient{k}/{CLASSES[k % 2]}/0.png": CLASSES[k % 2] for k in range(8)}
     touch(tmp_path, *truth)
     with pytest.raises(
-        Ambiguous, match="--labels=class/patient/part .* --labels=site/patient/class"
+        Ambiguous, match=r"--labels=class/patient/part .* --labels=site/patient/class"
     ):
         read(tmp_path)
     assert labels(tmp_path, labels="site/part/class") == truth
@@ -152,7 +152,7 @@ def test_sites_are_not_silently_classes_if_patient_folders_have_other_names(tmp_
         scan(tmp_path / "dicom" / path, path.split("/")[1])
         touch(tmp_path / "png", f"{path}.png")
     with pytest.raises(
-        Ambiguous, match="--labels=class/patient/part .* --labels=site/patient/class"
+        Ambiguous, match=r"--labels=class/patient/part .* --labels=site/patient/class"
     ):
         read(tmp_path / "dicom")
     assert labels(tmp_path / "dicom", labels="site/part/class") == truth

@@ -24,9 +24,10 @@ def explain(tree: Tree, problem: str, doubted: FolderReading | None = None) -> s
         sentences.append(f"To omit these folders, pass {flag('skip', ','.join(containers))}.")
     elif not layouts:
         sentences.append("Add a CSV file with a column of file names and a column named label.")
-    if _roles.may_be_patients(set(doubted.sites.values())) and tree.depth == 2:
+    if _roles.may_be_patients(set(doubted.sites.values())) and "patient/class" in layouts:
         sentences.append(f"--group_column={FOLDERS} also declares these folders to be patients.")
-    if doubted.pattern not in layouts and len(doubted.classes) > 1:
+    has_splits = _roles.are_splits(set(doubted.sites.values()))
+    if doubted.pattern not in layouts and len(doubted.classes) > 1 and not has_splits:
         sentences.append(f"To use them nevertheless, pass {offer(tree, [doubted.pattern])}.")
     return " ".join(sentences)
 

@@ -11,7 +11,7 @@ from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _linking, 
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._identifiers import HEADERS, PATIENT_FOLDER
 from ccl_jax.data.sets.folders._join import Table
-from ccl_jax.data.sets.folders._labels import Labels
+from ccl_jax.data.sets.folders._label_files import Labels
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._linking import CONFIDENTIAL, Source
 from ccl_jax.data.sets.folders._manifest import Group

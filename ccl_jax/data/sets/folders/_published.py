@@ -9,7 +9,10 @@ from ccl_jax.data.sets.folders._images import Found
 from ccl_jax.data.sets.folders._manifest import Manifest
 from ccl_jax.data.sets.folders._reader import find
 
-_FOLDER_FLAG = re.compile(r"--(labels|label_column|group_column|site_column|skip)=")
+# The start of a series of flags that only apply to a user's own folder.
+_FOLDER_FLAGS = re.compile(
+    r"(?:(?<=[Pp]ass )|(?<= or )|(?<=\())(?=--(?:labels|\w+_column|skip|partition)=)"
+)
 
 
 def find_published(
@@ -32,6 +35,4 @@ def find_published(
 
 
 def _with_dataset_flag(message: str) -> str:
-    if _FOLDER_FLAG.search(message):
-        return f"{message} These flags require --dataset=folder."
-    return message
+    return _FOLDER_FLAGS.sub("--dataset=folder ", message)

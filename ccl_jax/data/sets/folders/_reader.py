@@ -14,7 +14,7 @@ from ccl_jax.data.sets.folders import (
     _columns,
     _doubts,
     _images,
-    _labels,
+    _no_labels,
     _roles,
     _table_labels,
 )
@@ -170,7 +170,7 @@ def _label_files(facts: Facts) -> list[File]:
     files = [table.file for table in facts.tables if _is_informative(table, facts.layout)]
     if facts.layout.folders_first:
         return files
-    unusable = {} if files else _labels.unusable_label_files(facts)
+    unusable = {} if files else _no_labels.unusable_label_files(facts)
     return [*files, *facts.selected, *facts.problems, *unusable]
 
 

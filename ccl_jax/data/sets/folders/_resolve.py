@@ -12,7 +12,7 @@ from ccl_jax.data.sets.folders import (
     _splits,
 )
 from ccl_jax.data.sets.folders._facts import Facts
-from ccl_jax.data.sets.folders._labels import Labels
+from ccl_jax.data.sets.folders._label_files import Labels
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._manifest import (
     TRAIN,

@@ -106,6 +106,7 @@ def column_advice(table: Table, names: Iterable[str] | None = None) -> str:
         is_taken = names is None and (_columns.is_origin(name) or name == split_column(table)[0])
         if 1 < len(values) <= max(2, len(table.images) // 2) and not is_taken:
             usable.append(name)
+    usable = [name for name in usable if not _columns.is_metadata(name)] or usable
     if not usable:
         return ""
     return f" To select a column, pass --label_column=NAME with one of: {', '.join(usable)}."

@@ -100,7 +100,7 @@ def check_training_classes(manifest: Manifest, any_source: bool) -> None:
     raise ValueError(
         f"{manifest.root}: class {first.label.text!r} is in {where} but has no training images. Add "
         f"training images of this class, or remove images such as {first.file}."
-        + _skipping_advice(untrained)
+        + (_skipping_advice(untrained) if len(training) > 1 else "")
     )
 
 

@@ -162,9 +162,11 @@ def _read(
                 f"{path}: the label column {source} is empty. Fill in the labels, or select another "
                 "column with --label_column=NAME."
             )
+        # Columns with a number in their name are usually pixels.
+        names = [name for name in found.others if not re.search(r"\d", name)] or found.others
         raise ValueError(
             f"{path} has no label column. Name the column label, or pass --label_column=NAME with "
-            f"one of: {', '.join(found.others[:5])}{', ...' if len(found.others) > 5 else '.'}"
+            f"one of: {', '.join(names[:5])}{', ...' if len(names) > 5 else '.'}"
         )
     if missing := found.column(source).null_count:
         raise ValueError(

@@ -1,0 +1,275 @@
+"""Every flag and path that a loader's error offers is accepted, and applies to that input."""
+
+import re
+import shlex
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ccl_jax import _messages
+from ccl_jax.data.sets import folders
+from ccl_jax.data.sets.photographs import IMAGENETTE_CLASSES
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import run_data
+from tests.data.sets import public_layouts
+from tests.data.sets.public_layouts import write
+
+_FLAG = r"--\w+=(?:'[^']*'|\S*[^\s.,;:)])"
+# Adjacent flags form one offer, and NAME stands for each entry of the list that follows it.
+_OFFER = re.compile(rf"({_FLAG}(?: {_FLAG})*)(?: with one of: (.*?)\.(?:\s|$))?")
+_PATH = re.compile(r"(?:such as|for example|levels of|those of) (\S+\.(?:png|jpg|JPEG|tar))")
+
+
+def offers(message):
+    """Returns the settings of each offer in a message, except commands and placeholders."""
+    found = []
+    for flags, names in _OFFER.findall(re.sub("`[^`]*`", "", message)):
+        offer = dict(flag.removeprefix("--").split("=", 1) for flag in shlex.split(flags))
+        if names:
+            found += [offer | {"label_column": name} for name in names.split(", ")]
+        else:
+            found.append(offer)
+    return found
+
+
+def for_training(flags):
+    run_data.first_set(Config(**{"dataset": "folder-full"} | flags))
+
+
+def for_sites(flags):
+    flags = dict(flags)
+    folders.read_manifest(flags.pop("root"), folders.Layout(**flags))
+
+
+def error_of(load, flags):
+    try:
+        with _messages.in_command():
+            load(flags)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def follow(load, flags, root):
+    """Follows all offers, and returns their number."""
+    message = error_of(load, flags)
+    for path in _PATH.findall(message):
+        assert any(str(file).endswith(path) for file in root.rglob("*")), message
+    for offer in offers(message):
+        assert not error_of(load, flags | offer), (message, offer)
+    return len(offers(message))
+
+
+def follow_in_both_readers(root):
+    return follow(for_training, {"data_dir": str(root)}, root) + follow(
+        for_sites, {"root": root}, root
+    )
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "camelyon17",
+        "breast_histopathology",
+        "breakhis",
+        "oxford_pets",
+        "chexpert",
+        "chest_xray14",
+        "intel_scenes",
+    ],
+)
+def test_the_advice_for_public_layouts_works(name, tmp_path):
+    getattr(public_layouts, name)(tmp_path)
+    assert follow_in_both_readers(tmp_path) > 0
+
+
+LEVELS = {
+    "class": [("cat", "dog"), ("0", "1"), ("benign", "malignant", "normal")],
+    "site": [("north", "south"), ("site_1", "site_2")],
+    "split": [("train", "test"), ("train", "holdout"), ("seg_train", "seg_test", "seg_pred")],
+    "container": [("images",), ("SOB",), ("part_1", "part_2")],
+    "view": [("40X", "100X")],
+    "patient": ["patient_{}", "P{:02}", "{}", "SOB_14-{}"],
+}
+
+
+@st.composite
+def trees(draw):
+    """The folders of a tree with up to three levels in any order."""
+    roles = draw(st.lists(st.sampled_from(list(LEVELS)), min_size=1, max_size=3, unique=True))
+    paths = [""]
+    for role in roles:
+        names = draw(st.sampled_from(LEVELS[role]))
+        if role == "patient":
+            parents = [path for path in paths for _ in range(max(3, 12 // len(paths)))]
+            paths = [f"{path}{names.format(k)}/" for k, path in enumerate(parents, 11)]
+        else:
+            paths = [f"{path}{name}/" for path in paths for name in names]
+    return paths
+
+
+def check_trees(count, tmp_path_factory):
+    @settings(max_examples=count, deadline=None, derandomize=True, database=None)
+    @given(trees())
+    def check(paths):
+        root = tmp_path_factory.mktemp("tree")
+        write(root, [f"{path}{k}.png" for path in paths for k in range(2)])
+        followed.append(follow_in_both_readers(root))
+
+    followed = []
+    check()
+    return sum(followed)
+
+
+@pytest.mark.parametrize("count", [40, pytest.param(1500, marks=pytest.mark.slow)])
+def test_the_advice_for_any_tree_works(count, tmp_path_factory):
+    assert check_trees(count, tmp_path_factory) > count / 4
+
+
+IMAGES = [f"{('cat', 'dog')[k % 2]}/{k}.png" for k in range(12)]
+FLAT = [f"{k:04}.png" for k in range(12)]
+
+
+def rows(header, images, cell):
+    return [header, *(f"{image},{cell(k)}" for k, image in enumerate(images))]
+
+
+def folds(count):
+    return {
+        f"lists/{split}{fold}.txt": [
+            p for k, p in enumerate(IMAGES) if ((k // 2 + fold) % 3 == 0) == (split == "test")
+        ]
+        for fold in range(count)
+        for split in ("train", "test")
+    }
+
+
+TABLES = {
+    "several folds": (IMAGES, folds(3)),
+    "lists and two levels": (
+        [f"{site}/{path}" for site in "ab" for path in IMAGES],
+        {"test.txt": [f"{site}/{path}" for site in "ab" for path in IMAGES[:4]]},
+    ),
+    "a list with a whole class": (
+        [*IMAGES, "fox/a.png", "fox/b.png"],
+        {"test.txt": [*IMAGES[:2], "fox/a.png", "fox/b.png"]},
+    ),
+    "a file for each split": (
+        IMAGES,
+        {
+            "train.csv": rows("file,outcome", IMAGES[:8], lambda k: "ab"[k // 4]),
+            "test.csv": rows("file,outcome", IMAGES[8:], lambda k: "ab"[k // 2]),
+        },
+    ),
+    "a space in the name": (
+        FLAT,
+        {
+            "old labels.csv": rows("file,label", FLAT, lambda k: "ab"[k % 2]),
+            "new labels.csv": rows("file,label", FLAT, lambda k: "ab"[k // 6]),
+        },
+    ),
+    "different patients": (
+        IMAGES,
+        {
+            "a.csv": rows("file,patient_id", IMAGES, lambda k: k % 6),
+            "b.csv": rows("file,Patient ID", IMAGES, lambda k: k % 4),
+        },
+    ),
+    "damaged patients": (
+        IMAGES,
+        {"a.csv": rows("file,patient_id", IMAGES, lambda k: '"' * (k == 5) + "P1")},
+    ),
+    "negative labels": (FLAT, {"a.csv": rows("file,label", FLAT, lambda k: k % 3 - 1)}),
+    "patients as classes": (
+        FLAT,
+        {"a.csv": rows("file,label,patient", FLAT, lambda k: f"{k % 2},P{k % 2}")},
+    ),
+    "only validation images": ([f"zip/val/{path}" for path in IMAGES], {}),
+    "a class only for testing": (
+        [*(f"train/{p}" for p in IMAGES), "test/cat/0.png", "test/fox/0.png"],
+        {},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_the_advice_for_tables_and_lists_works(name, tmp_path):
+    write(tmp_path, *TABLES[name])
+    assert follow(for_training, {"data_dir": str(tmp_path)}, tmp_path) > 0
+
+
+@pytest.mark.parametrize("name", ["several folds", "lists and two levels", "a file for each split"])
+def test_the_advice_keeps_the_split_of_lists(name, tmp_path):
+    write(tmp_path, *TABLES[name])
+    for offer in offers(error_of(for_training, {"data_dir": str(tmp_path)})):
+        dataset = run_data.first_set(Config(dataset="folder-full", data_dir=str(tmp_path), **offer))
+        assert not dataset.test.drawn, offer
+        assert len(dataset.train_labels) + len(dataset.test_labels) == len(TABLES[name][0])
+
+
+def test_imagenet_can_be_arranged_by_following_its_errors(tmp_path):
+    """The archive of the training images has one archive for each class."""
+    classes = [f"n{k:08}" for k in range(1000)]
+    validation = [f"ILSVRC2012_val_{k:08}.JPEG" for k in (1, 2)]
+    write(tmp_path, [*(f"train/{name}.tar" for name in classes), *validation])
+    flags = {"dataset": "imagenet", "data_dir": str(tmp_path)}
+
+    message = error_of(for_training, flags)
+    assert f"{tmp_path}/train/n00000000.tar into {tmp_path}/train/n00000000." in message
+    assert not offers(message)
+    write(tmp_path, [f"train/{name}/{name}_1.JPEG" for name in classes])
+
+    assert error_of(for_training, flags).endswith(f"Move them into {tmp_path}/val.")
+    (tmp_path / "val").mkdir()
+    for name in validation:
+        (tmp_path / name).rename(tmp_path / "val" / name)
+
+    assert f"Unpack ILSVRC2012_devkit_t12.tar.gz in {tmp_path}," in error_of(for_training, flags)
+    public_layouts.imagenet_devkit(tmp_path, classes, truth=[8, 3])
+    assert run_data.first_set(Config(**flags)).test_labels.tolist() == [2, 7]
+
+
+def imagenette_without_validation(root):
+    write(root, [f"train/{name}/{k}.JPEG" for name in IMAGENETTE_CLASSES for k in range(2)])
+
+
+def own_classes(root):
+    write(root, [f"{split}/{path}" for split in ("train", "val") for path in IMAGES])
+
+
+def own_sites(root):
+    write(root, [f"{site}/{path}" for site in ("north", "south") for path in IMAGES])
+
+
+def own_table(root):
+    pixels = ",".join(f"pixel{k}" for k in range(64))
+    write(
+        root,
+        [],
+        {"a.csv": [f"{pixels},label", *(f"{f'{20 * k},' * 64}{k % 2}" for k in range(10))]},
+    )
+
+
+def table_with_another_label_column(root):
+    own_table(root)
+    (root / "a.csv").write_text((root / "a.csv").read_text().replace("label", "kind"))
+
+
+@pytest.mark.parametrize(
+    "dataset, build",
+    [
+        ("imagenette", imagenette_without_validation),
+        ("imagenette", own_classes),
+        ("imagenet", own_classes),
+        ("mnist", table_with_another_label_column),
+        ("cifar10", own_sites),
+        ("mnist", own_sites),
+        ("folder", own_table),
+        ("table", table_with_another_label_column),
+    ],
+)
+def test_the_advice_of_other_loaders_works(dataset, build, tmp_path, monkeypatch):
+    monkeypatch.setenv("CCL_DOWNLOAD", "0")
+    build(tmp_path)
+    assert follow(for_training, {"dataset": dataset, "data_dir": str(tmp_path)}, tmp_path) > 0
