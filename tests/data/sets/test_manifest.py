@@ -326,6 +326,7 @@ def test_a_random_split_follows_corrected_patients_but_an_edited_one_is_kept(lis
     "cells, message",
     [
         ({"label": ""}, "no valid label"),
+        ({"label": "n/a"}, "no valid label"),
         ({"patient": "#REF!"}, "no valid patient"),
         ({"split": "tset"}, "'tset'"),
         ({"path": "ä9.png"}, "different rows"),
@@ -335,6 +336,16 @@ def test_mistakes_in_a_manifest_are_named(cells, message, listed, tmp_path):
     file = save(read(listed), tmp_path / "manifest.csv", lambda rows: rows[0].update(cells))
     with pytest.raises(ValueError, match=message):
         read(listed, labels=file)
+
+
+def test_markers_in_a_manifest_are_not_one_patient(listed, tmp_path):
+    def edit(rows):
+        for row in rows[:4]:
+            row["patient"] = "n/a"
+
+    file = save(read(listed), tmp_path / "manifest.csv", edit)
+    assert len(groups(listed, labels=file)) == 10 and "'n/a'" in read(listed, labels=file).notes[0]
+    assert "n/a" in groups(listed, labels=file, lenient=True)
 
 
 def test_an_unnamed_index_does_not_rename_a_one_hot_class(tmp_path):

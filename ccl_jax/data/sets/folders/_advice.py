@@ -3,7 +3,6 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.file_names import part_of
 from ccl_jax.data.sets.folders import _doubts, _roles
 from ccl_jax.data.sets.folders._layout import FolderReading, Tree
 from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, flag
@@ -27,7 +26,8 @@ def explain(tree: Tree, problem: str, doubted: FolderReading | None = None) -> s
     if _roles.may_be_patients(set(doubted.sites.values())) and "patient/class" in layouts:
         sentences.append(f"--group_column={FOLDERS} also declares these folders to be patients.")
     has_splits = _roles.are_splits(set(doubted.sites.values()))
-    if doubted.pattern not in layouts and len(doubted.classes) > 1 and not has_splits:
+    is_usable = len(doubted.classes) > 1 and _trains_on_all(tree, doubted.pattern.split("/"))
+    if doubted.pattern not in layouts and is_usable and not has_splits:
         sentences.append(f"To use them nevertheless, pass {offer(tree, [doubted.pattern])}.")
     return " ".join(sentences)
 
@@ -107,7 +107,7 @@ def _evident_roles(tree: Tree) -> dict[int, str]:
     roles: dict[int, str] = {}
     for level in range(tree.depth):
         names = _names(tree.usual_paths, level)
-        has_training = "train" in map(part_of, names) and not tree.splits
+        has_training = "train" in map(_roles.split_of, names) and not tree.splits
         is_split = _roles.are_splits(names) or (level == 0 < tree.depth - 1 and len(names) <= 3)
         if has_training and is_split and "split" not in roles.values():
             roles[level] = "split"
@@ -130,9 +130,9 @@ def _identifier_level(paths: Collection[Sequence[str]], free: Sequence[int]) -> 
         if len(_names(paths, level)) == len({tuple(path[: level + 1]) for path in paths})
         and len(_names(paths, level)) > len({tuple(path[:level]) for path in paths})
     ]
-    numbered = [
-        level for level in (*unique, free[0]) if _roles.are_identifiers(_names(paths, level))
-    ]
+    counts = [len(_names(paths, level)) for level in free]
+    candidates = [*unique, free[0]] if counts[0] > max(counts[1:]) else unique
+    numbered = [level for level in candidates if _roles.are_identifiers(_names(paths, level))]
     return next(iter(numbered + unique[-1:]), None)
 
 
@@ -149,11 +149,23 @@ def _with_classes_at(tree: Tree, level: int, roles: Mapping[int, str]) -> str:
     return "/".join(words)
 
 
+def _trains_on_all(tree: Tree, words: Sequence[str]) -> bool:
+    """Whether the classes and sites of the test images also have training images."""
+    tested = [tree.levels[folder] for folder, split in tree.splits.items() if split != "train"]
+    trained = [tree.levels[folder] for folder, split in tree.splits.items() if split == "train"]
+    return all(
+        _roles.are_containers([name])
+        for level, word in enumerate(words)
+        if word in ("class", "site")
+        for name in _names(tested, level) - _names(trained, level)
+    )
+
+
 def _fits(tree: Tree, words: Sequence[str]) -> bool:
     names = {word: _names(tree.usual_paths, level) for level, word in enumerate(words)}
     if len(names["class"]) < 2 or len(names.get("patient", ())) == len(names["class"]):
         return False
-    return not (
+    return _trains_on_all(tree, words) and not (
         _doubts.about_names(names["class"], "classes")
         or _doubts.about_names(names.get("site", ()), "sites")
     )

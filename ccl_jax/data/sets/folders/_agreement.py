@@ -1,6 +1,5 @@
 """Refuses tables that disagree about the patients, sites or split of the same images."""
 
-import collections
 from collections.abc import Iterator
 
 from ccl_jax.data.sets import spelling
@@ -18,13 +17,15 @@ def check(facts: Facts) -> None:
     if facts.selected or len(facts.tables) < 2:
         return
     first: dict[tuple[str, File], tuple[File, str]] = {}
-    shared = collections.defaultdict(dict)  # An example of each pair of values in two files.
+    # For a column of two files, an image with each pair of values.
+    shared: dict[tuple[str, File, File], dict[tuple[str, str], File]] = {}
     for table in facts.tables:
         for column, cells in _comparable_columns(table, facts.layout):
             for image, cell in cells.items():
                 file, value = first.setdefault((spelling.key(column), image), (table.file, cell))
                 if file != table.file:
-                    shared[column, file, table.file].setdefault((value, cell), image)
+                    pairs = shared.setdefault((column, file, table.file), {})
+                    pairs.setdefault((value, cell), image)
     for (column, one, other), pairs in shared.items():
         differing = [image for (a, b), image in pairs.items() if a != b]
         # Two files may use different names for the same patients or sites.

@@ -41,7 +41,11 @@ def about_sites(tree: Tree) -> str:
     """Explains why the outermost folders may not be sites, judging by their content; or ""."""
     paths = tree.usual_paths
     outer = {path[0] for path in paths if path}
-    if _roles.are_sites(outer) or tree.depth <= 2:
+    if _roles.are_sites(outer) or tree.depth < 2:
+        return ""
+    if _roles.are_sites({path[1] for path in paths}):
+        return "the inner folders are named like sites, but the outer ones are not"
+    if tree.depth == 2:
         return ""
     # Each site may have an enclosing folder of its own.
     branching = (k for k in range(1, tree.depth) if len({p[: k + 1] for p in paths}) > len(outer))
@@ -63,8 +67,10 @@ def about_inner_folders(tree: Tree, reading: FolderReading) -> str:
     inner = {name for _, name in pairs}
     if len(inner) < 2 or all(map(_identifiers.ARCHIVE_FOLDER.fullmatch, inner)):
         return ""
-    if len(middle) == 1:
-        could_be_classes = not (_roles.are_identifiers(inner) and len(inner) == len(pairs))
+    if _roles.are_sites(reading.classes):
+        could_be_classes = len(inner) < len(pairs)
+    elif len(middle) == 1:  # Without this level, the tree could be one of sites and classes.
+        could_be_classes = len(inner) < len(pairs) or tree.depth > 3
     else:
         has_patients = tree.has_patients_at(1) or any(
             map(_identifiers.PATIENT_FOLDER.match, middle)

@@ -132,7 +132,7 @@ def _label_tables(facts: Facts) -> list[Candidates]:
         )
     if layout.strict and len(found) > 1:
         # A table of some of the images, such as one of bounding boxes, follows the complete one.
-        most = set(max((each.table.images for each in found), key=len))
+        most = set(max(found, key=lambda each: len(each.table.images)).table.images)
         found.sort(
             key=lambda each: set(each.table.images) < most and not part_of(each.table.file.name)
         )

@@ -7,15 +7,12 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.file_names import File, composed, part_of, words
+from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders import _files, _identifiers, _roles
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, Layout, flag
 
 FOLDER_NAMES = "the folder names"
-
-# These words only mean a split at a level that the user has declared to have the splits.
-_OTHER_SPLITS = {"trainval": "train", "eval": "test", "evaluation": "test", "holdout": "test"}
 
 Levels = dict[str, tuple[str, ...]]
 """The levels of each folder with images, without splits and folders that enclose all images."""
@@ -246,7 +243,9 @@ def _with_stated_split(
     for start in range(enclosing, -1, -1):
         at = start + level
         names = {folder: path[at] for folder, path in paths.items() if len(path) > at}
-        splits = {folder: split for folder, name in names.items() if (split := _split_named(name))}
+        splits = {
+            folder: split for folder, name in names.items() if (split := _roles.split_of(name))
+        }
         if "train" in splits.values():
             return {
                 folder: paths[folder][start:at] + paths[folder][at + 1 :] for folder in splits
@@ -257,12 +256,6 @@ def _with_stated_split(
         f"{spelling.examples(sorted(there)) or 'no folders'}). Correct the layout, or rename the "
         "folders to train and test."
     )
-
-
-def _split_named(name: str) -> str | None:
-    if {"train", "val"} <= words(name):
-        return "train"
-    return part_of(name) or next(filter(None, map(_OTHER_SPLITS.get, sorted(words(name)))), None)
 
 
 def _without_splits(levels: Levels) -> tuple[Levels, dict[str, str]]:
@@ -294,7 +287,7 @@ def _without_shared(
     stock: Stock, levels: Levels, classes: Collection[str]
 ) -> tuple[Levels, list[str]]:
     """Removes the outer folders that all images lie in, as unpacking makes them, and returns them."""
-    enclosing = []
+    enclosing: list[str] = []
     while all(levels.values()) and len({names[0] for names in levels.values()}) == 1:
         (name,) = {names[0] for names in levels.values()}
         is_innermost = all(len(names) == 1 for names in levels.values())

@@ -134,7 +134,7 @@ def _content(records: Sequence[Record]) -> set[tuple[str, ...]]:
 
 def _without_markers(file: File, records: Sequence[Record], notes: list[str]) -> list[Record]:
     """Empties cells such as n/a. Errors such as #REF! remain, because they are refused later."""
-    cleaned = []
+    cleaned: list[Record] = []
     unknown_patients = set()
     for record in records:
         folders = record["path"].split("/")[:-1]  # A folder named nan is a real class.

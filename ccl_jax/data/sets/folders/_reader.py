@@ -225,7 +225,7 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
 
 def _sibling_classes(tree: Tree) -> set[str]:
     """The folders of the sites that have several. At another site, one of them may be alone."""
-    inside = collections.defaultdict(set)
+    inside: dict[tuple[str, ...], set[str]] = collections.defaultdict(set)
     for path in tree.levels.values():
         inside[path[:1]].update(path[1:2])
     names = {name for names in inside.values() if len(names) > 1 for name in names}

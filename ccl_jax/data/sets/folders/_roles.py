@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Collection, Iterable
 
 from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.file_names import PARTS, part_of
+from ccl_jax.data.sets.file_names import PARTS, part_of, words
 from ccl_jax.data.sets.folders import _columns, _identifiers
 
 # Words in the names of folders that group images and do not say what they show.
@@ -27,6 +27,8 @@ _SITE_WORDS = frozenset(
     ]
 )
 _PATIENT_WORDS = frozenset(["p", "patient", "subject", "person", "case"])
+# These words only give the split at a level that the user has declared to have the splits.
+_OTHER_SPLITS = {"trainval": "train", "eval": "test", "evaluation": "test", "holdout": "test"}
 _STAGE = re.compile(r"pt?\d[a-d]?", re.IGNORECASE)  # Such as the tumour stage pT1a.
 _MOST_NUMBERED_SITES = 10
 
@@ -81,9 +83,16 @@ def may_be_patients(names: Collection[str]) -> bool:
     return len(names) > _MOST_NUMBERED_SITES and are_identifiers(names) and not are_sites(names)
 
 
+def split_of(name: str) -> str | None:
+    """Returns the split that a folder stands for, if it is at a level of splits."""
+    if {"train", "val"} <= words(name):
+        return "train"
+    return part_of(name) or next(filter(None, map(_OTHER_SPLITS.get, sorted(words(name)))), None)
+
+
 def are_splits(names: Collection[str]) -> bool:
     """Whether most names contain a word such as train or test."""
-    return _most(part_of, names)
+    return _most(split_of, names)
 
 
 def are_owners(names: Collection[str]) -> bool:

@@ -16,6 +16,13 @@ SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 UNCOMPUTED = "#UNCOMPUTED!"
 """The text of a formula whose result is not stored in the file."""
 
+_DAMAGE = (
+    python_calamine.CalamineError,
+    OSError,
+    KeyError,
+    zipfile.BadZipFile,
+    ElementTree.ParseError,
+)
 _RELATIONSHIP = "{http://schemas.openxmlformats.org/officeDocument/2006/relationships}id"
 
 Position = tuple[int, int]
@@ -73,7 +80,7 @@ def read(path: pathlib.Path) -> list[Sheet]:
                     cells = [list(map(_cell_text, row)) for row in values]
                     merged = sheet.merged_cell_ranges or []
                     sheets.append(Sheet(name, cells, merged, uncomputed.get(name, [])))
-    except (python_calamine.CalamineError, OSError, KeyError, ElementTree.ParseError) as error:
+    except _DAMAGE as error:
         raise ValueError(
             f"{path} cannot be read as a spreadsheet ({error}). Save the table as CSV."
         ) from error
