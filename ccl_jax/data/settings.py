@@ -144,5 +144,4 @@ class DataSettings:
         None,
         "comma-separated names or patterns of files and folders in --data_dir to skip, for example "
         "'thumbs,*_old.png'; the masks of other images are also skipped, unless one entry is none",
-        may_differ=True,
     )

@@ -21,7 +21,7 @@ from ccl_jax.data.datasets import (
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.images import constant_notes, decode, reading_notes
 from ccl_jax.data.sets import _imagenette, folders
-from ccl_jax.data.sets.file_names import is_image, part_of
+from ccl_jax.data.sets.file_names import is_image
 from ccl_jax.data.sets.tfds import prepared
 
 AnyKind = Dataset | StreamedDataset
@@ -208,8 +208,9 @@ def _with_published_split(request: Request, root: pathlib.Path) -> _Files:
     if not request.lenient:
         _check_unpacked(request, root)
     found = folders.find_published(root, folders.FOLDERS, lenient=request.lenient)
-    test_folders = found.test.paths[0].relative_to(root).parent.parts
-    if not request.lenient and (found.test.drawn or part_of(test_folders[0]) == "train"):
+    # The test images may have been drawn, or selected by a list.
+    is_substitute = found.test.paths[0].is_relative_to(root / "train")
+    if is_substitute and not request.lenient:
         own = "folder-full" if _is_streamed(request) else "folder"
         raise ValueError(
             f"{root} has no labelled images in val/, which are the test set of {request.name}. "

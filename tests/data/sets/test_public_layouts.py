@@ -176,6 +176,10 @@ def test_a_layout_without_a_class_leaves_the_labels_to_a_label_file(tmp_path):
         ({"labels": "split/class"}, r"has no training folder \(it has cat, dog\)"),
         ({"labels": "part/part/class"}, "no labels were found with the layout part/part/class"),
         ({"labels": "class/patients"}, "neither an existing file nor a folder layout"),
+        (
+            {"labels": "class/part/patient"},
+            "no folders at the level that --labels names as the patient",
+        ),
         ({"skip": "thumbs"}, "matches no file"),
         ({"skip": "*.png"}, "matches all images"),
     ],
@@ -213,6 +217,13 @@ def test_files_to_skip_are_accounted_for(skip, tmp_path):
     manifest = read(tree(tmp_path, "{s}/thumbs/{k}.png", "north/{c}/{k}_old.png"), skip=skip)
     assert values(manifest) == expected
     assert sum(row.skipped == "files that match --skip" for row in manifest.rows) == 48
+
+
+def test_masks_get_no_predictions(tmp_path):
+    truth = public_layouts.busi(tmp_path)
+    images, _, notes = folders.find_all(tmp_path, ("benign", "normal"))
+    assert set(images.paths) == {tmp_path / path for path in truth}
+    assert "skipped masks of other images: " in notes[1]
 
 
 def with_untrained_class(root):

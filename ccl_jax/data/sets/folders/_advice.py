@@ -37,21 +37,22 @@ def report(tree: Tree, reading: FolderReading) -> list[str]:
     pattern = reading.pattern
     if pattern == SITES and tree.has_patients_at(0):
         pattern = "patient/class"
-    depths = {len(tree.levels[image.folder]) for image in reading.labels}
-    pairs = {(site, reading.labels[image]) for image, site in reading.sites.items()}
-    sites = {site for site, _ in pairs}
-    are_plain_sites = len(pairs) > len(reading.classes) and (
-        _roles.are_sites(sites) or not _roles.are_identifiers(sites)
-    )
-    if (pattern, depths) == ("class", {1}) or (pattern, depths, are_plain_sites) == (
-        SITES,
-        {2},
-        True,
-    ):
+    elif _is_plain(tree, reading):
         return []
     note = f"the folders are read as with --labels={pattern}. {show_levels(tree)}"
     others = [each for each in fitting_layouts(tree) if _meaning(each) != _meaning(pattern)]
     return [f"{note} For another reading, pass {offer(tree, others)}." if others else note]
+
+
+def _is_plain(tree: Tree, reading: FolderReading) -> bool:
+    depths = {len(tree.levels[image.folder]) for image in reading.labels}
+    if reading.pattern != SITES:
+        return depths == {1}
+    pairs = {(site, reading.labels[image]) for image, site in reading.sites.items()}
+    sites = set(reading.sites.values())
+    share_classes = len(pairs) > len(reading.classes)
+    are_named = _roles.are_sites(sites) or not _roles.are_identifiers(sites)
+    return depths == {2} and share_classes and are_named
 
 
 def _meaning(pattern: str) -> list[str]:

@@ -10,19 +10,21 @@ from ccl_jax.data.sets.folders._settings import FOLDERS
 
 def about_names(names: Collection[str], noun: str) -> str:
     """Explains why folders have another role than "classes" or "sites"; "" if they have none."""
-    roles = {
-        "patients": names
-        if _roles.are_patients(names)
-        else list(filter(_identifiers.PERSON_NAME.match, names)),
-        "splits": names if _roles.are_splits(names) else [],
-        "containers": names
-        if _roles.are_containers(names)
-        else list(filter(_roles.is_container, names)),
+    roles: dict[str, Collection[str]] = {
+        "patients": [name for name in names if _identifiers.PERSON_NAME.match(name)],
+        # A single class may be called train, but no site is.
+        "splits": [
+            name for name in names if noun == "sites" and name.lower() in _roles.SPLIT_NAMES
+        ],
+        "containers": [name for name in names if _roles.is_container(name)],
     }
-    if noun == "sites":
-        # A class may be called train, and classes are often numbered.
-        roles["splits"] = roles["splits"] or [n for n in names if n.lower() in _roles.SPLIT_NAMES]
-        roles["patients"] = names if _roles.may_be_patients(names) else roles["patients"]
+    # Numbered classes are usual, unlike many numbered sites.
+    if _roles.are_patients(names) or (noun == "sites" and _roles.may_be_patients(names)):
+        roles["patients"] = names
+    if _roles.are_splits(names):
+        roles["splits"] = names
+    if _roles.are_containers(names):
+        roles["containers"] = names
     for role, folders in roles.items():
         if folders:
             listed = spelling.examples(sorted(folders))

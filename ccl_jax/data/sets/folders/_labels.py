@@ -71,7 +71,8 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
     if len(folders) > 1:
         problem = f"{facts.stock.root}: the labels are ambiguous"
         message = _advice.explain(facts.tree, problem)
-        if SITES in _advice.fitting_layouts(facts.tree):
+        is_for_training = fewest_classes > 1  # The other commands have no --partition.
+        if is_for_training and SITES in _advice.fitting_layouts(facts.tree):
             message += " To assign one site to each agent, pass --partition=sites."
         raise Ambiguous(message)
     _check(facts, folders[0])

@@ -111,7 +111,14 @@ class Tree:
 
     def stated(self, role: str) -> dict[File, str]:
         """Returns the "site" or "patient" of each image, if the layout in --labels names that level."""
-        return self.names_at(self._stated.index(role)) if role in self._stated else {}
+        if role not in self._stated:
+            return {}
+        if names := self.names_at(self._stated.index(role)):
+            return names
+        raise ValueError(
+            f"{self._stock.root} has no folders at the level that --labels names as the {role}. Remove "
+            f"{role} from the layout."
+        )
 
     def names_at(self, level: int, depth: int = 0) -> dict[File, str]:
         """Returns the folder name at a level, for each image that is at least `depth` levels deep."""
@@ -230,9 +237,10 @@ def _take_levels(
             _lack_of_training_images(stock, "has test or validation folders but no training folder")
         )
     levels, inner = _without_shared(stock, levels, classes)
-    # A layout with more levels than remain also names enclosing folders.
+    # A layout with more levels than remain may start with enclosing folders.
     missing = len(stated) - max(map(len, levels.values()), default=0)
-    restored = (*enclosing, *inner)[-missing:] if missing > 0 else ()
+    names_enclosing = missing > 0 and set(stated[:missing]) == {"part"}
+    restored = (*enclosing, *inner)[-missing:] if names_enclosing else ()
     return {folder: restored + names for folder, names in levels.items()}, splits
 
 

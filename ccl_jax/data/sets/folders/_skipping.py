@@ -11,6 +11,8 @@ from ccl_jax.data.sets.folders._files import Stock, without_suffix
 from ccl_jax.data.sets.folders._settings import NONE, flag, is_off
 
 MASKS = f"masks of other images (--skip={NONE} keeps them)"
+"""The reason for skipping a mask."""
+
 _MATCHING = "files that match --skip"
 
 _MASK_WORDS = frozenset(
