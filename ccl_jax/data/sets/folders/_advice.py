@@ -152,8 +152,12 @@ def _with_classes_at(tree: Tree, level: int, roles: Mapping[int, str]) -> str:
 
 def _trains_on_all(tree: Tree, words: Sequence[str]) -> bool:
     """Whether the classes and sites of the test images also have training images."""
-    tested = [tree.levels[folder] for folder, split in tree.splits.items() if split != "train"]
-    trained = [tree.levels[folder] for folder, split in tree.splits.items() if split == "train"]
+    splits = [(tree.levels[folder], split) for folder, split in tree.splits.items()]
+    if "split" in words:
+        at = words.index("split")
+        splits = [(path, _roles.split_of(path[at]) or "") for path in tree.usual_paths]
+    tested = [path for path, split in splits if split not in ("train", "")]
+    trained = [path for path, split in splits if split == "train"]
     return all(
         _roles.are_containers([name])
         for level, word in enumerate(words)
