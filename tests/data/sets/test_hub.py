@@ -215,7 +215,7 @@ def test_files_that_the_hub_converted():
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("old/script", {}, r"Choose one of a, b, for example hub:OWNER/NAME:a"),
+        ("old/script", {}, r"Choose one of a, b, for example hub:old/script:a"),
         ("uoft-cs/cifar10:b", {}, r"must be selected. Choose one of plain_text"),
         ("uoft-cs/cifar10", {"label_column": "fine"}, "has no label column.* label"),
         ("some/texts", {}, "is not available as Parquet"),
@@ -361,6 +361,28 @@ def test_configurations_of_the_converted_branch_are_named(publish, tmp_path):
     with pytest.raises(ValueError, match=r"must be selected. Choose one of 160px, 320px"):
         load(tmp_path)
     assert files_of(load(tmp_path, ":320px")) == ([1], [1])
+
+
+@pytest.mark.parametrize(
+    ("files", "branch", "suffix"),
+    [
+        ("160px/train/0000.parquet 320px/train/0000.parquet", CONVERTED, ""),
+        ("a/train/0000.parquet a/test/0000.parquet", CONVERTED, ":b"),
+        (shards("train_a", "train_b"), MAIN, ""),
+        (shards("train", "test_a", "test_b"), MAIN, "@main"),
+        (shards("train_a", "train_b", "test_a", "test_b"), MAIN, ""),
+    ],
+)
+def test_the_names_that_errors_offer_lead_to_a_dataset(files, branch, suffix, publish, tmp_path):
+    publish(files, branch=branch)
+    # The training split and the test split may each need a choice.
+    for offers in range(3):  # noqa: B007
+        try:
+            found = load(tmp_path, suffix)
+            break
+        except ValueError as error:
+            suffix = re.search(r"for example hub:my/set(\S+)\.$", str(error))[1]
+    assert offers > 0 and len(found.train_labels) >= 8
 
 
 def test_an_image_folder_with_parquet_metadata_is_read_from_the_converted_branch(publish, tmp_path):

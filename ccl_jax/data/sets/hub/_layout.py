@@ -70,15 +70,15 @@ def find_layout(request: Request, name: Name) -> Layout:
             snapshot = open_snapshot(offline, name.repository, CONVERTED)
         except NotCached:
             raise error from error.__cause__
-        return _converted(dataclasses.replace(snapshot, request=request), name.config, {})
+        return _converted(dataclasses.replace(snapshot, request=request), name, {})
 
     card = snapshot.card()
     if name.revision and not card and _splits.converted_configs(snapshot.files):
-        return _converted(snapshot, name.config, {})
+        return _converted(snapshot, name, {})
     configs, infos = _by_config(card, "configs"), _by_config(card, "dataset_info")
     described = configs or infos
     defaults = [key for key, entry in described.items() if entry.get("default") or key == "default"]
-    config = _choose_config(name.config, described, defaults) if described else name.config
+    config = _choose_config(name, described, defaults) if described else name.config
     if layout := _native(snapshot, config or "default", configs, infos):
         return layout
     if name.revision not in ("", "main"):
@@ -86,7 +86,8 @@ def find_layout(request: Request, name: Name) -> Layout:
             f"revision {name.revision} has no Parquet files of this configuration, and the Hub converts "
             "only the main branch. Omit the revision, or use the commit that a run without it prints."
         )
-    return _converted(open_snapshot(request, name.repository, CONVERTED), config, infos)
+    converted = open_snapshot(request, name.repository, CONVERTED)
+    return _converted(converted, name._replace(config=config), infos)
 
 
 def _native(
@@ -112,16 +113,16 @@ def _native(
     return _layout(snapshot, config, splits, _splits.declared_patterns(entry), info)
 
 
-def _converted(snapshot: Snapshot, requested: str, infos: Mapping[str, Any]) -> Layout:
+def _converted(snapshot: Snapshot, name: Name, infos: Mapping[str, Any]) -> Layout:
     """The layout of the branch that the Hub converted to Parquet."""
-    configs = _splits.converted_configs(snapshot.files)
+    configs, requested = _splits.converted_configs(snapshot.files), name.config
     if not snapshot.fully_listed and not (requested in configs if requested else configs):
         raise snapshot.incomplete(f"configuration {requested or 'default'} has no files")
     if not configs:
         raise ValueError(
             "the dataset is not available as Parquet. Download its images and use --dataset=folder."
         )
-    config = _choose_config(requested, configs, [key for key in configs if key == "default"])
+    config = _choose_config(name, configs, [key for key in configs if key == "default"])
     return _layout(snapshot, config, configs[config], {}, infos.get(config) or {})
 
 
@@ -145,14 +146,14 @@ def _by_config(card: Mapping[str, Any], field: str) -> dict[str, Any]:
     return {str(entry.get("config_name", "default")): entry for entry in entries}
 
 
-def _choose_config(requested: str, available: Collection[str], defaults: Collection[str]) -> str:
-    if requested in available:
-        return requested
-    if not requested and len(defaults or available) == 1:
+def _choose_config(name: Name, available: Collection[str], defaults: Collection[str]) -> str:
+    if name.config in available:
+        return name.config
+    if not name.config and len(defaults or available) == 1:
         return next(iter(defaults or available))
     raise ValueError(
         f"a configuration must be selected. Choose one of {', '.join(available)}, for example "
-        f"hub:OWNER/NAME:{next(iter(available))}."
+        f"{name._replace(config=next(iter(available)))}."
     )
 
 
