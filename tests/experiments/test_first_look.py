@@ -45,7 +45,8 @@ def test_the_findings_hold_for_every_recorded_seed(file, xla_flags):
 def test_the_command_prints_a_table_that_agrees_with_its_findings(tmp_path, capsys):
     argv = ["first_look", f"--workdir={tmp_path}/run", "--nofigures"]
     assert cli.run_main(first_look.main, first_look.DEFAULTS, "", argv) == 0
-    out = capsys.readouterr().out
+    out, err = capsys.readouterr()
+    assert "note:" not in err
     rows = out.splitlines()[2:7]
     assert all(map(str.startswith, rows, STUDY.methods)) and out.endswith(
         first_look.FINDINGS + "\n"

@@ -189,7 +189,9 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     notes += [note for each in sets for note in each.notes if note not in notes]
     dataset, domains, held = _share_out(config, sets, format)
     batch_size, more = choose_batch_size(config.batch_size, held, spreads_samples(config))
-    notes += more
+    # Exact averages need many rounds per step, so users choose few large steps on purpose.
+    if not (config.batch_size and config.algorithm == "tree-all-reduce"):
+        notes += more
     clean = dataset.train_labels
     missing = np.setdiff1d(clean, clean[np.concatenate(held.indices)])
     if lost := _named(dataset, np.isin(range(dataset.num_classes), missing)):
