@@ -1,0 +1,45 @@
+"""The program whose interrupted runs 753723fb/train_at_site.tar.xz holds, one folder per method.
+
+Site a saved after step 8, and site b after step 5. Both failed after step 10.
+"""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import optax
+
+import ccl_jax
+
+STEPS = 16
+METHODS: dict[str, dict[str, Any]] = {
+    "tree-all-reduce": {"hyperparameters": {"optimizer": "adam"}},
+    "diloco": {"local_steps": 2},
+    "qg-dsgdm-n": {},
+}
+PARAMS = {"base": np.eye(3, dtype=np.float32) + 0.5, "head": np.zeros(3, np.float32)}
+
+
+def train(method: str, folder: Path, name: str, passes_state: bool = True, **arguments: Any) -> Any:
+    x = np.random.default_rng(ord(name)).normal(size=(20, 3)).astype(np.float32)
+    init, step = ccl_jax.make_train_step(
+        lambda params, x: x @ params["base"] @ params["head"],
+        ccl_jax.graphs.make("ring", 2),
+        method,
+        learning_rate=0.02,
+        loss_fn=optax.squared_error,
+        trainable={"base": False, "head": True},
+        **METHODS[method],
+    )
+    return ccl_jax.train_at_site(
+        step,
+        init(PARAMS, x[:1]) if passes_state else PARAMS,
+        (x, x[:, 0] - x[:, 1]),
+        batch_size=8,
+        steps=STEPS,
+        sites=folder / "sites.toml",
+        name=name,
+        workdir=folder / method / name,
+        progress=False,
+        **arguments,
+    )

@@ -1,0 +1,42 @@
+"""Interrupted runs of `train_at_site` from an earlier release resume, and end as they did there."""
+
+import concurrent.futures
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.released import site_program
+from tests.support import real_sites
+
+# The results of that release without the interruption.
+HEADS = {
+    "tree-all-reduce": [0.2712646, -0.3039298, 0.1760718],
+    "diloco": [0.7198256, -0.8318239, 0.3118567],
+    "qg-dsgdm-n": [1.3119875, -1.3381457, -0.0063741],
+}
+
+
+@pytest.fixture
+def folder(tmp_path):
+    with tarfile.open(Path(__file__).parent / "753723fb/train_at_site.tar.xz") as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
+        tar.extractall(tmp_path)
+    real_sites.write_site_file(tmp_path, "ab")
+    return tmp_path
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("method", HEADS)
+def test_a_run_of_753723fb_resumes(method, folder):
+    def train(name):
+        return site_program.train(method, folder, name)
+
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(train, "ab"))
+    for (params, _), _, summary in results:
+        # The tolerance covers the rounding of other processors.
+        np.testing.assert_allclose(params["head"], HEADS[method], atol=1e-5)
+        assert summary["complete"] and not summary["restored_models"]
+    assert "after step 5" in (folder / method / "b/site.log").read_text()
