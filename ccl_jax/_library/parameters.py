@@ -32,11 +32,17 @@ class Layout:
       trainable: None, a pytree of booleans that is a prefix of the parameters, or a function that
         returns one.
 
+    Attributes:
+      shapes: The shapes and dtypes of one agent's parameters.
+
     Raises:
       ValueError: If `trainable` does not match the parameters, or selects none of them.
     """
 
     def __init__(self, shapes: PyTree, trainable: Any) -> None:
+        self.shapes = shapes = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), shapes
+        )
         leaves = jax.tree.leaves(shapes)
         self._structure: Any = jax.tree.structure(shapes)
         self._paths = [
@@ -56,6 +62,11 @@ class Layout:
             None if not is_trained else x.astype(jnp.float32) if is_narrow else x
             for x, is_trained, is_narrow in leaves
         )
+
+    def frozen(self, params: PyTree) -> PyTree:
+        """Returns the frozen parameters, with None for the trainable ones."""
+        leaves = zip(self._leaves(params), self._is_trained, strict=True)
+        return self._structure.unflatten(None if is_trained else x for x, is_trained in leaves)
 
     def complete(self, trained: PyTree, params: PyTree) -> PyTree:
         """Returns trainable parameters in their own dtypes, and the frozen ones of `params`."""

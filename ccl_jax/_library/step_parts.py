@@ -1,69 +1,303 @@
-"""The parts of a step from `make_train_step`, from which a real site builds its own step."""
+"""The `init` and `step` that `make_train_step` returns, built from the step that the trainer runs."""
 
+import copy
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
+from ccl_jax import _messages, trees
+from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_warnings
+from ccl_jax._library.batching import Batch
+from ccl_jax._library.parameters import Layout
 from ccl_jax.algorithms import Algorithm, Method
-from ccl_jax.network import Network
-from ccl_jax.training import FunctionalModel
+from ccl_jax.losses import needs
+from ccl_jax.network import Network, device_blocks
+from ccl_jax.privacy import PrivateBatch
+from ccl_jax.training import FunctionalModel, custom_loss, example_weights
+from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.objective import Objective
-from ccl_jax.training.step import StepMetrics, TrainState
+from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
 
-_ATTRIBUTE = "_ccl_jax_parts"
+PyTree = Any
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class StepParts:
-    """Everything that one call of `make_train_step` has built.
+    """The checked arguments of `make_train_step`, which returns the methods `init` and `step`.
 
     Attributes:
-      init: Its first result.
-      step: Its second result.
-      step_on: `step_on(network, agents, state, batch)`, the step of some agents on another network.
-      network_of_sites: Builds the network on which no data move between agents.
       model: The model.
       trainable: The argument of the same name, or the model's default.
       method: The registered algorithm; None if it declares nothing.
       hyperparameters: The hyperparameters that the user has set.
       algorithm: The algorithm.
-      objective: The losses.
-      schedule: The learning rate.
-      arguments: The most important arguments as plain values, for messages.
+      network: The network of all agents on one device.
+      objective: The losses. Their number of classes is a placeholder.
+      schedule: The factor of the algorithm's update direction.
+      optimizer: The user's Optax optimizer, which has its own learning rate; None without one.
+      choices: The arguments on which warnings depend.
+      num_classes: The argument of the same name.
+      gossip_batch_stats: Whether the model state is mixed.
+      seed: The seed of dropout, unless `init` gets a key.
     """
 
-    init: Callable[..., TrainState]
-    step: Callable[..., tuple[TrainState, StepMetrics]]
-    step_on: Callable[[Network, int, TrainState, Any], tuple[TrainState, StepMetrics]]
-    network_of_sites: Callable[[], Network]
     model: FunctionalModel
     trainable: Any
     method: Method | None
     hyperparameters: Mapping[str, Any]
     algorithm: Algorithm
+    network: Network
     objective: Objective
     schedule: optax.Schedule
-    arguments: Mapping[str, Any]
+    optimizer: optax.GradientTransformation | None
+    choices: Choices
+    num_classes: int | None
+    gossip_batch_stats: bool
+    seed: int
+    _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
 
+    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
+    def init(
+        self,
+        params: PyTree,
+        inputs: PyTree,
+        model_state: PyTree = None,
+        *,
+        key: jax.Array | None = None,
+    ) -> TrainState:
+        """Gives all agents the same initial model; see `make_train_step`."""
+        variables = initial_variables(params, model_state)
+        shapes, inputs = jax.eval_shape(lambda: (variables, inputs))
+        self.check_model(shapes, inputs)
+        # One compilation is much faster than one for each small operation.
+        start = jax.jit(lambda variables, key: self.start(variables, inputs, key))
+        return start(variables, _typed_key(key, self.seed))
 
-def attach(parts: StepParts) -> None:
-    """Makes the parts available through `of(parts.step)`."""
-    setattr(parts.step, _ATTRIBUTE, parts)
+    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
+    def step(
+        self, state: TrainState, batch: Batch | PrivateBatch
+    ) -> tuple[TrainState, StepMetrics]:
+        """Takes one step of all agents; see `make_train_step`."""
+        agents = self.network.topology.agents
+        arguments.check_stacked(state.params, agents)
+        # The number of devices is known only now, when the step is traced.
+        network = self.network_on(devices=arguments.count_shards())
+        layout = Layout(trees.shapes_of_one(state.params), self.trainable)
+        frozen = jax.tree.map(lambda x: x[0], layout.frozen(state.params))
+        new_state, metrics = self.step_on(
+            network, agents, layout, layout.for_algorithm(state), frozen, batch
+        )
+        return layout.for_user(new_state, state.params), metrics
+
+    def network_on(self, devices: int = 1, sites: bool = False) -> Network:
+        """Returns the network for some devices, or for sites, between which no data may move."""
+        network = copy.copy(self.network)
+        network.sites = sites
+        network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
+        return network
+
+    def check_model(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> None:
+        """Checks the shapes of one agent's `(params, model_state)` and inputs, and issues warnings."""
+        layout = Layout(variables[0], self.trainable)
+        _check_floating(jax.eval_shape(layout.trained, variables[0]))
+        self._objective_for(variables, inputs)
+        agents = self.network.topology.agents
+        step_warnings.of_model(self.choices, self.model, layout, variables, inputs, agents)
+
+    def start(self, variables: tuple[PyTree, PyTree], inputs: PyTree, key: jax.Array) -> TrainState:
+        """Returns the result of `init` without its checks; `inputs` holds only shapes."""
+        params, model_state = variables
+        layout = Layout(params, self.trainable)
+        state = _start_state(
+            self._bound_model(layout, params),
+            self.algorithm,
+            self.network,
+            self._objective_for(variables, inputs),
+            (layout.trained(params), model_state),
+            inputs,
+            key,
+            self.gossip_batch_stats,
+        )
+        return layout.for_user(state, trees.stack(params, self.network.topology.agents))
+
+    def step_on(
+        self,
+        network: Network,
+        agents: int,
+        layout: Layout,
+        state: TrainState,
+        frozen: PyTree,
+        batch: Batch | PrivateBatch,
+    ) -> tuple[TrainState, StepMetrics]:
+        """Takes one step of some agents.
+
+        Args:
+          network: A result of `network_on`, or the network of one site.
+          agents: The number of agents in the state, on all devices.
+          layout: The layout of the parameters.
+          state: A result of `layout.for_algorithm`. The new state has the same form.
+          frozen: The frozen parameters, without an agents axis.
+          batch: The batches of these agents.
+        """
+        stacked = _stacked_batch(batch, agents, self.objective)
+        model_state, inputs = trees.shapes_of_one((state.model_state, stacked.images))
+        variables = (layout.shapes, model_state)
+        objective = self._objective_for(variables, inputs)
+        step = make_step(
+            self._bound_model(layout, frozen),
+            self.algorithm,
+            network,
+            objective,
+            self.schedule,
+            gossip_batch_stats=self.gossip_batch_stats,
+        )
+        new_state, metrics = step(state, stacked)
+        if len(batch) > 2 and batch[2] is not None:
+            self._check_mask(stacked, variables)
+        if objective.privacy is not None:
+            new_state, metrics = budget.enforce(objective.privacy, state, new_state, metrics)
+        elif objective.loss_fn is None:  # A private step must not react to one example.
+            new_state = _fail_on_large_labels(new_state, stacked, objective.num_classes)
+        return new_state, metrics if self.optimizer is None else metrics._replace(lr=None)
+
+    def _for_step(self, model: FunctionalModel) -> FunctionalModel:
+        return model_checks.for_step(model, is_classifier=self.objective.loss_fn is None)
+
+    def _bound_model(self, layout: Layout, frozen: PyTree) -> FunctionalModel:
+        return layout.bind(self._for_step(layout.freeze(self.model)), frozen)
+
+    def _objective_for(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> Objective:
+        classes = self.num_classes or self._count_classes(variables, inputs)
+        return dataclasses.replace(self.objective, num_classes=classes)
+
+    def _count_classes(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> int:
+        """Returns the size of the logits' last axis; 0 if a custom loss has no use for classes."""
+        is_classifier = self.objective.loss_fn is None
+        if not is_classifier and not custom_loss.uses_classes(self.objective.reported_needs):
+            return 0
+        outputs = jax.eval_shape(self._for_step(self.model).forward, variables, inputs)
+        if is_classifier:
+            return outputs[1].shape[-1]
+        logits = custom_loss.logits_in(outputs)
+        if logits is None or logits.shape[-1] < 2:
+            raise ValueError(
+                "The data-variant and prototype losses need class labels, but the model returns no "
+                "logits from which the classes can be counted. Pass num_classes. For a task without "
+                "classes, use only lambda_m."
+            )
+        return logits.shape[-1]
+
+    def _check_mask(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
+        """Warns if the padding of a batch affects the result."""
+        if batch.mask.shape in self._checked_masks:  # The step may run without jit.
+            return
+        self._checked_masks.add(batch.mask.shape)
+        loss_fn, is_private = self.objective.loss_fn, self.objective.privacy is not None
+        if not is_private:
+            step_warnings.of_mask(self.choices)
+        if loss_fn is None or self.objective.microbatch_size is not None:
+            return
+        inputs, targets = trees.shapes_of_one((batch.images, batch.labels))
+        outputs = jax.eval_shape(self.model.forward, variables, inputs)
+        if is_private:
+            loss_checks.warn_about_privacy(loss_fn, outputs, targets)
+        else:
+            loss_checks.warn_about_padding(loss_fn, outputs, targets, batch.mask.shape[1])
 
 
 def of(step: Any) -> StepParts:
     """Returns the parts of a step, which may have been passed to `jax.jit`."""
     while isinstance(step, jax.stages.Wrapped):
         step = getattr(step, "__wrapped__", None)
-    parts = getattr(step, _ATTRIBUTE, None)
-    # `functools.wraps` copies the attribute to a wrapper, whose own code would be skipped silently.
-    if parts is None or parts.step is not step:
+    parts = getattr(step, "__self__", None)
+    if not isinstance(parts, StepParts) or step != parts.step:
         raise ValueError(
             "step is not the function that make_train_step returned. Pass that function without a "
             "wrapper or shard_step. Preprocessing and augmentation can be part of the model; see "
             "FunctionalModel."
         )
     return parts
+
+
+def _fail_on_large_labels(state: TrainState, batch: needs.Batch, num_classes: int) -> TrainState:
+    """Stops training on labels without a logit. A compiled step cannot raise, so it returns NaN."""
+    is_counted = batch.mask.astype(bool)
+    is_invalid = (is_counted & (batch.labels >= num_classes)).any(axis=1)
+    if not isinstance(is_invalid, jax.core.Tracer) and is_invalid.any():
+        _messages.warn(
+            f"The batch has the label {batch.labels[is_counted].max()}, but the model has only "
+            f"{num_classes} logits. Number the classes from 0, and use -1 for samples to ignore."
+        )
+    invalid = jax.tree.map(lambda x: jnp.full_like(x, jnp.nan), state.params)
+    return state._replace(params=trees.where_agent(is_invalid, invalid, state.params))
+
+
+def initial_variables(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
+    """One agent's (params, model_state) as JAX arrays."""
+    for path, leaf in jax.tree.leaves_with_path(params):
+        if not hasattr(leaf, "dtype") and not trees.is_number(leaf):
+            raise ValueError(
+                f"params{jax.tree_util.keystr(path)} is a {type(leaf).__name__}, but parameters must "
+                "be arrays. For an Equinox module, use the results of ccl_jax.from_equinox."
+            )
+    params, model_state = jax.tree.map(_strongly_typed, (params, model_state))
+    return params, {} if model_state is None else model_state
+
+
+def _check_floating(params: PyTree) -> None:
+    for path, leaf in jax.tree.leaves_with_path(params):
+        if not jnp.issubdtype(leaf.dtype, jnp.floating):
+            raise ValueError(
+                f"params{jax.tree_util.keystr(path)} has dtype {leaf.dtype}, but parameters must be "
+                "floating-point. Remove it from params, or freeze it with `trainable`. For a Flax "
+                "module, use the params and model_state from ccl_jax.from_nnx or ccl_jax.from_linen."
+            )
+
+
+def _strongly_typed(x: Any) -> jax.Array:
+    """A weakly typed leaf would change its type in the first step, and cause a second compilation."""
+    x = jnp.asarray(x)
+    return x.astype(x.dtype) if getattr(x, "weak_type", False) else x
+
+
+def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
+    """A scalar key; the array from `jax.random.PRNGKey` would be mistaken for two agents' values."""
+    if key is None:
+        return jax.random.key(seed)
+    if jnp.issubdtype(key.dtype, jax.dtypes.prng_key):
+        return key
+    return jax.random.wrap_key_data(key)
+
+
+def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
+    """Checks a batch, and converts it to the form that the trainer's step takes."""
+    stack = arguments.stacked_batch if objective.loss_fn is None else arguments.stacked_examples
+    if objective.privacy is not None:
+        if not isinstance(batch, PrivateBatch):
+            raise ValueError(
+                f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson "
+                "sampling and noise keys. Take the batches from ccl_jax.private_batches."
+            )
+        budget.check_batch(batch, objective.privacy)
+        inputs, labels, mask = stack(*batch[:3], agents)
+        if mask.dtype != bool:
+            _messages.warn(
+                "Differential privacy clips the gradient of each example, so the weights in the mask "
+                "only select the examples. Pass the weights in the targets, and apply them in loss_fn."
+            )
+            mask = jax.vmap(example_weights.counted)(mask)
+        return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
+    if isinstance(batch, PrivateBatch):
+        raise ValueError(
+            "batch is a PrivateBatch, but the step adds no noise. Pass the mechanism to "
+            "make_train_step as `privacy`."
+        )
+    if not isinstance(batch, (tuple, list)) or len(batch) not in (2, 3):
+        raise ValueError(
+            f"batch is a {type(batch).__name__}. Pass a ccl_jax.Batch, or a tuple (inputs, labels)."
+        )
+    return needs.Batch(*stack(*Batch(*batch), agents))

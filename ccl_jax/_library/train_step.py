@@ -1,37 +1,27 @@
-"""Builds pure `init` and `step` functions from the step that the trainer runs."""
+"""Checks the arguments of `make_train_step`, and builds the `StepParts` that implement it."""
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from ccl_jax import _messages, algorithms, ranges, trees
-from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_parts, step_warnings
+from ccl_jax import _messages, algorithms, ranges
+from ccl_jax._library import arguments, loss_checks, model_checks, step_warnings
 from ccl_jax._library.arguments import ApplyFn, TopologyLike
 from ccl_jax._library.batching import Batch
-from ccl_jax._library.parameters import Layout
+from ccl_jax._library.step_parts import StepParts
 from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.losses import needs
-from ccl_jax.network import Faults, Network
+from ccl_jax.network import Faults
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import (
-    FunctionalModel,
-    assemble,
-    custom_loss,
-    example_weights,
-    known_problems,
-    private_step,
-)
+from ccl_jax.training import FunctionalModel, assemble, known_problems, private_step
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.objective import Objective
-from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
+from ccl_jax.training.step import StepMetrics, TrainState
 
 PyTree = Any
 StepFn = Callable[[TrainState, Batch | PrivateBatch], tuple[TrainState, StepMetrics]]
@@ -181,7 +171,6 @@ def make_train_step(
       ((4, 16, 3), ['data_variant', 'model_variant'])
     """
     source = model_checks.as_functional(model)
-    for_step = functools.partial(model_checks.for_step, is_classifier=loss_fn is None)
     trainable = source.trainable if trainable is None else trainable
     algorithm = algorithms.unwrap_optimizer(algorithm)
     method = algorithms.get(algorithm) if isinstance(algorithm, str) else None
@@ -191,7 +180,8 @@ def make_train_step(
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
     built_algorithm = _build_algorithm(algorithm, options)
-    schedule = _make_schedule(learning_rate, options.get("optimizer", algorithm))
+    optimizer = options.get("optimizer", algorithm)
+    schedule = _make_schedule(learning_rate, optimizer)
     checking: Any = contextlib.nullcontext
     if isinstance(algorithm, Created):
         # Earlier releases did not check objects, and their programs must keep running.
@@ -205,8 +195,7 @@ def make_train_step(
     loss_checks.check_task(loss_fn, num_classes)
 
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
-    assemble_for = functools.partial(
-        assemble,
+    network, objective = assemble(
         method,
         options,
         graph,
@@ -235,8 +224,8 @@ def make_train_step(
         message_noise=message_noise,
         local_steps=local_steps,
         gossip_steps=gossip_steps,
+        checking=checking,
     )
-    network, objective = assemble_for(devices=1, checking=checking)
     if privacy is not None:
         private_step.check_algorithm(built_algorithm)
     if method and method.capabilities and method.capabilities.float64:
@@ -260,138 +249,22 @@ def make_train_step(
     ).following(built_algorithm)
     step_warnings.of_arguments(choices, built_algorithm, graph, model)
 
-    def objective_for(variables: tuple[PyTree, PyTree], inputs: PyTree) -> Objective:
-        outputs = jax.eval_shape(for_step(source).forward, variables, inputs)
-        classes = num_classes or _count_classes(outputs, objective)
-        return dataclasses.replace(objective, num_classes=classes)
-
-    checked_shapes = set()
-
-    def check_batch(batch: Any, stacked: Any, variables: tuple[PyTree, PyTree]) -> None:
-        has_mask = len(batch) > 2 and batch[2] is not None
-        if not has_mask or stacked.mask.shape in checked_shapes:  # The step may run without jit.
-            return
-        checked_shapes.add(stacked.mask.shape)
-        if privacy is None:
-            step_warnings.of_mask(choices)
-        if loss_fn is not None and microbatch_size is None:
-            inputs, targets = trees.shapes_of_one((stacked.images, stacked.labels))
-            outputs = jax.eval_shape(source.forward, variables, inputs)
-            if privacy is None:
-                loss_checks.warn_about_padding(loss_fn, outputs, targets, stacked.mask.shape[1])
-            else:
-                loss_checks.warn_about_privacy(loss_fn, outputs, targets)
-
-    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
-    def init(
-        params: PyTree, inputs: PyTree, model_state: PyTree = None, *, key: jax.Array | None = None
-    ) -> TrainState:
-        variables = _initial_variables(params, model_state)
-        shapes, inputs = jax.eval_shape(lambda: (variables, inputs))
-        layout = Layout(shapes[0], trainable)
-        _check_floating(jax.eval_shape(layout.trained, shapes[0]))
-        full_objective = objective_for(shapes, inputs)
-        step_warnings.of_model(choices, source, layout, shapes, inputs, graph.agents)
-
-        @jax.jit  # One compilation is much faster than one for each small operation.
-        def start(params: PyTree, model_state: PyTree, key: jax.Array) -> TrainState:
-            functions = layout.bind(for_step(layout.freeze(source)), params)
-            parts = (functions, built_algorithm, network, full_objective)
-            trained = (layout.trained(params), model_state)
-            state = _start_state(*parts, trained, inputs, key, gossip_batch_stats)
-            return layout.for_user(state, trees.stack(params, graph.agents))
-
-        return start(*variables, _typed_key(key, seed))
-
-    @_messages.python_names(_messages.LIBRARY_SPELLINGS)
-    def step(state: TrainState, batch: Batch | PrivateBatch) -> tuple[TrainState, StepMetrics]:
-        # The number of devices is known only now, when the step is traced.
-        network, _ = assemble_for(devices=arguments.count_shards(), checking=_already_checked)
-        return step_on(network, graph.agents, state, batch)
-
-    def step_on(
-        network: Network, agents: int, state: TrainState, batch: Batch | PrivateBatch
-    ) -> tuple[TrainState, StepMetrics]:
-        stacked = _stacked_batch(batch, agents, objective)
-        arguments.check_stacked(state.params, agents)
-        shapes, inputs = trees.shapes_of_one(((state.params, state.model_state), stacked.images))
-        layout, full_objective = Layout(shapes[0], trainable), objective_for(shapes, inputs)
-        step_of_trainer = make_step(
-            layout.bind(
-                for_step(layout.freeze(source)), jax.tree.map(lambda x: x[0], state.params)
-            ),
-            built_algorithm,
-            network,
-            full_objective,
-            schedule,
-            gossip_batch_stats=gossip_batch_stats,
-        )
-        new_state, metrics = step_of_trainer(layout.for_algorithm(state), stacked)
-        check_batch(batch, stacked, shapes)
-        if privacy is not None:
-            old_state = layout.for_algorithm(state)
-            new_state, metrics = budget.enforce(privacy, old_state, new_state, metrics)
-        elif loss_fn is None:  # A private step must not react to one example.
-            new_state = _fail_on_large_labels(new_state, stacked, full_objective.num_classes)
-        metrics = metrics._replace(lr=None) if learning_rate is None else metrics
-        return layout.for_user(new_state, state.params), metrics
-
-    step_parts.attach(
-        step_parts.StepParts(
-            init,
-            step,
-            step_on,
-            lambda: assemble_for(devices=1, sites=True, checking=_already_checked)[0],
-            source,
-            trainable,
-            algorithms.get("optax") if is_optax else method,
-            options,
-            built_algorithm,
-            objective,
-            schedule,
-            arguments={
-                "the algorithm": choices.algorithm,
-                "compression": choices.compression,
-                "local_steps": local_steps,
-                "lambda_m": lambda_m,
-                "lambda_d": lambda_d,
-            },
-        )
+    parts = StepParts(
+        model=source,
+        trainable=trainable,
+        method=algorithms.get("optax") if is_optax else method,
+        hyperparameters=options,
+        algorithm=built_algorithm,
+        network=network,
+        objective=objective,
+        schedule=schedule,
+        optimizer=optimizer if isinstance(optimizer, optax.GradientTransformation) else None,
+        choices=choices,
+        num_classes=num_classes,
+        gossip_batch_stats=gossip_batch_stats,
+        seed=seed,
     )
-    return init, step
-
-
-def _already_checked() -> contextlib.AbstractContextManager[None]:
-    return contextlib.suppress(ValueError)
-
-
-def _count_classes(outputs: PyTree, objective: Objective) -> int:
-    """Returns the size of the logits' last axis; 0 if a custom loss has no use for classes."""
-    if objective.loss_fn is None:
-        return outputs[1].shape[-1]
-    if not custom_loss.uses_classes(objective.reported_needs):
-        return 0
-    logits = custom_loss.logits_in(outputs)
-    if logits is None or logits.shape[-1] < 2:
-        raise ValueError(
-            "The data-variant and prototype losses need class labels, but the model returns no logits "
-            "from which the classes can be counted. Pass num_classes. For a task without classes, use "
-            "only lambda_m."
-        )
-    return logits.shape[-1]
-
-
-def _fail_on_large_labels(state: TrainState, batch: needs.Batch, num_classes: int) -> TrainState:
-    """Stops training on labels without a logit. A compiled step cannot raise, so it returns NaN."""
-    is_counted = batch.mask.astype(bool)
-    is_invalid = (is_counted & (batch.labels >= num_classes)).any(axis=1)
-    if not isinstance(is_invalid, jax.core.Tracer) and is_invalid.any():
-        _messages.warn(
-            f"The batch has the label {batch.labels[is_counted].max()}, but the model has only "
-            f"{num_classes} logits. Number the classes from 0, and use -1 for samples to ignore."
-        )
-    invalid = jax.tree.map(lambda x: jnp.full_like(x, jnp.nan), state.params)
-    return state._replace(params=trees.where_agent(is_invalid, invalid, state.params))
+    return parts.init, parts.step
 
 
 def _build_algorithm(algorithm: Any, options: Mapping[str, Any]) -> Algorithm:
@@ -448,70 +321,3 @@ def _topology_for(method: Method | None, topology: TopologyLike) -> Topology:
             f"graph with stochastic={method.stochastic!r}."
         )
     return dataclasses.replace(graph, stochastic=method.stochastic)
-
-
-def _initial_variables(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
-    """One agent's (params, model_state) as JAX arrays."""
-    for path, leaf in jax.tree.leaves_with_path(params):
-        if not hasattr(leaf, "dtype") and not trees.is_number(leaf):
-            raise ValueError(
-                f"params{jax.tree_util.keystr(path)} is a {type(leaf).__name__}, but parameters must "
-                "be arrays. For an Equinox module, use the results of ccl_jax.from_equinox."
-            )
-    params, model_state = jax.tree.map(_strongly_typed, (params, model_state))
-    return params, {} if model_state is None else model_state
-
-
-def _check_floating(params: PyTree) -> None:
-    for path, leaf in jax.tree.leaves_with_path(params):
-        if not jnp.issubdtype(leaf.dtype, jnp.floating):
-            raise ValueError(
-                f"params{jax.tree_util.keystr(path)} has dtype {leaf.dtype}, but parameters must be "
-                "floating-point. Remove it from params, or freeze it with `trainable`. For a Flax "
-                "module, use the params and model_state from ccl_jax.from_nnx or ccl_jax.from_linen."
-            )
-
-
-def _strongly_typed(x: Any) -> jax.Array:
-    """A weakly typed leaf would change its type in the first step, and cause a second compilation."""
-    x = jnp.asarray(x)
-    return x.astype(x.dtype) if getattr(x, "weak_type", False) else x
-
-
-def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
-    """A scalar key; the array from `jax.random.PRNGKey` would be mistaken for two agents' values."""
-    if key is None:
-        return jax.random.key(seed)
-    if jnp.issubdtype(key.dtype, jax.dtypes.prng_key):
-        return key
-    return jax.random.wrap_key_data(key)
-
-
-def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
-    """Checks a batch, and converts it to the form that the trainer's step takes."""
-    stack = arguments.stacked_batch if objective.loss_fn is None else arguments.stacked_examples
-    if objective.privacy is not None:
-        if not isinstance(batch, PrivateBatch):
-            raise ValueError(
-                f"batch is a {type(batch).__name__}, but the privacy guarantee requires Poisson "
-                "sampling and noise keys. Take the batches from ccl_jax.private_batches."
-            )
-        budget.check_batch(batch, objective.privacy)
-        inputs, labels, mask = stack(*batch[:3], agents)
-        if mask.dtype != bool:
-            _messages.warn(
-                "Differential privacy clips the gradient of each example, so the weights in the mask "
-                "only select the examples. Pass the weights in the targets, and apply them in loss_fn."
-            )
-            mask = jax.vmap(example_weights.counted)(mask)
-        return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
-    if isinstance(batch, PrivateBatch):
-        raise ValueError(
-            "batch is a PrivateBatch, but the step adds no noise. Pass the mechanism to "
-            "make_train_step as `privacy`."
-        )
-    if not isinstance(batch, (tuple, list)) or len(batch) not in (2, 3):
-        raise ValueError(
-            f"batch is a {type(batch).__name__}. Pass a ccl_jax.Batch, or a tuple (inputs, labels)."
-        )
-    return needs.Batch(*stack(*Batch(*batch), agents))

@@ -126,7 +126,7 @@ def train_at_site(
       ...     )
     """
     parts = step_parts.of(step)
-    privacy, topology = parts.objective.privacy, parts.network_of_sites().topology
+    privacy, topology = parts.objective.privacy, parts.network.topology
     batch_size, steps = _checks.batch_size_and_steps(batch_size, steps, privacy)
     checkpoint_every = _checks.whole_number("checkpoint_every", checkpoint_every, 0)
     ranges.check_range("checkpoint_minutes", checkpoint_minutes, ranges.NOT_NEGATIVE)
@@ -166,11 +166,15 @@ def _describe(
 ) -> dict[str, Any]:
     """Returns the content of program.json, which other sites and later calls must match."""
     example = jax.tree.leaves_with_path(trees.shapes_of_one(program.program.item))
-    privacy = program.parts.objective.privacy
+    privacy, choices = program.parts.objective.privacy, program.parts.choices
     settings = {
         "the kind of program": "train_at_site",
         **arguments,
-        **program.parts.arguments,
+        "the algorithm": choices.algorithm,
+        "compression": choices.compression,
+        "local_steps": program.parts.network.local_steps,
+        "lambda_m": choices.lambda_m,
+        "lambda_d": choices.lambda_d,
         "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
         "the graph": fingerprints.of_values([program.program.network.topology.weights]),
         "the form of a batch": {trees.name_of(path): trees.form(x) for path, x in example},

@@ -43,7 +43,7 @@ class UserProgram:
             jax.eval_shape(self._layout.for_algorithm, own),
         )
         self.first_state = self._for_driver(own)
-        self.program = Program(self._step, parts.network_of_sites(), own.params, self._batch)
+        self.program = Program(self._step, parts.network_on(sites=True), own.params, self._batch)
 
     def for_user(self, state: TrainState) -> TrainState:
         """Converts a state of the driver to the form that `init` returns."""
@@ -89,8 +89,10 @@ class UserProgram:
     def _step(
         self, network: Network, state: TrainState, first_params: PyTree, batch: Any
     ) -> tuple[TrainState, StepMetrics]:
-        state, metrics = self.parts.step_on(network, 1, self._for_user(state, first_params), batch)
-        return self._for_driver(state), metrics
+        typed = self._layout.for_algorithm(self._for_user(state, first_params))
+        frozen = jax.tree.map(lambda x: x[0], first_params)
+        state, metrics = self.parts.step_on(network, 1, self._layout, typed, frozen, batch)
+        return to_plain(state)._replace(key=state.key), metrics
 
     def _own_part(self, state: TrainState) -> TrainState:
         return trees.map_stacked(lambda x: x[self._site : self._site + 1], state)
