@@ -1,0 +1,196 @@
+"""The two protocols by which sites take steps together and recover from failures.
+
+With both, a restarted site first tries to repeat its steps from its neighbours' logs.
+
+  LinkProtocol   treats each link separately. If the method tolerates dropped messages, a site that is
+                 far behind takes a neighbour's state. Any other method waits.
+  GroupProtocol  serves methods that keep the same state at all sites. After a failure, the connected
+                 sites form a new group and continue from their most advanced state.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax.numpy as jnp
+
+from ccl_jax.sites.driver import replicas
+from ccl_jax.sites.driver.checkpoints import Log
+from ccl_jax.sites.driver.group import Group, Regroup, leader_of
+from ccl_jax.sites.driver.neighbors import START, Behind, Neighbors
+from ccl_jax.sites.driver.position import Position
+from ccl_jax.sites.driver.private_steps import ReleasedSteps
+from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.task import PyTree, Summary, Task
+from ccl_jax.training.step import StepMetrics, TrainState
+
+
+class LinkProtocol:
+    """The protocol of gossip methods.
+
+    Args:
+      task: The task.
+      neighbors: The open links.
+      position: The site's position, which a recovery advances.
+      released: The site's private steps.
+    """
+
+    def __init__(
+        self, task: Task, neighbors: Neighbors, position: Position, released: ReleasedSteps
+    ) -> None:
+        self._task, self._neighbors = task, neighbors
+        self._position, self._released = position, released
+
+    def attempt(self, train: Callable[[], None]) -> None:
+        """Calls `train`. If a failure interrupts it, the next attempt can continue."""
+        try:
+            self._learn_released_steps()
+            train()
+        except Behind as behind:
+            state = self._position.state
+            step, arrays = self._neighbors.skip_ahead(behind.neighbor, replicas.to_arrays(state))
+            self._position.skip_to(step, replicas.from_arrays(arrays, state))
+
+    def take_step(self, item: PyTree) -> tuple[TrainState, StepMetrics]:
+        """Computes the step after the current position."""
+        return self._task.step(self._position.state, item)
+
+    def before_result(self) -> str:
+        """Prepares the final state, and returns a checksum that must be equal at all sites."""
+        return ""
+
+    def check_result(self, report: Summary) -> None:
+        """Raises the protocol's exception if the end must be repeated."""
+
+    def notes(self, step: int) -> dict[str, Any]:
+        """Returns the protocol's state for the checkpoint of a step."""
+        return {}
+
+    def restore(self, notes: Mapping[str, Any], logs: Mapping[int, Log]) -> Mapping[int, Log]:
+        """Continues from the `notes` of a checkpoint, and returns those logs that are still valid."""
+        return logs
+
+    @property
+    def view(self) -> int:
+        """The view to which the messages of the current position belong."""
+        return 0
+
+    @property
+    def can_repeat(self) -> bool:
+        """Whether a checkpoint of the current position could continue from the neighbours' logs."""
+        return True
+
+    def _learn_released_steps(self) -> None:
+        if not self._released.is_known:
+            self._released.learn(self._neighbors.last_step_heard())
+
+
+class GroupProtocol(LinkProtocol):
+    """The protocol of exact averages. `LinkProtocol` documents the methods and other arguments.
+
+    Args:
+      log: The site's log.
+      is_restarted: Whether an earlier process of this site has taken part in the run.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        group: Group,
+        position: Position,
+        released: ReleasedSteps,
+        log: SiteLog,
+        is_restarted: bool,
+    ) -> None:
+        super().__init__(task, group, position, released)
+        self._group, self._log, self._is_restarted = group, log, is_restarted
+        self._verifier = replicas.Verifier(group, self._record_restoration)
+
+    def attempt(self, train: Callable[[], None]) -> None:
+        try:
+            if not self._group.is_formed:
+                self._regroup()
+            self._learn_released_steps()
+            train()
+        except Regroup:
+            self._group.is_formed = False
+
+    def take_step(self, item: PyTree) -> tuple[TrainState, StepMetrics]:
+        step, membership = self._position.step, self._group.membership
+        if not self._has_exchange(step):
+            return super().take_step(item)
+        if membership.view and step < membership.first_step + self._local_steps:
+            self._task.step.copies = None  # The first exchange of a new group requests them again.
+        differing = self._verifier.compare(self._position.state)
+        state, metrics = super().take_step(item)
+        state = self._verifier.restore(state, differing)
+        self._group.complete_step()
+        return state, metrics
+
+    def before_result(self) -> str:
+        if not self._has_exchange(self._task.steps - 1):
+            return ""
+        differing = self._verifier.compare(self._position.state)
+        self._position.advance(
+            self._verifier.restore(self._position.state, differing, is_last=True)
+        )
+        return replicas.checksum(self._position.state)
+
+    def check_result(self, report: Summary) -> None:
+        if self._has_exchange(self._task.steps - 1) and report["sites_with_other_consensus"]:
+            # A restarted site has computed other values, but the comparison came from the logs.
+            raise Regroup
+
+    def notes(self, step: int) -> dict[str, Any]:
+        return self._group.to_notes(step)
+
+    def restore(self, notes: Mapping[str, Any], logs: Mapping[int, Log]) -> Mapping[int, Log]:
+        self._group.restore(notes)
+        return logs if self._group.is_formed else {}
+
+    @property
+    def view(self) -> int:
+        return self._group.membership.view
+
+    @property
+    def can_repeat(self) -> bool:
+        return self._group.is_formed
+
+    @property
+    def _local_steps(self) -> int:
+        return self._task.step.network.local_steps
+
+    def _has_exchange(self, step: int) -> bool:
+        return (step + 1) % self._local_steps == 0
+
+    def _regroup(self) -> None:
+        group, position, released = self._group, self._position, self._released
+        # Sites agree on their last exchange, and each takes the local steps after it at its own pace.
+        done = position.step
+        own_step = done - done % self._local_steps if position.has_state else START
+        checksum = replicas.checksum(position.state)
+        offers = group.form(own_step, checksum, released.last, self._task.is_private)
+        if not released.is_known or (self._is_restarted and not position.has_state):
+            # The earlier process was at most one exchange ahead of the sites in its group.
+            others = max(max(offer.released, offer.step) for offer in offers.values())
+            released.learn(others + self._local_steps)
+        leader = leader_of(offers)
+        step = offers[leader].step
+        if step != START:
+            state = replicas.follow(group, offers, leader, position.state)
+            self._task.step.copies = self._task.step.zero_copies()
+            if step != own_step:
+                self._log.note(f"Received the model and optimizer state of step {step}.")
+                memory = state.memory._replace(fresh=jnp.asarray(step == 0))
+                position.skip_to(step, state._replace(memory=memory))
+            elif state is not position.state:
+                self._record_restoration(done)
+                position.advance(state)
+        group.join(offers[leader])
+
+    def _record_restoration(self, step: int) -> None:
+        self._group.record.restorations += 1
+        text = f"The model differed from a neighbour's, and was restored from it after step {step}."
+        if self._group.record.restorations == 1:
+            self._log.note(f"{text} This is normal with different processors, or after a failure.")
+        else:
+            self._log.write(text)
