@@ -6,6 +6,7 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   site_file   the shared file with names, addresses, certificates and the graph
   frames      the units that are sent on a connection
   formats     the encoding and validation of message contents
+  payloads    the bytes of large messages, which are not copied
   packing     compact encodings of compressed tensors
   link        the ordered messages between two sites, which survive lost connections
   outages     the time for which a neighbour has held up training

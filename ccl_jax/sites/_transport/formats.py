@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from ccl_jax.sites._transport import frames, packing
+from ccl_jax.sites._transport import frames, packing, payloads
 from ccl_jax.sites._transport.frames import Refused
 
-Buffer = bytes | bytearray
+Buffer = bytes | memoryview
 
 
 class Format(Protocol):
@@ -28,8 +28,8 @@ class Format(Protocol):
     def accepts_length(self, length: int) -> bool:
         """Whether a message may have this many bytes."""
 
-    def encode(self, value: Any) -> bytes:
-        """Returns the bytes of a value."""
+    def encode(self, value: Any) -> payloads.Payload:
+        """Returns the bytes of a value, which must not be changed afterwards."""
 
     def decode(self, payload: Buffer) -> Any:
         """Returns the value of a payload of an accepted length. Raises `Refused` if it is invalid."""
@@ -80,12 +80,14 @@ class Arrays:
             return length <= sum(packing.max_bytes(spec.nbytes) for spec in self.specs)
         return length == sum(spec.nbytes for spec in self.specs)
 
-    def encode(self, value: Sequence[np.ndarray] | None) -> bytes:
+    def encode(self, value: Sequence[np.ndarray] | None) -> payloads.Payload:
         if value is None:
             return b""
         if self.is_compressed:
             return b"".join(packing.pack(np.ravel(array)) for array in value)
-        return b"".join(np.ravel(array).view(np.uint8).data for array in value)
+        parts = payloads.Parts(np.ravel(array).view(np.uint8).data for array in value)
+        # A short message takes less memory as one object than as many views.
+        return parts if len(parts) > frames.CHUNK_BYTES else bytes(parts)
 
     def decode(self, payload: Buffer) -> list[np.ndarray] | None:
         if not payload and self.is_optional:
@@ -117,7 +119,7 @@ class Json:
         return frames.encode_json(value)
 
     def decode(self, payload: Buffer) -> Any:
-        value = frames.decode_json(payload)
+        value = frames.decode_json(bytes(payload))
         if not self.is_valid(value):
             raise Refused("JSON with an unexpected structure")
         return value

@@ -12,6 +12,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from ccl_jax.sites._transport import payloads
+
 CHUNK_BYTES = 1 << 20
 MAX_FRAME_BYTES = 4 << 20
 
@@ -36,6 +38,7 @@ class Kind(enum.IntEnum):
     BYE = 6
     CREDIT = 7
     FINISHED = 8
+    LIMIT = 9
 
 
 # The fields of control frames and their types.
@@ -62,6 +65,7 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.BYE: {"signal": int},
     Kind.CREDIT: {"size": int},
     Kind.FINISHED: {"step": int, "slot": int, "has_heard": bool},
+    Kind.LIMIT: {"size": int},
 }
 
 
@@ -89,7 +93,7 @@ class Message(NamedTuple):
 
     key: Key
     label: Label
-    payload: bytes
+    payload: payloads.Payload
 
 
 class Chunk(NamedTuple):
@@ -116,10 +120,10 @@ def encode_control(kind: Kind, **fields: Any) -> bytes:
 
 def encode_message(message: Message, start: int = 0) -> Iterator[bytes]:
     """Yields the data frames of a message from the byte `start` on; an empty message has one."""
-    payload = memoryview(message.payload)
+    payload = message.payload
     for offset in range(start, max(1, len(payload)), CHUNK_BYTES):
         header = _HEADER.pack(Kind.DATA, *message.key, *message.label, len(payload), offset)
-        yield header + payload[offset : offset + CHUNK_BYTES]
+        yield b"".join([header, *payloads.between(payload, offset, offset + CHUNK_BYTES)])
 
 
 def decode(frame: bytes) -> Chunk | Control:

@@ -18,12 +18,13 @@ only to a neighbour that asks for them, in any view.
 
 import bisect
 import collections
+import math
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport import frames, payloads
 from ccl_jax.sites._transport.formats import Format
 from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.outages import Outages
@@ -39,6 +40,8 @@ NEW_VIEW = -2
 
 # A key before all messages.
 NOTHING = Key(-3, 0)
+
+_NO_PART = (NOTHING, memoryview(b""))
 
 # A sender pauses while this many bytes are unread. The receiver therefore never has to stop reading
 # the connection, which would hide control frames and the end of the connection from it.
@@ -75,6 +78,7 @@ class Link:
       has_peer_heard: Whether the neighbour knows that this site has finished.
       result: The messages of the step `RESULT`, once this site has finished.
       has_sent_result: Whether the neighbour has fetched them.
+      peer_limit_bytes: The size of the largest log that the neighbour can keep for this site.
       bytes_sent: The bytes of all frames that were sent, including repeated ones.
       bytes_received: The bytes of all frames that were received.
     """
@@ -98,6 +102,7 @@ class Link:
         self.has_peer_heard = False
         self.result: Sequence[Message] = ()
         self.has_sent_result = False
+        self.peer_limit_bytes: float = math.inf
         self.bytes_sent = 0
         self.bytes_received = 0
         # The neighbour's process that has asked to continue at `first_step`.
@@ -108,8 +113,10 @@ class Link:
         self._sending: Iterator[bytes] = iter(())
         # The bytes on this connection that were sent, received and read, and are not yet credited.
         self._sent_window = self._received_window = self._read_window = 0
-        # The key, length and CRC of the start of a message that was read here, and at the neighbour.
-        self._read_part = self._peer_part = (NOTHING, 0, 0)
+        # The key and the start of the message that is being read.
+        self._read_part = _NO_PART
+        # The key, length and CRC of the start of a message that the neighbour has read.
+        self._peer_part = (NOTHING, 0, 0)
 
     def start(self, step: int, log_start: Key, log: Iterable[Message] = (), view: int = 0) -> None:
         """Sets the step at which this process starts, and the log and view of its checkpoint."""
@@ -126,7 +133,7 @@ class Link:
         with self.changed:
             self.view, self.is_dropped, self.first_step = view, not is_used, NEW_VIEW
             self.next_to_receive = self._log_start = Key(NEW_VIEW, REJOIN)
-            self._log, self._sending, self._read_part = [], iter(()), (NOTHING, 0, 0)
+            self._log, self._sending, self._read_part = [], iter(()), _NO_PART
             while self._inbox:
                 self._grant_credit(self._inbox.popleft())
             self._follow_request()
@@ -162,15 +169,15 @@ class Link:
     def position(self) -> dict[str, int]:
         """Returns the fields of a READY frame that tell the neighbour where to continue."""
         with self.changed:
-            key, offset, crc = self._read_part
+            key, part = self._read_part
             if key < self.next_to_receive:
-                key, offset, crc = self.next_to_receive, 0, 0
+                key, part = self.next_to_receive, memoryview(b"")
             heard = self.last_step_received
             return {
                 "view": self.view,
                 **key._asdict(),
-                "offset": offset,
-                "crc": crc,
+                "offset": len(part),
+                "crc": zlib.crc32(part),
                 "heard": heard,
             }
 
@@ -204,24 +211,26 @@ class Link:
           Refused: If the neighbour sends anything else than the expected message.
         """
         label = Label.of(name, format.layout)
-        payload, filled = bytearray(), 0
+        payload, filled = memoryview(b""), 0
         with self.changed:
-            self._read_part = (NOTHING, 0, 0)
+            self._read_part = _NO_PART
         while self.is_used(key.step):
-            chunk = self._take(key)
+            with self.changed:  # A new connection must see every chunk that has left the inbox.
+                if (chunk := self._take(key)) is not None:
+                    _check(chunk, key, label, name, format)
+                    if chunk.offset == 0:  # Also after a reconnection, if the message has changed.
+                        payload, filled = payloads.allocate(chunk.length), 0
+                    if (chunk.offset, chunk.length) != (filled, len(payload)):
+                        raise Refused(f"the chunks of {name!r} out of order")
+                    payload[filled : filled + len(chunk.data)] = chunk.data
+                    filled += len(chunk.data)
+                    self._read_part = (key, payload[:filled])
+                    if filled == len(payload):
+                        self.next_to_receive = Key(key.step, key.slot + 1)
+                        self._read_part = _NO_PART
             if chunk is None:
                 wait()
-                continue
-            _check(chunk, key, label, name, format)
-            if chunk.offset == 0:  # Also after a reconnection, if the message has changed.
-                payload, filled = bytearray(chunk.length), 0
-            if (chunk.offset, chunk.length) != (filled, len(payload)):
-                raise Refused(f"the chunks of {name!r} out of order")
-            payload[filled : filled + len(chunk.data)] = chunk.data
-            filled += len(chunk.data)
-            if filled == len(payload):
-                with self.changed:
-                    self.next_to_receive = Key(key.step, key.slot + 1)
+            elif filled == len(payload):
                 try:
                     return format.decode(payload)
                 except Refused as refused:
@@ -232,7 +241,7 @@ class Link:
         """Continues without the neighbour."""
         with self.changed:
             self.is_dropped = True
-            self._read_part = (NOTHING, 0, 0)
+            self._read_part = _NO_PART
             self._log.clear()
 
     def rejoin(self, message: Message) -> None:
@@ -294,6 +303,18 @@ class Link:
         with self.changed:
             if not self.is_in_other_view:
                 self._discard_before(Key(step, REJOIN))
+
+    def forget_before(self, step: int) -> None:
+        """Discards earlier messages. If the neighbour asks for them again, the link `has_gap`."""
+        with self.changed:
+            if count := bisect.bisect_left(self._log, (Key(step, REJOIN),)):
+                last = self._log[count - 1].key
+                self._log_start = Key(last.step, last.slot + 1)
+                del self._log[:count]
+
+    def note_limit(self, size: int) -> None:
+        """Records how many bytes the neighbour can keep for this site."""
+        self.peer_limit_bytes = size
 
     def credit(self, size: int) -> None:
         """Lets this site send more, because the neighbour has read `size` bytes."""
@@ -367,7 +388,7 @@ class Link:
         if key != message.key or offset <= 0:
             return 0
         # After a restart, a site may have computed other values for the same message.
-        return offset if zlib.crc32(memoryview(message.payload)[:offset]) == crc else 0
+        return offset if payloads.crc(message.payload, offset) == crc else 0
 
     def _take(self, key: Key) -> Chunk | None:
         """Returns the next chunk that is not older than `key`, or None after a short wait."""
@@ -384,8 +405,6 @@ class Link:
                     return None
                 self._grant_credit(self._inbox.popleft())
                 if chunk.key >= key:
-                    crc = zlib.crc32(chunk.data, self._read_part[2] if chunk.offset else 0)
-                    self._read_part = (chunk.key, chunk.offset + len(chunk.data), crc)
                     return chunk
             return None
 

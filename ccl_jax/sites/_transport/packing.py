@@ -75,7 +75,7 @@ def _as_int8(values: np.ndarray, largest: np.floating) -> bytes | None:
 class Reader:
     """Reads arrays from a payload, and raises `Refused` instead of reading past its end."""
 
-    def __init__(self, payload: bytes | bytearray) -> None:
+    def __init__(self, payload: bytes | memoryview) -> None:
         self._rest = memoryview(payload)
 
     def array(self, size: int, dtype: np.dtype | type) -> np.ndarray:

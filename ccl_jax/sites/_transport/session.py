@@ -7,6 +7,7 @@ READY     is sent once the sender can train. It names its view, and the first by
 DATA      frames carry the messages of the link from there on.
 CREDIT    reports that data frames were read, so that more may be sent.
 SAVED     announces a checkpoint, after which older messages can be discarded.
+LIMIT     names the bytes of messages after which the receiver should save a checkpoint.
 FINISHED  announces that the sender has saved its result.
 REFUSE    ends the connection, with a reason.
 BYE       ends it because the sender is interrupted or has failed.
@@ -44,6 +45,7 @@ class Process:
       is_check: Whether this process only tests its connections.
       run: Further values that must be equal, known once the step is compiled; None before.
       saved_step: The step of the last checkpoint.
+      limit_bytes: The size of the largest log that it can keep for a neighbour, if there is a limit.
       failure: An error that ends this process, which the training thread raises.
       farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
       verdicts: The outcome of the last handshake by name: a problem, or None.
@@ -68,6 +70,7 @@ class Process:
     refused_as_duplicate_at: dict[str, float] = dataclasses.field(default_factory=dict)
     peer_settings: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
     log: Callable[[str], None] = lambda text: None
+    limit_bytes: int | None = None
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
@@ -132,6 +135,8 @@ class Session:
             self.send(Kind.READY, **self._link.position(), run=dict(self._process.run))
             if self._process.saved_step:
                 self.send(Kind.SAVED, step=self._process.saved_step)
+            if self._process.limit_bytes is not None:
+                self.send(Kind.LIMIT, size=self._process.limit_bytes)
 
     def refuse(self, reason: str, is_duplicate: bool = False) -> None:
         """Ends the connection, and tells the neighbour why."""
@@ -198,6 +203,7 @@ class Session:
             Kind.ROSTER: self._on_roster,
             Kind.READY: self._on_ready,
             Kind.SAVED: self._link.acknowledge,
+            Kind.LIMIT: self._link.note_limit,
             Kind.CREDIT: self._link.credit,
             Kind.FINISHED: self._link.note_finished,
             Kind.REFUSE: self._on_refuse,

@@ -13,7 +13,7 @@ A checkpoint without site.json was written when all sites saved at the same step
 import dataclasses
 import itertools
 import json
-import os
+import math
 import struct
 import time
 from collections.abc import Iterator, Mapping
@@ -27,6 +27,7 @@ from ccl_jax.runs.checkpoints import CONSENSUS_FILE, Checkpoints
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Chunk, Key, Message
 from ccl_jax.sites._transport.link import REJOIN
+from ccl_jax.sites.driver import memory_limit
 
 PyTree = Any
 Log = tuple[Key, list[Message]]
@@ -134,11 +135,19 @@ class SiteCheckpoints(Checkpoints):
         for neighbor, (_, messages) in logs.items():
             with (folder / f"log-{neighbor}.frames").open("wb") as file:
                 for frame in itertools.chain.from_iterable(map(frames.encode_message, messages)):
-                    file.write(_LENGTH.pack(len(frame)) + frame)
+                    file.writelines([_LENGTH.pack(len(frame)), frame])
+
+
+def memory_for_logs() -> int:
+    """Returns the bytes that the logs of all links may take, however large the model is."""
+    return memory_limit.total_bytes() // 4
 
 
 class CheckpointTimer:
     """Spaces checkpoints so that they take at most a tenth of the time, as far as memory allows.
+
+    Neighbours keep their messages until this site saves. A checkpoint is therefore also due when it has
+    received twice `size_bytes`, or `MANY_BYTES` if that is more.
 
     Args:
       minutes: The usual time between checkpoints; 0 for none.
@@ -150,15 +159,20 @@ class CheckpointTimer:
         self._cost_seconds = size_bytes / _BYTES_PER_SECOND
         self._saved_at, self._received_at_save = time.monotonic(), 0
         # A site receives about as much as it has to keep for its neighbours.
-        self._max_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4
+        self._max_bytes = min(max(MANY_BYTES, 2 * size_bytes), memory_for_logs())
 
-    def is_due(self, received_bytes: int) -> bool:
-        """Whether to save now, given the bytes that the site has received since it started."""
+    def is_due(self, received_bytes: int, limit_bytes: float = math.inf) -> bool:
+        """Whether to save now.
+
+        Args:
+          received_bytes: The bytes that the site has received since it started.
+          limit_bytes: The largest log that all neighbours can keep.
+        """
         seconds = time.monotonic() - self._saved_at
         unsaved_bytes = received_bytes - self._received_at_save
         is_wanted = 0 < self._interval_seconds <= seconds or unsaved_bytes > MANY_BYTES
         is_affordable = seconds >= _TRAINING_PER_CHECKPOINT * self._cost_seconds
-        return (is_wanted and is_affordable) or unsaved_bytes > self._max_bytes
+        return (is_wanted and is_affordable) or unsaved_bytes > min(self._max_bytes, limit_bytes)
 
     def record(self, cost_seconds: float, received_bytes: int) -> None:
         """Records a checkpoint that has just been saved."""

@@ -28,6 +28,9 @@ Fingerprint = dict[str, Any]
 _PROJECTIONS = 3
 _CHUNK_VALUES = 1 << 20
 
+# The rows that `quick_digest` adds up fit into a processor's first-level cache.
+_FOLD_BYTES = 1 << 14
+
 # The fingerprints of all sites must fit into one frame, so a large model's parameters share them.
 _MAX_NAMED_PARAMETERS = 32
 
@@ -51,6 +54,18 @@ def digest(arrays: Iterable[Any]) -> str:
         for chunk in _chunks(np.asarray(array)):
             result.update(chunk.view(np.uint8).data)
     return result.hexdigest()
+
+
+def quick_digest(arrays: Iterable[np.ndarray]) -> str:
+    """Like `digest` and several times as fast, but two differences in a large array can cancel."""
+    folded = []
+    for array in arrays:
+        data = np.ravel(array).view(np.uint8)
+        whole = len(data) - len(data) % _FOLD_BYTES
+        if whole:
+            folded.append(data[:whole].reshape(-1, _FOLD_BYTES).view(np.uint64).sum(axis=0))
+        folded.append(data[whole:])
+    return digest(folded)
 
 
 def of_state(state: TrainState) -> dict[str, Fingerprint]:
@@ -151,7 +166,7 @@ def _weights(random: np.random.Generator, *shape: int) -> np.ndarray:
 
 def _chunks(array: np.ndarray) -> Iterator[np.ndarray]:
     """Yields all values in row-major order, as flat contiguous arrays."""
-    array = np.atleast_1d(array)
+    array = array.reshape(-1) if array.flags.c_contiguous else array
     rows = max(1, _CHUNK_VALUES // max(1, math.prod(array.shape[1:])))
     for start in range(0, len(array), rows):
         yield array[start : start + rows].ravel()

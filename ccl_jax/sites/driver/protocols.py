@@ -11,6 +11,7 @@ With both, a restarted site first tries to repeat its steps from its neighbours'
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 
 from ccl_jax.sites.driver import replicas
@@ -23,6 +24,10 @@ from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.task import PyTree, Summary, Task
 from ccl_jax.training.step import StepMetrics, TrainState
 
+# A short log lets a restarted site repeat the steps of a small model, so that its metrics have no gap.
+_SHORT_LOG_BYTES = 16 << 20
+_STEP_OVERHEAD_BYTES = 2 << 10
+
 
 class LinkProtocol:
     """The protocol of gossip methods.
@@ -32,6 +37,9 @@ class LinkProtocol:
       neighbors: The open links.
       position: The site's position, which a recovery advances.
       released: The site's private steps.
+
+    Attributes:
+      needs_whole_logs: Whether neighbours keep all messages since this site's last checkpoint.
     """
 
     def __init__(
@@ -39,6 +47,7 @@ class LinkProtocol:
     ) -> None:
         self._task, self._neighbors = task, neighbors
         self._position, self._released = position, released
+        self.needs_whole_logs = True
 
     def attempt(self, train: Callable[[], None]) -> None:
         """Calls `train`. If a failure interrupts it, the next attempt can continue."""
@@ -104,6 +113,9 @@ class GroupProtocol(LinkProtocol):
         super().__init__(task, group, position, released)
         self._group, self._log, self._is_restarted = group, log, is_restarted
         self._verifier = replicas.Verifier(group, self._record_restoration)
+        self.needs_whole_logs = not replicas.is_replaceable(position.state)
+        step_bytes = sum(x.nbytes for x in jax.tree.leaves(position.state.params))
+        self._logged_steps = max(1, _SHORT_LOG_BYTES // (step_bytes + _STEP_OVERHEAD_BYTES))
 
     def attempt(self, train: Callable[[], None]) -> None:
         try:
@@ -118,6 +130,10 @@ class GroupProtocol(LinkProtocol):
         step, membership = self._position.step, self._group.membership
         if not self._has_exchange(step):
             return super().take_step(item)
+        if not self.needs_whole_logs:
+            # The last sum needed all members, so none of them still waits for an earlier message.
+            for link in self._group.links.values():
+                link.forget_before(step - self._logged_steps)
         if membership.view and step < membership.first_step + self._local_steps:
             self._task.step.copies = None  # The first exchange of a new group requests them again.
         differing = self._verifier.compare(self._position.state)
@@ -129,7 +145,7 @@ class GroupProtocol(LinkProtocol):
     def before_result(self) -> str:
         if not self._has_exchange(self._task.steps - 1):
             return ""
-        differing = self._verifier.compare(self._position.state)
+        differing = self._verifier.compare(self._position.state, is_last=True)
         self._position.advance(
             self._verifier.restore(self._position.state, differing, is_last=True)
         )

@@ -46,10 +46,13 @@ def from_arrays(arrays: Sequence[np.ndarray], state: TrainState) -> TrainState:
 
 def checksum(state: TrainState) -> str:
     """Returns a checksum of the common model. A different optimizer state changes it a step later."""
-    is_diloco = isinstance(state.algorithm, DilocoState)
-    return fingerprints.digest(
-        _of_first_agent(state.algorithm.common if is_diloco else state.params)
-    )
+    return fingerprints.digest(_common_model(state))
+
+
+def is_replaceable(state: TrainState) -> bool:
+    """Whether a site of a group loses nothing if it continues with a neighbour's state."""
+    has_own_parts = state.kept.keys() - {CENTRE} or jax.tree.leaves(state.memory.messages)
+    return not has_own_parts and not isinstance(state.algorithm, DilocoState)
 
 
 def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainState) -> TrainState:
@@ -76,9 +79,10 @@ class Verifier:
         self._next_restoration = 0
         self._format: Arrays | None = None
 
-    def compare(self, state: TrainState) -> list[int]:
+    def compare(self, state: TrainState, is_last: bool = False) -> list[int]:
         """Returns the children whose model differs from that of this site."""
-        (site,), tree, own = self._group.here, self._group.tree, checksum(state)
+        (site,), tree = self._group.here, self._group.tree
+        own = checksum(state) if is_last else fingerprints.quick_digest(_common_model(state))
         outgoing = dict.fromkeys(tree.up(site), (_CHECKSUM, own))
         received = self._group.swap("checksum", outgoing, dict.fromkeys(tree.down(site), _CHECKSUM))
         return [child for (_, child), theirs in received.items() if theirs != own]
@@ -125,6 +129,11 @@ def _pass_down(
                 state = from_arrays(arrays, state)
                 receivers = tree.parents.keys() if forwards else receivers
     return state
+
+
+def _common_model(state: TrainState) -> list[np.ndarray]:
+    is_diloco = isinstance(state.algorithm, DilocoState)
+    return _of_first_agent(state.algorithm.common if is_diloco else state.params)
 
 
 def _format_of(state: TrainState) -> Arrays:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -104,10 +105,7 @@ class Driver:
             self._neighbors.begin_step(done - 1)
         for item in itertools.islice(task.items(done), task.steps - done):
             self._take_step(item, began)
-            is_due = task.wants_checkpoint(position.progress) or self._timer.is_due(
-                self._received()
-            )
-            if (is_due or task.is_private) and position.step < task.steps:
+            if position.step < task.steps and self._is_checkpoint_due():
                 self._save()
             began = time.perf_counter()
         self._finish()
@@ -172,6 +170,9 @@ class Driver:
             self._released.include(max(step, self._notes.released))
         averages = any(x.needs_all_sites for requests in task.step.requests for x in requests)
         may_continue = task.tolerates_loss and not averages
+        if step < task.steps and self._notes.result_from and isinstance(neighbors, Group):
+            # This site has only the consensus model, and needs a neighbour's optimizer state.
+            position.has_state, neighbors.is_formed, self._notes.result_from = False, False, None
         if step < task.steps and not may_continue:
             self._check_exact_continuation()
         # Connected sites are at most one exchange apart per edge. Random exchanges need the margin.
@@ -208,6 +209,12 @@ class Driver:
                 "the middle of one, it and its neighbours now disagree about one message, which this "
                 "method does not correct. The privacy guarantee is not affected."
             )
+
+    def _is_checkpoint_due(self) -> bool:
+        if self._task.is_private or self._task.wants_checkpoint(self._position.progress):
+            return True
+        limits = [link.peer_limit_bytes for link in self._neighbors.links.values()]
+        return self._timer.is_due(self._received(), min(limits, default=math.inf))
 
     def _save(self, is_leaving: bool = False) -> int:
         """Saves the last completed step unless it is saved, and returns that step."""
@@ -247,6 +254,9 @@ class Driver:
         return LinkState(notes, copies and copies[self._site], logs)
 
     def _received(self) -> int:
+        """The bytes that the neighbours have had to keep for this site since it started."""
+        if not self._protocol.needs_whole_logs:
+            return 0
         return sum(link.bytes_received for link in self._neighbors.links.values())
 
     def _measured_bytes(self) -> dict[str, dict[str, int]]:

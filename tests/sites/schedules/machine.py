@@ -237,7 +237,7 @@ def _install_observers(patch):
 
     def observe_gradient(_, message):
         if message.label.name == _GRADIENTS:
-            content = (local.life.name, message.key.step, message.payload)
+            content = (local.life.name, message.key.step, bytes(message.payload))
             is_forwarded = any(other[1:] == content[1:] for other in list(current.attempts))
             current.attempts.setdefault(content, None if is_forwarded else local.attempt)
 

@@ -166,8 +166,8 @@ class Exchange(abc.ABC):
         """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
         sums = {}
         for site, arrays in values.items():
-            precise = [x.astype(np.promote_types(x.dtype, np.float32)) for x in arrays]
-            sums[site] = [*(x.sum(axis=0) for x in precise), np.array(len(arrays[0]), np.int32)]
+            precise = (x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays)
+            sums[site] = [*map(_sum_over_agents, precise), np.array(len(arrays[0]), np.int32)]
         *totals, count = self.total(name, sums, all_present=all_present)
         pairs = zip(totals, values[self.here[0]], strict=True)
         return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
@@ -182,10 +182,7 @@ class Exchange(abc.ABC):
 
         Each site replaces the sums of its subtree by `compress(site, sums)` before it sends them.
         """
-        sums = {
-            site: [np.asarray(x.sum(axis=0, dtype=x.dtype)) for x in arrays]
-            for site, arrays in values.items()
-        }
+        sums = {site: list(map(_sum_over_agents, arrays)) for site, arrays in values.items()}
         return self._total_over(self.tree, name, sums, all_present=True, compress=compress)
 
     def _total_over(
@@ -225,7 +222,7 @@ class Exchange(abc.ABC):
             up = [edge for site in at(depth) for edge in tree.up(site)]
             down = [edge for site in at(depth - 1) for edge in tree.down(site)]
             for edge, arrays in send_sums(up, expected=down).items():
-                sums[edge[0]] = [np.add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
+                sums[edge[0]] = [_add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
                 to_children.append(edge)
         compress_at(0)
         for depth in range(height):
@@ -254,6 +251,15 @@ class Exchange(abc.ABC):
         return graph
 
 
+def _sum_over_agents(x: np.ndarray) -> np.ndarray:
+    return x.reshape(x.shape[1:]) if len(x) == 1 else np.asarray(x.sum(axis=0, dtype=x.dtype))
+
+
+def _add(own: np.ndarray, received: np.ndarray) -> np.ndarray:
+    """Reuses the memory of the message, to which nothing else refers."""
+    return np.add(own, received, out=received if received.flags.writeable else None)
+
+
 class InMemory(Exchange):
     """The exchange of a simulation. Messages are encoded and decoded as they are between real sites."""
 
@@ -267,7 +273,7 @@ class InMemory(Exchange):
                 format, value = outgoing[neighbor, site]
                 if isinstance(expected, Arrays):  # The training loop explains a divergence.
                     expected = dataclasses.replace(expected, allows_non_finite=True)
-                received[site, neighbor] = expected.decode(format.encode(value))
+                received[site, neighbor] = expected.decode(bytes(format.encode(value)))
             return received
 
         return receive

@@ -6,6 +6,7 @@ their neighbours at other sites. A neighbouring site receives only the rows that
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
@@ -15,6 +16,7 @@ import numpy as np
 
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network.compression import Compressor
+from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.exchange import Edge, Exchange
 
@@ -22,6 +24,7 @@ ANY_ROUND = -1
 """Stands for the edges of all rounds of a graph, in both directions."""
 
 Index = tuple[np.ndarray, ...]
+Entries = dict[tuple[int, ...], np.ndarray]
 ArraysBySite = Mapping[int, Sequence[np.ndarray]]
 
 
@@ -174,11 +177,15 @@ class Router:
         receive = self._exchange.send(request.name, outgoing)
 
         def receive_rows() -> ArraysBySite:
+            arrived: dict[int, list[Entries]] = {
+                site: [{} for _ in own] for site, own in rows.items()
+            }
             for edge, tensors in receive(incoming).items():
-                places = [(x, at) for x in rows[edge[0]] for at in zip(*targets[edge], strict=True)]
-                for (x, at), tensor in zip(places, tensors, strict=True):
-                    x[at] = tensor
-            return rows
+                indices = list(zip(*targets[edge], strict=True))
+                places = itertools.product(arrived[edge[0]], indices)
+                for (entries, at), tensor in zip(places, tensors, strict=True):
+                    entries[at] = tensor
+            return {site: list(map(_with_entries, rows[site], arrived[site])) for site in rows}
 
         return receive_rows
 
@@ -188,9 +195,13 @@ class Router:
         The site's own value then takes the neighbour's weight, as it does for a dropped message. A
         missing reply is zero.
         """
-        if request.kind == "send" and not request.is_compressed:
-            return [np.repeat(x[:1], self.foreign_rows, axis=0) for x in arrays]
-        return [np.zeros((self.foreign_rows, *x.shape[1:]), x.dtype) for x in arrays]
+        is_own = request.kind == "send" and not request.is_compressed
+        return [
+            np.broadcast_to(
+                x[:1] if is_own else np.zeros((), x.dtype), (self.foreign_rows, *x.shape[1:])
+            )
+            for x in arrays
+        ]
 
     def _route(
         self, kind: str, graph_round: int, sender: int, receiver: int
@@ -220,6 +231,22 @@ class Router:
         place[real] = np.arange(len(real))
         valid = np.arange(len(members)) < len(real)
         return Tables(ids, members, valid, place, np.ones(len(place), bool))
+
+
+def _with_entries(default: np.ndarray, entries: Entries) -> np.ndarray:
+    """Returns `default` with some entries replaced. It copies neither if one of them is the result."""
+    if not entries:
+        return default
+    tensors = list(entries.values())
+    if tensors[0].size == default.size:
+        return tensors[0].reshape(default.shape)
+    result = payloads.allocate(default.nbytes)
+    rows = np.frombuffer(result, default.dtype).reshape(default.shape)
+    if sum(x.size for x in tensors) < default.size:
+        rows[...] = default
+    for at, tensor in entries.items():
+        rows[at] = tensor
+    return rows
 
 
 @functools.partial(jax.jit, static_argnums=0)

@@ -1,0 +1,59 @@
+"""The bytes of messages, which are as large as a model and must not be copied needlessly."""
+
+import bisect
+import itertools
+import zlib
+from collections.abc import Iterable
+
+import numpy as np
+
+# On a CPU, XLA uses a NumPy array without copying it if its address is a multiple of this.
+_ALIGNMENT_BYTES = 64
+
+
+class Parts:
+    """Concatenated buffers that stay where they are. They must not be changed afterwards."""
+
+    def __init__(self, buffers: Iterable[memoryview]) -> None:
+        self._buffers = list(buffers)
+        self._starts = [0, *itertools.accumulate(map(len, self._buffers))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self._buffers)
+
+    def between(self, start: int, stop: int) -> list[memoryview]:
+        """Returns the pieces of the buffers that hold a range of bytes."""
+        first = bisect.bisect_right(self._starts, start) - 1
+        end = min(bisect.bisect_left(self._starts, stop), len(self._buffers))
+        return [
+            self._buffers[k][max(0, start - self._starts[k]) : stop - self._starts[k]]
+            for k in range(first, end)
+        ]
+
+
+Payload = bytes | Parts
+
+
+def between(payload: Payload, start: int, stop: int) -> list[memoryview]:
+    """Returns views of a range of bytes, which may extend past the end."""
+    if isinstance(payload, Parts):
+        return payload.between(start, stop)
+    return [memoryview(payload)[start:stop]]
+
+
+def crc(payload: Payload, length: int) -> int:
+    """Returns the CRC-32 of the first `length` bytes."""
+    value = 0
+    for piece in between(payload, 0, length):
+        value = zlib.crc32(piece, value)
+    return value
+
+
+def allocate(length: int) -> memoryview:
+    """Returns aligned, uninitialized memory for a message that arrives."""
+    memory = np.empty(length + _ALIGNMENT_BYTES, np.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT_BYTES
+    return memory[start : start + length].data
