@@ -74,7 +74,7 @@ if TYPE_CHECKING:
         train,
         train_seeds,
     )
-    from ccl_jax.sites.arrays import SiteResult, load_site_model, train_at_site
+    from ccl_jax.sites.arrays import SiteResult, StopTraining, load_site_model, train_at_site
 
 __all__ = [
     "Batch",
@@ -86,6 +86,7 @@ __all__ = [
     "Run",
     "SiteResult",
     "StepMetrics",
+    "StopTraining",
     "Topology",
     "TrainResult",
     "TrainState",
@@ -135,7 +136,7 @@ _TRAINER = [
     "train",
     "train_seeds",
 ]
-_SITES = ["SiteResult", "load_site_model", "train_at_site"]
+_SITES = ["SiteResult", "StopTraining", "load_site_model", "train_at_site"]
 
 _lazy.attach(
     __name__,

@@ -63,6 +63,11 @@ class Layout:
             for x, is_trained, is_narrow in leaves
         )
 
+    def select(self, tree: PyTree) -> PyTree:
+        """Returns the leaves that belong to trainable parameters, with None for the others."""
+        leaves = zip(self._leaves(tree), self._is_trained, strict=True)
+        return self._structure.unflatten(x if is_trained else None for x, is_trained in leaves)
+
     def frozen(self, params: PyTree) -> PyTree:
         """Returns the frozen parameters, with None for the trainable ones."""
         leaves = zip(self._leaves(params), self._is_trained, strict=True)

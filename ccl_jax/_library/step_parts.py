@@ -13,7 +13,7 @@ from ccl_jax import _messages, trees
 from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_warnings
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.parameters import Layout
-from ccl_jax.algorithms import Algorithm, Method
+from ccl_jax.algorithms import Algorithm, Method, optimizers
 from ccl_jax.losses import needs
 from ccl_jax.network import Network, device_blocks
 from ccl_jax.privacy import PrivateBatch
@@ -100,6 +100,16 @@ class StepParts:
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
 
+    def with_fixed_rate(self) -> "StepParts":
+        """Returns the parts without their learning rate, or without the optimizer that contains it."""
+        algorithm, options = self.algorithm, self.hyperparameters
+        if self.method is not None and "optimizer" in options and self.optimizer is not None:
+            algorithm = self.method.make(**{**options, "optimizer": optax.identity()})
+        elif self.optimizer is not None:
+            gossip_rate = options.get("gossip_rate", 1.0)
+            algorithm = optimizers._from_transformation(optax.identity(), gossip_rate)
+        return dataclasses.replace(self, algorithm=algorithm, schedule=optax.constant_schedule(1.0))
+
     def check_model(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> None:
         """Checks the shapes of one agent's `(params, model_state)` and inputs, and issues warnings."""
         layout = Layout(variables[0], self.trainable)
@@ -164,11 +174,12 @@ class StepParts:
             new_state = _fail_on_large_labels(new_state, stacked, objective.num_classes)
         return new_state, metrics if self.optimizer is None else metrics._replace(lr=None)
 
-    def _for_step(self, model: FunctionalModel) -> FunctionalModel:
+    def for_step(self, model: FunctionalModel) -> FunctionalModel:
+        """Returns a model as the step calls it."""
         return model_checks.for_step(model, is_classifier=self.objective.loss_fn is None)
 
     def _bound_model(self, layout: Layout, frozen: PyTree) -> FunctionalModel:
-        return layout.bind(self._for_step(layout.freeze(self.model)), frozen)
+        return layout.bind(self.for_step(layout.freeze(self.model)), frozen)
 
     def _objective_for(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> Objective:
         classes = self.num_classes or self._count_classes(variables, inputs)
@@ -179,7 +190,7 @@ class StepParts:
         is_classifier = self.objective.loss_fn is None
         if not is_classifier and not custom_loss.uses_classes(self.objective.reported_needs):
             return 0
-        outputs = jax.eval_shape(self._for_step(self.model).forward, variables, inputs)
+        outputs = jax.eval_shape(self.for_step(self.model).forward, variables, inputs)
         if is_classifier:
             return outputs[1].shape[-1]
         logits = custom_loss.logits_in(outputs)

@@ -1,6 +1,7 @@
+import jax
 import pytest
 
-from tests.support import digits_of_sites
+from tests.support import array_sites, digits_of_sites, real_sites
 
 
 @pytest.fixture(scope="session")
@@ -13,3 +14,20 @@ def digits(tmp_path_factory):
         return folder
 
     return folder_of
+
+
+@pytest.fixture
+def promotion_in_threads():
+    """Flax and Optax rely on JAX's default rules. A context would not reach the sites' threads."""
+    jax.config.update("jax_numpy_dtype_promotion", "standard")
+    jax.config.update("jax_numpy_rank_promotion", "allow")
+    yield
+    jax.config.update("jax_numpy_dtype_promotion", "strict")
+    jax.config.update("jax_numpy_rank_promotion", "raise")
+
+
+@pytest.fixture
+def folder(tmp_path, promotion_in_threads):
+    """Has the site file and keys of `array_sites`."""
+    real_sites.write_site_file(tmp_path, array_sites.NAMES)
+    return tmp_path

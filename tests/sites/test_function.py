@@ -2,7 +2,6 @@
 
 import concurrent.futures
 import functools
-import itertools
 import json
 import shutil
 
@@ -18,47 +17,22 @@ from flax import nnx
 import ccl_jax
 from ccl_jax.sites._transport.node import Node
 from tests.support import real_sites
-
-NAMES, STEPS, BATCH_SIZE = "abc", 12, 8
-RING = ccl_jax.graphs.make("ring", 3)
-SHARDS = np.split(np.arange(60), [37, 57])  # The last site is smaller than a batch.
-X = np.random.default_rng(0).normal(size=(60, 10)).astype(np.float32)
-Y = (X[:, 0] > 0).astype(int)
-
-
-@pytest.fixture(autouse=True)
-def default_promotion():
-    """Flax and Optax rely on JAX's default rules. A context would not reach the sites' threads."""
-    jax.config.update("jax_numpy_dtype_promotion", "standard")
-    jax.config.update("jax_numpy_rank_promotion", "allow")
-    yield
-    jax.config.update("jax_numpy_dtype_promotion", "strict")
-    jax.config.update("jax_numpy_rank_promotion", "raise")
-
-
-@pytest.fixture
-def folder(tmp_path):
-    real_sites.write_site_file(tmp_path, NAMES)
-    return tmp_path
-
-
-def mlp(params, x):
-    features = jnp.tanh(x @ params["hidden"])
-    return features, features @ params["head"]
-
-
-def mlp_params(seed=0):
-    normal = np.random.default_rng(seed).normal
-    return {
-        "hidden": np.float32(normal(0, 0.3, (10, 6))),
-        "head": np.float32(normal(0, 0.3, (6, 2))),
-    }
-
-
-def classifier(algorithm="tree-all-reduce", params=None, **arguments):
-    arguments = {"learning_rate": 0.05 if isinstance(algorithm, str) else None, **arguments}
-    init, step = ccl_jax.make_train_step(mlp, RING, algorithm, **arguments)
-    return step, init(params or mlp_params(), X[:1]), (X, Y)
+from tests.support.array_sites import (
+    NAMES,
+    RING,
+    SHARDS,
+    STEPS,
+    Crash,
+    X,
+    Y,
+    assert_close,
+    at_all_sites,
+    classifier,
+    crash_at,
+    mlp_params,
+    simulate,
+    train,
+)
 
 
 def frozen_bfloat16():
@@ -128,54 +102,6 @@ PROGRAMS = {
 }
 
 
-def train(program, folder, site, **arguments):
-    step, state, arrays = program
-    inputs, targets, *weights = jax.tree.map(lambda x: x[SHARDS[NAMES.index(site)]], arrays)
-    usual = {
-        "step": step,
-        "state": state,
-        "data": (inputs, targets),
-        "weights": next(iter(weights), None),
-    }
-    usual |= {"sites": folder / "sites.toml", "name": site, "workdir": folder / site}
-    return ccl_jax.train_at_site(**usual | {"steps": STEPS, "batch_size": BATCH_SIZE} | arguments)
-
-
-def at_all_sites(function, *positional, **arguments):
-    with concurrent.futures.ThreadPoolExecutor(len(NAMES)) as pool:
-        return list(pool.map(functools.partial(function, *positional, **arguments), NAMES))
-
-
-def simulate(program, steps=STEPS):
-    step, state, (inputs, targets, *weights) = program
-    batches = ccl_jax.batches(
-        inputs, targets, SHARDS, BATCH_SIZE, epochs=steps, weights=next(iter(weights), None)
-    )
-    for batch in itertools.islice(batches, steps):
-        state, _ = jax.jit(step)(state, batch)
-    return state
-
-
-def assert_close(found, wanted, atol=1e-5):
-    assert jax.tree.structure(found) == jax.tree.structure(wanted)
-    for x, y in zip(jax.tree.leaves(found), jax.tree.leaves(wanted), strict=True):
-        assert (x.shape, x.dtype) == (y.shape, y.dtype)
-        if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-            np.testing.assert_allclose(np.float64(x), np.float64(y), rtol=0, atol=atol)
-
-
-class Crash(Exception):
-    pass
-
-
-def crash_at(step):
-    def on_step(state, _):
-        if state.step == step:
-            raise Crash
-
-    return on_step
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_sites_compute_the_simulation_despite_a_crash(name, folder):
@@ -187,7 +113,8 @@ def test_sites_compute_the_simulation_despite_a_crash(name, folder):
                 train(program, folder, site, checkpoint_every=4, on_step=crash_at(7))
         return train(program, folder, site, patience=np.inf)
 
-    results, simulated = at_all_sites(run), simulate(program)
+    results = at_all_sites(run)
+    simulated = simulate(program, last_step=classifier("diloco")[0] if name == "diloco" else None)
     # A rounding error can change a quantized value by one level.
     atol = 4e-3 if name in ("compressed ccl", "int8 sums", "frozen bfloat16") else 1e-5
     for site, (consensus, state, summary) in enumerate(results):
@@ -210,7 +137,11 @@ def test_a_finished_run_is_returned_and_extended_but_not_changed(folder):
     again = train(program, folder, "a", steps=5, data=mapped, step=jax.jit(program[0]))
     assert_close(again.consensus, first.consensus, atol=0)
     with pytest.raises(ValueError, match="the learning rate is not the same now as in that run"):
-        train(classifier(learning_rate=0.06), folder, "a")
+        train(classifier(learning_rate=0.06), folder, "a", steps=5)
+    with pytest.raises(
+        ValueError, match="the whole step, with its hyperparameters, is not the same"
+    ):
+        train(classifier(label_smoothing=0.1), folder, "a")
     with pytest.raises(ValueError, match="examples or labels have changed"):
         train(program, folder, "a", data=(mapped[0], 1 - mapped[1]))
     with pytest.raises(ValueError, match="has already taken 5"):
@@ -236,7 +167,7 @@ def test_a_gossip_site_without_its_directory_continues_the_optimizers_schedule(f
 
     state = at_all_sites(run)[1].state
     counts = [int(x[0]) for x in jax.tree.leaves(state.algorithm) if x.dtype == jnp.int32]
-    assert len(counts) == 2 and min(counts) >= 29
+    assert counts == [30, 30]
     assert "Rejoining" in (folder / "b/site.log").read_text()
 
 
@@ -320,6 +251,20 @@ MISTAKES = {
     "`patience` must be": lambda *_: {"patience": -1},
     "two arguments": lambda *_: {"on_step": lambda state: None},
     "cannot be compared": lambda *_: {"shared": {"vocabulary": {"a", "b"}}},
+    "Pass the parameters of one model": lambda *_: {"state": None},
+    "model_state cannot be combined": lambda *_: {"model_state": {}},
+    "devices is 0": lambda *_: {"devices": 0},
+    "without validation data": lambda *_: {"validate_every": 2},
+    "Pass validate_every": lambda *_: {"validation": (X, Y), "early_stopping": 2},
+    "validation data contain the label 2": lambda *_: {"validation": (X, Y + 1)},
+    "share_validation=True": lambda *_: (
+        private() | {"validation": (X, Y), "validate_every": 1, "early_stopping": 1}
+    ),
+    "multiple of local_steps": lambda *_: {
+        "step": classifier("diloco", local_steps=5)[0],
+        "validation": (X, Y),
+        "validate_every": 3,
+    },
     "no finished run": lambda *_: {"serve": True},
     "secret=False": lambda *_: private(secret=False),
     "budget covers 5": lambda *_: private(steps=5),

@@ -60,13 +60,13 @@ class Arrays:
       specs: Their shapes and dtypes.
       is_compressed: Whether the arrays are outputs of a compressor, which `packing` stores compactly.
       is_optional: Whether the value may be None, which is sent as an empty message.
-      allows_non_finite: Whether to accept infinities and NaNs. Only simulations do.
+      allows_non_finite: Whether to accept infinities and NaNs. A function is called only if needed.
     """
 
     specs: tuple[Spec, ...]
     is_compressed: bool = False
     is_optional: bool = False
-    allows_non_finite: bool = False
+    allows_non_finite: bool | Callable[[], bool] = False
 
     @functools.cached_property
     def layout(self) -> str:
@@ -96,9 +96,10 @@ class Arrays:
         read = reader.unpack if self.is_compressed else reader.array
         arrays = [read(math.prod(shape), dtype).reshape(shape) for shape, dtype in self.specs]
         reader.check_end()
-        if not self.allows_non_finite and not all(np.isfinite(x).all() for x in arrays):
-            raise Refused("a non-finite value")
-        return arrays
+        allows = self.allows_non_finite
+        if allows is True or all(np.isfinite(x).all() for x in arrays) or (allows and allows()):
+            return arrays
+        raise Refused("a non-finite value")
 
 
 @dataclasses.dataclass(frozen=True)

@@ -39,6 +39,8 @@ class Kind(enum.IntEnum):
     CREDIT = 7
     FINISHED = 8
     LIMIT = 9
+    STOP = 10
+    FAILED = 11
 
 
 # The fields of control frames and their types.
@@ -66,6 +68,8 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.CREDIT: {"size": int},
     Kind.FINISHED: {"step": int, "slot": int, "has_heard": bool},
     Kind.LIMIT: {"size": int},
+    Kind.STOP: {"attempt": int, "step": int},
+    Kind.FAILED: {"site": str},
 }
 
 

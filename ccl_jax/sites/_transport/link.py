@@ -76,6 +76,7 @@ class Link:
         message that it can send; otherwise None.
       has_peer_finished: Whether the neighbour has ever announced that.
       has_peer_heard: Whether the neighbour knows that this site has finished.
+      failed_site: The site whose program has failed, if the neighbour has left for that reason.
       result: The messages of the step `RESULT`, once this site has finished.
       has_sent_result: Whether the neighbour has fetched them.
       peer_limit_bytes: The size of the largest log that the neighbour can keep for this site.
@@ -100,6 +101,7 @@ class Link:
         self.peer_last_key: Key | None = None
         self.has_peer_finished = False
         self.has_peer_heard = False
+        self.failed_site: str | None = None
         self.result: Sequence[Message] = ()
         self.has_sent_result = False
         self.peer_limit_bytes: float = math.inf
@@ -111,6 +113,7 @@ class Link:
         self._log_start = Key(0, REJOIN)
         self._inbox: collections.deque[Chunk] = collections.deque()
         self._sending: Iterator[bytes] = iter(())
+        self._is_sending = False
         # The bytes on this connection that were sent, received and read, and are not yet credited.
         self._sent_window = self._received_window = self._read_window = 0
         # The key and the start of the message that is being read.
@@ -165,6 +168,19 @@ class Link:
         """The last message that the neighbour can get from the log, or `NOTHING`."""
         with self.changed:
             return NOTHING if self.has_gap or not self._log else self._log[-1].key
+
+    @property
+    def requested_step(self) -> int:
+        """The step at which the neighbour was when it last asked for messages."""
+        return self._peer_part[0].step
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether the connected neighbour still needs a part of the log."""
+        with self.changed:
+            if self.next_to_send is None:
+                return False
+            return self._is_sending or self.next_to_send <= self.last_key
 
     def position(self) -> dict[str, int]:
         """Returns the fields of a READY frame that tell the neighbour where to continue."""
@@ -270,6 +286,8 @@ class Link:
         with self.changed:
             self.connection, self.next_to_send, self.peer_last_key = connection, None, None
             self.peer_view = None
+            if connection.peer_instance != self.outages.instance:
+                self.failed_site = None
             self.outages.connect(connection.peer_instance)
             self._inbox.clear()
             self._sending = iter(())
@@ -336,7 +354,9 @@ class Link:
             if self._sent_window >= _WINDOW_BYTES:
                 return None
             while (frame := next(self._sending, None)) is None:
-                if (message := self._next_message()) is None:
+                message = self._next_message()
+                self._is_sending = message is not None
+                if message is None:
                     return None
                 self._sending = frames.encode_message(message, self._bytes_at_peer(message))
             self._sent_window += len(frame) - frames.HEADER_BYTES + _CHUNK_OVERHEAD_BYTES

@@ -8,6 +8,8 @@ DATA      frames carry the messages of the link from there on.
 CREDIT    reports that data frames were read, so that more may be sent.
 SAVED     announces a checkpoint, after which older messages can be discarded.
 LIMIT     names the bytes of messages after which the receiver should save a checkpoint.
+STOP      asks all sites to end the run at a step, and is forwarded.
+FAILED    announces that the sender leaves, because its program or that of another site has failed.
 FINISHED  announces that the sender has saved its result.
 REFUSE    ends the connection, with a reason.
 BYE       ends it because the sender is interrupted or has failed.
@@ -27,6 +29,7 @@ from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
+from ccl_jax.sites._transport.stop_requests import StopRequest, StopRequests
 
 # After a crash, a neighbour may consider the old connection alive until its keepalive ping times out.
 _DUPLICATE_SECONDS = 45
@@ -46,6 +49,7 @@ class Process:
       run: Further values that must be equal, known once the step is compiled; None before.
       saved_step: The step of the last checkpoint.
       limit_bytes: The size of the largest log that it can keep for a neighbour, if there is a limit.
+      stop_requests: The request to end the run early.
       failure: An error that ends this process, which the training thread raises.
       farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
       verdicts: The outcome of the last handshake by name: a problem, or None.
@@ -71,6 +75,7 @@ class Process:
     peer_settings: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
     log: Callable[[str], None] = lambda text: None
     limit_bytes: int | None = None
+    stop_requests: StopRequests = dataclasses.field(default_factory=StopRequests)
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
@@ -81,6 +86,11 @@ class Process:
         """Sends a control frame on all current connections."""
         for session in self.connections():
             session.send(kind, **fields)
+
+    def request_stop(self, attempt: int, step: int) -> None:
+        """Records a `StopRequest` of this site or of a neighbour, and forwards it if it is new."""
+        request = StopRequest(attempt, step)
+        self.stop_requests.add(request, lambda: self.announce(Kind.STOP, **request._asdict()))
 
     def announce_roster(self) -> None:
         """Sends the roster on all current connections."""
@@ -132,6 +142,8 @@ class Session:
             if self._process.run is None or (self._is_ready and not again):
                 return
             self._is_ready = True
+            if (request := self._process.stop_requests.current) is not None:
+                self.send(Kind.STOP, **request._asdict())
             self.send(Kind.READY, **self._link.position(), run=dict(self._process.run))
             if self._process.saved_step:
                 self.send(Kind.SAVED, step=self._process.saved_step)
@@ -204,6 +216,8 @@ class Session:
             Kind.READY: self._on_ready,
             Kind.SAVED: self._link.acknowledge,
             Kind.LIMIT: self._link.note_limit,
+            Kind.STOP: self._process.request_stop,
+            Kind.FAILED: self._on_failed,
             Kind.CREDIT: self._link.credit,
             Kind.FINISHED: self._link.note_finished,
             Kind.REFUSE: self._on_refuse,
@@ -291,6 +305,9 @@ class Session:
         since = process.refused_as_duplicate_at.setdefault(name, time.monotonic())
         if time.monotonic() - since > _DUPLICATE_SECONDS:
             process.failure = ValueError(problem)
+
+    def _on_failed(self, site: str) -> None:
+        self._link.failed_site = frames.printable(site, 200)
 
     def _on_bye(self, signal: int) -> None:
         cause = "was interrupted" if signal else "has stopped after an error"

@@ -1,29 +1,29 @@
 """Checks the arguments of `train_at_site`, before any connection is made."""
 
+import contextlib
 import inspect
 import json
 import numbers
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
 import numpy as np
 
-from ccl_jax import _messages, graphs, trees
+from ccl_jax import graphs, trees
 from ccl_jax._library import arguments
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
 from ccl_jax.privacy import Mechanism
-from ccl_jax.runs.checkpoints import CONSENSUS_FILE
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.site_file import SiteFile
-from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.driver import run_identity
+from ccl_jax.sites.arrays._data import HeldOutData
+from ccl_jax.sites.arrays._program import Model, UserProgram
+from ccl_jax.sites.arrays._validation import ValidationOptions
+from ccl_jax.sites.driver import recovery
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.training.step import TrainState
-
-PROGRAM_FILE = "program.json"
 
 _MAX_SHOWN_CHARACTERS = 200
 
@@ -72,17 +72,41 @@ def check_callback(on_step: Any) -> None:
         ) from None
 
 
-def check_state(state: Any, agents: int) -> None:
-    """Raises ValueError unless this is an initial state of all agents."""
+def initial_model(state: Any, model_state: Any, agents: int) -> Model | TrainState:
+    """Returns one model, or else the checked initial state of all agents."""
     if not isinstance(state, TrainState):
-        raise ValueError(f"state is a {type(state).__name__}. Pass the result of init.")
+        if not jax.tree.leaves(state):
+            raise ValueError(f"state is {state!r}. Pass the parameters of one model.")
+        return Model(state, model_state)
+    if model_state is not None:
+        raise ValueError(
+            "model_state cannot be combined with the result of init, which contains it. Pass the "
+            "parameters of one model as state, or remove model_state."
+        )
     if int(state.step) != 0:
         raise ValueError(
-            f"state has already taken {int(state.step)} steps. Pass the result of init: a run resumes "
-            "from its workdir, and a new run can pass trained parameters to init."
+            f"state has already taken {int(state.step)} steps. Pass the initial parameters: a run "
+            "resumes from its workdir, and a new run can start from trained parameters."
         )
     fix = "Pass the state of all agents, from the init that belongs to this step."
     arguments.check_leading_axes("state.params", state.params, (agents,), fix)
+    return state
+
+
+@contextlib.contextmanager
+def explaining_agents_axis(initial: Model | TrainState, agents: int) -> Iterator[None]:
+    """Explains the error of a model that has probably been given the parameters of all agents."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        lengths = {np.shape(x)[:1] for x in jax.tree.leaves(initial.params)}
+        if isinstance(initial, Model) and lengths == {(agents,)}:
+            raise ValueError(
+                f"state is a {type(initial.params).__name__} whose arrays all have {agents} rows, and "
+                f"the step fails on it: {error} If these rows belong to the sites, pass the "
+                "parameters of one model."
+            ) from error
+        raise
 
 
 def check_graph(topology: Topology, file: SiteFile) -> None:
@@ -103,16 +127,18 @@ def check_graph(topology: Topology, file: SiteFile) -> None:
         )
 
 
-def check_labels(parts: StepParts, state: TrainState, data: SiteData) -> None:
+def check_labels(program: UserProgram, name: str, largest: float) -> None:
     """Raises ValueError for a label without a logit, which would end the run at some later step."""
-    if parts.objective.loss_fn is not None:
+    if program.parts.objective.loss_fn is not None:
         return
-    shapes = trees.shapes_of_one(((state.params, state.model_state), data.example.inputs))
-    classes = jax.eval_shape(parts.model.forward, *shapes)[1].shape[-1]
-    if (largest := data.targets.max()) >= classes:
+    model_state, inputs = trees.shapes_of_one((program.model_state_shapes, program.batch.inputs))
+    outputs = jax.eval_shape(
+        program.parts.model.evaluate, program.layout.shapes, model_state, inputs
+    )
+    if largest >= (classes := outputs[1].shape[-1]):
         raise ValueError(
-            f"The data contain the label {largest}, but the model has only {classes} logits. Number the "
-            "classes from 0, in the same way at all sites."
+            f"The {name} contain the label {largest}, but the model has only {classes} logits. Number "
+            "the classes from 0, in the same way at all sites."
         )
 
 
@@ -134,48 +160,51 @@ def shared_values(shared: Any) -> dict[str, Any]:
     return values
 
 
-def holds_run(directory: RunDirectory, program: Mapping[str, Any], steps: int) -> bool:
-    """Returns whether to resume; raises ValueError if the directory holds the run of another program.
+def validation_options(
+    data: Any, every: Any, early_stopping: Any, is_shared: Any, parts: StepParts
+) -> ValidationOptions | None:
+    """Returns the arguments on validation, or None if there is none."""
+    if data is None:
+        given = {
+            "validate_every": every,
+            "early_stopping": early_stopping,
+            "share_validation": is_shared,
+        }
+        for name, value in given.items():
+            if value is not None:
+                raise ValueError(
+                    f"{name} has no effect without validation data. Pass validation=(inputs, targets) "
+                    "at every site, or remove it."
+                )
+        return None
+    if not isinstance(is_shared, bool | np.bool_ | None):
+        raise ValueError(f"share_validation is {is_shared!r}. Pass True or False.")
+    is_shared = parts.objective.privacy is None if is_shared is None else bool(is_shared)
+    if every is not None:
+        every, local_steps = whole_number("validate_every", every, 1), parts.network.local_steps
+        if every % local_steps and recovery.has_common_state(parts.method, local_steps):
+            raise ValueError(
+                f"validate_every is {every}, but the sites have a common model only every {local_steps} "
+                "steps. Pass a multiple of local_steps."
+            )
+    if early_stopping is not None:
+        early_stopping = whole_number("early_stopping", early_stopping, 1)
+        if every is None:
+            raise ValueError("early_stopping counts validations. Pass validate_every as well.")
+        if not is_shared:
+            raise ValueError(
+                "early_stopping needs the validation losses of all sites, which no privacy guarantee "
+                "covers. Pass share_validation=True, or remove early_stopping."
+            )
+    return ValidationOptions(HeldOutData(data), every, early_stopping, is_shared)
 
-    Args:
-      directory: The run directory.
-      program: The content of program.json for this call.
-      steps: The number of steps of this call.
-    """
-    path = directory.path
-    saved_steps = [int(x.name) for x in directory.checkpoints.glob("*") if x.name.isdecimal()]
-    if not (
-        saved_steps or any((path / x).exists() for x in (run_identity.SITE_FILE, "config.json"))
-    ):
-        return False
-    try:
-        stored = directory.read_json(PROGRAM_FILE)
-    except (OSError, ValueError):
+
+def check_steps(directory: RunDirectory, steps: int) -> None:
+    """Raises ValueError if the run in a directory can no longer end after so many steps."""
+    saved = SiteCheckpoints(directory.checkpoints)
+    done = max(saved.steps(), default=0)
+    if done > steps or (done == steps and not saved.has_result(steps)):
         raise ValueError(
-            f"{path} holds a run that train_at_site did not start, or its {PROGRAM_FILE} is damaged. "
-            "Pass another workdir."
-        ) from None
-    formats.of(stored)
-    before = stored["settings"]
-    if (
-        stored["versions"] == program["versions"]
-    ):  # Other versions may trace a function differently.
-        before = before | stored["computations"]
-    else:
-        _messages.warn(
-            f"Package versions have changed since {path} was started, so its computation cannot be "
-            "compared with this one. Make sure that the model, loss and optimizer are unchanged."
+            f"steps is {steps}, but {directory.path} has already taken {done}. Pass at least "
+            f"{done + 1} steps, or a new workdir at every site."
         )
-    now = program["settings"] | program["computations"]
-    if listed := comparison.differences("now", now, "in that run", before):
-        raise ValueError(
-            f"{path} holds the run of another program: {listed}. Restore the original program, or "
-            "pass a new workdir at every site."
-        )
-    is_result = (directory.checkpoints / str(steps) / CONSENSUS_FILE).exists()
-    if max(saved_steps, default=0) > steps or (steps in saved_steps and not is_result):
-        raise ValueError(
-            f"steps is {steps}, but {path} has already taken {max(saved_steps)}. Pass more steps, or a "
-            "new workdir at every site."
-        )
-    return True

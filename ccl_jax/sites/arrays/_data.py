@@ -1,16 +1,17 @@
-"""A site's own arrays, and their batches."""
+"""A site's own examples, and their batches."""
 
+import hashlib
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import jax
 import numpy as np
 
 from ccl_jax._library import batching
 from ccl_jax.data import feeds
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
+from ccl_jax.sites.arrays import _examples
 from ccl_jax.sites.driver import fingerprints
 
 FACT_NAMES = {"examples": "the number of examples"}
@@ -26,7 +27,8 @@ class SiteData:
     """The checked arguments of `train_at_site` that describe the data.
 
     Attributes:
-      targets: The targets of all examples.
+      digest: The SHA-256 of all examples, weights and groups.
+      largest_label: The largest integer among the targets.
       facts: Everything that the other sites learn about the data.
       example: A batch with the shapes and dtypes of all batches.
     """
@@ -40,14 +42,8 @@ class SiteData:
         seed: int,
         privacy: Mechanism | None,
     ) -> None:
-        if not isinstance(data, tuple | list) or len(data) != 2:
-            raise ValueError(
-                f"data is a {type(data).__name__} that is not a pair. Pass (inputs, targets), each an "
-                "array or a pytree of arrays [examples, ...]. Iterators are not supported, because a "
-                "site must repeat its batches after a failure; np.memmap handles large data."
-            )
-        self._inputs, self.targets, self._size = batching.as_arrays(*data)
-        self._check_arrays()
+        self._examples = _examples.of("data", data)
+        self._size = self._examples.size
         if privacy is not None and weights is not None:
             raise ValueError(
                 "weights cannot be combined with privacy, which clips the gradient of each example. "
@@ -67,40 +63,58 @@ class SiteData:
         # The size of a private dataset is secret, and its batches do not depend on other sites.
         self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
         self.example = next(self.batches([self._size], site=0, start=0))
-
-    def digest(self) -> str:
-        """Returns the SHA-256 of all arrays."""
-        groups = None if self._groups is None else np.unique(self._groups, return_inverse=True)[1]
-        return fingerprints.digest(
-            jax.tree.leaves((self._inputs, self.targets, self._weights, groups))
-        )
+        checksum = hashlib.sha256()
+        self.largest_label = self._examples.scan(checksum)
+        numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
+        for array in (self._weights, numbered_groups):
+            if array is not None:
+                fingerprints.update(checksum, array)
+        self.digest = checksum.hexdigest()
 
     def batches(self, sizes: Sequence[int], site: int, start: int) -> Iterator[Any]:
         """Yields this site's rows of `ccl_jax.batches` from the step `start` on, `[1, batch, ...]`."""
         if self._privacy is not None:
-            yield from batching.private_batches(
-                self._inputs,
-                self.targets,
-                [np.arange(self._size)],
-                self._privacy,
-                groups=self._groups,
-            )
+            numbers = np.arange(self._size)
+            for batch in batching.private_batches(
+                numbers, numbers, [numbers], self._privacy, groups=self._groups
+            ):
+                inputs, targets = self._examples.take(batch.inputs)
+                yield batch._replace(inputs=inputs, labels=targets)
             return
         done, position = divmod(start, -(-max(sizes) // self._batch_size))
         for epoch in itertools.count(done + 1):
             rows, masks = feeds.order_of_agent(sizes, site, self._batch_size, epoch, self._seed)
             for step in range(position, len(rows)):
-                yield batching.select(
-                    self._inputs, self.targets, rows[None, step], masks[None, step], self._weights
-                )
+                yield _batch(self._examples, rows[None, step], masks[None, step], self._weights)
             position = 0
 
-    def _check_arrays(self) -> None:
-        if self._size == 0:
-            raise ValueError("data has no examples. Every site needs at least one.")
-        for path, leaf in jax.tree.leaves_with_path((self._inputs, self.targets)):
-            if leaf.dtype.kind in "OSUMm" or leaf.dtype.names:
-                raise ValueError(
-                    f"data{jax.tree_util.keystr(path)} has dtype {leaf.dtype}. Convert it to numbers, "
-                    "in the same way at all sites."
-                )
+
+class HeldOutData:
+    """The checked argument `validation`. `SiteData` documents the attributes."""
+
+    def __init__(self, data: Any) -> None:
+        weights = None
+        if isinstance(data, tuple | list) and len(data) == 3:
+            data, weights = data[:2], data[2]
+        self._examples = _examples.of("validation", data)
+        self._weights = (
+            None if weights is None else batching.as_weights(weights, self._examples.size)
+        )
+        checksum = hashlib.sha256()
+        self.largest_label = self._examples.scan(checksum)
+        if self._weights is not None:
+            fingerprints.update(checksum, self._weights)
+        self.digest = checksum.hexdigest()
+
+    def batches(self, batch_size: int) -> Iterator[batching.Batch]:
+        """Yields every example once, in padded batches `[1, batch, ...]`."""
+        size = self._examples.size
+        for start in range(0, size, batch_size):
+            rows = np.arange(start, start + batch_size)[None]
+            yield _batch(self._examples, rows % size, rows < size, self._weights)
+
+
+def _batch(
+    examples: _examples.Examples, rows: np.ndarray, mask: np.ndarray, weights: np.ndarray | None
+) -> batching.Batch:
+    return batching.Batch(*examples.take(rows), batching.select((), (), rows, mask, weights).mask)

@@ -2,23 +2,23 @@
 
 import dataclasses
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 
-from ccl_jax import _messages, ranges, trees
+from ccl_jax import _messages, ranges
 from ccl_jax._library import step_parts
 from ccl_jax.runs.checkpoints import Stopped
-from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import site_file
-from ccl_jax.sites.arrays import _checks, _data, _task
+from ccl_jax.sites.arrays import _checks, _data, _description, _task
+from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
-from ccl_jax.sites.driver import absences, fingerprints, recovery, run_identity
+from ccl_jax.sites.driver import absences, run_identity
+from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
     Connection,
@@ -41,8 +41,8 @@ _SPELLINGS = {
 @_messages.python_names(_SPELLINGS)
 def train_at_site(
     step: Callable[..., Any],
-    state: TrainState,
-    data: tuple[PyTree, PyTree],
+    state: PyTree,
+    data: Any,
     *,
     sites: str | os.PathLike,
     name: str,
@@ -62,22 +62,32 @@ def train_at_site(
     checkpoint_every: int = 0,
     checkpoint_minutes: float = 1.0,
     progress: bool = True,
+    model_state: PyTree = None,
+    devices: int | Sequence[Any] | None = None,
+    validation: Any = None,
+    validate_every: int | None = None,
+    early_stopping: int | None = None,
+    share_validation: bool | None = None,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
     Every site makes the same call with its own `name` and `data`. The sites are the agents of the step's
     graph, in the order of their names. Without privacy and missed steps, the result equals, up to
-    rounding, that of a simulation with `batches` and the same `batch_size` and `seed`.
+    rounding, that of a simulation with `batches` and the same `batch_size` and `seed`. "diloco" always
+    averages in the last step.
 
     Training begins when all sites are connected, and have the same initial state and computation.
-    Repeating the call resumes an interrupted run, and returns the result of a finished one.
+    Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
+    `steps`, it extends a finished run, and all sites may then pass another learning rate or schedule.
     docs/sites.md describes the setup, failures, and the messages that leave a site.
 
     Args:
       step: The step from `make_train_step`.
-      state: The result of its `init`, also when the run is resumed.
+      state: The initial parameters of one model, also when the run is resumed. The result of `init` also
+        works, but holds the models of all sites, and model.npz then includes the frozen parameters.
       data: This site's `(inputs, targets)`, each an array or a pytree of arrays `[examples, ...]`.
-        Memory-mapped arrays are read once for a checksum, and then one batch at a time.
+        It can also be a random-access source, whose element i is the pair of one example. Sources, and
+        memory-mapped or lazy arrays, are read once for a checksum, and then one batch at a time.
       sites: The path of the site file.
       name: This site's name in that file.
       batch_size: The number of examples per step at the largest site. Omit it for a private step.
@@ -89,7 +99,8 @@ def train_at_site(
       shared: Named values that must be exactly equal at all sites, such as a vocabulary. Neighbours
         receive them, or a checksum if they are long.
       on_step: `on_step(state, metrics)` is called after each step, with leaves `[1, ...]`. After a
-        failure, steps may be repeated or skipped.
+        failure, steps may be repeated or skipped. It can raise `StopTraining`. Any other exception is
+        passed on after a checkpoint has been saved.
       key: The path of this site's private key. The default is NAME.key, next to the site file or in
         the current directory.
       listen: The local "HOST:PORT", if it differs from the site's address.
@@ -103,6 +114,15 @@ def train_at_site(
       checkpoint_minutes: The minutes between checkpoints, or 0 to disable the timer. A private run
         saves after every step.
       progress: Whether to show the progress on stderr.
+      model_state: The other variables of the initial model, such as batch statistics.
+      devices: The number or list of the devices among which each batch is divided. The default is the
+        mesh or the devices on which the parameters were placed, and otherwise all local devices.
+      validation: Held-out examples in a form of `data`, or `(inputs, targets, weights)`. The consensus
+        model is validated at the end, and best.npz in `workdir` keeps the one with the lowest loss.
+      validate_every: The number of steps between further validations.
+      early_stopping: The number of validations without a lower pooled loss after which the run ends.
+      share_validation: Whether the sites pool their validation scores. The default is True, except in a
+        private run, whose guarantee does not cover them.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
@@ -110,19 +130,20 @@ def train_at_site(
     Raises:
       ValueError: If an argument is invalid, which is checked before any connection is made, or if the
         sites differ.
-      ConnectionError: If a neighbour refuses this site or sends an invalid message.
+      ConnectionError: If a neighbour refuses this site or sends an invalid message, or if `on_step` has
+        failed at a required site, which has not returned within `patience`.
       Diverged: If the parameters are no longer finite.
       Stopped: If a signal interrupts the run, which is saved.
 
     Example:
       >>> def train(name, x, y):
       ...     ring = ccl_jax.graphs.make("ring", 3)
-      ...     init, step = ccl_jax.make_train_step(
+      ...     _, step = ccl_jax.make_train_step(
       ...         lambda w, x: x @ w, ring, optax.adam(0.01), loss_fn=optax.squared_error
       ...     )
-      ...     state = init(jnp.zeros(x.shape[1]), x[:1])
+      ...     params = jnp.zeros(x.shape[1])
       ...     return ccl_jax.train_at_site(
-      ...         step, state, (x, y), batch_size=32, steps=1000, sites="sites.toml", name=name
+      ...         step, params, (x, y), batch_size=32, steps=1000, sites="sites.toml", name=name
       ...     )
     """
     parts = step_parts.of(step)
@@ -132,9 +153,12 @@ def train_at_site(
     ranges.check_range("checkpoint_minutes", checkpoint_minutes, ranges.NOT_NEGATIVE)
     ranges.check_range("seed", seed, ranges.SEED)
     _checks.check_callback(on_step)
-    _checks.check_state(state, topology.agents)
+    initial = _checks.initial_model(state, model_state, topology.agents)
     shared = _checks.shared_values({} if shared is None else shared)
     own_data = _data.SiteData(data, weights, groups, batch_size, seed, privacy)
+    validating = _checks.validation_options(
+        validation, validate_every, early_stopping, share_validation, parts
+    )
 
     file = site_file.read(Path(sites))
     _checks.check_graph(topology, file)
@@ -144,75 +168,57 @@ def train_at_site(
         patience_seconds=patience,
         min_sites=min_sites,
     )
-    program = UserProgram(parts, state, connection.site, own_data.example)
-    description = _describe(program, state, {"batch_size": batch_size, "seed": seed}, shared)
-    _checks.check_labels(parts, state, own_data)
-
+    options = _task.Options(
+        steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
+    )
     directory = RunDirectory(workdir or Path("runs") / name)
-    options = _task.Options(steps, checkpoint_every, checkpoint_minutes, on_step, progress)
-    try:
-        with directory.lock():
-            summary = _run(program, description, own_data, options, connection, directory, serve)
-    except Stopped as stopped:
-        stopped.args = (f"{stopped} Repeat the call to continue.",)
-        raise
+    placement = Placement(initial.params, isinstance(initial, TrainState), devices)
+    with placement.as_context():
+        with _checks.explaining_agents_axis(initial, topology.agents):
+            program = UserProgram(
+                parts, initial, connection.site, own_data.example, steps, placement
+            )
+            arguments = {"batch_size": batch_size, "seed": seed}
+            description = _description.describe(program, arguments, shared, validating)
+        _checks.check_labels(program, "data", own_data.largest_label)
+        if validating is not None:
+            _checks.check_labels(program, "validation data", validating.data.largest_label)
+        try:
+            with directory.lock():
+                summary, final_state = _run(
+                    program, description, own_data, options, connection, directory, serve
+                )
+        except Stopped as stopped:
+            stopped.args = (f"{stopped} Repeat the call to continue.",)
+            raise
+        result = _task.read(program, directory, summary, final_state)
     if progress or not summary["complete"]:
         SiteLog(None).note(absences.describe(summary))
-    return _task.read(program, directory, summary)
-
-
-def _describe(
-    program: UserProgram, state: TrainState, arguments: Mapping[str, Any], shared: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Returns the content of program.json, which other sites and later calls must match."""
-    example = jax.tree.leaves_with_path(trees.shapes_of_one(program.program.item))
-    privacy, choices = program.parts.objective.privacy, program.parts.choices
-    settings = {
-        "the kind of program": "train_at_site",
-        **arguments,
-        "the algorithm": choices.algorithm,
-        "compression": choices.compression,
-        "local_steps": program.parts.network.local_steps,
-        "lambda_m": choices.lambda_m,
-        "lambda_d": choices.lambda_d,
-        "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
-        "the graph": fingerprints.of_values([program.program.network.topology.weights]),
-        "the form of a batch": {trees.name_of(path): trees.form(x) for path, x in example},
-        "the list of shared values": sorted(shared),
-        **shared,
-        **fingerprints.of_state(state),
-    }
-    return {
-        "settings": plain(settings),
-        "computations": program.computations(state),
-        "versions": fingerprints.versions(),
-        "made_with": provenance.made_with(),
-    }
-
-
-def _rounded(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The last digits of a calibrated noise multiplier may depend on the processor."""
-    return {name: float(f"{x:.4g}") if isinstance(x, float) else x for name, x in values.items()}
+    params, model_state = result.consensus
+    return result._replace(consensus=(placement.for_user(params), model_state))
 
 
 def _run(
     program: UserProgram,
-    description: Mapping[str, Any],
+    description: _description.Description,
     data: _data.SiteData,
     options: _task.Options,
     connection: Connection,
     directory: RunDirectory,
     serves: bool,
-) -> Summary:
-    """Trains, resumes or serves the run in a directory, and returns its summary."""
+) -> tuple[Summary, TrainState | None]:
+    """Trains, resumes or serves a run. Returns its summary, and its final state if that is in memory."""
     network, log = program.program.network, SiteLog(directory.path)
-    record, summary = None, None
-    if _checks.holds_run(directory, description, options.steps):
+    record, summary, change = None, None, None
+    if (stored := _description.read(directory)) is not None:
+        summary, extended_at = _earlier_end(directory, options.steps)
+        changed = _description.changes_since(
+            stored, description, program, directory, extended_at is not None
+        )
+        change = {"step": extended_at, "changed": changed} if changed else None
+        _checks.check_steps(directory, options.steps)
         record = run_identity.resumed_record(directory, connection, _data.is_valid_facts)
-        summary = directory.summary()
-    if summary is not None and summary["steps"] != options.steps:
-        summary = None  # The run is extended.
-    own = run_identity.OwnData(data.digest(), data.facts, _data.FACT_NAMES, connection)
+    own = run_identity.OwnData(data.digest, data.facts, _data.FACT_NAMES, connection)
     if record is not None and not serves:
         own.check_resumed(record)
     settings = description["versions"] | {"steps": options.steps} | description["settings"]
@@ -224,18 +230,39 @@ def _run(
         settings=settings | description["computations"],
         record=record,
         is_valid_facts=_data.is_valid_facts,
-        has_common_state=recovery.has_common_state(program.parts.method, network.local_steps),
+        has_common_state=program.has_common_state,
     )
     with log.recording_errors():
         if serves:
             site.serve(summary)
-            return directory.read_json("summary.json")
+            return directory.read_json("summary.json"), None
         if summary is not None:
             log.note(f"{directory.path} has already finished; this is its result.")
-            return site.finish_again(summary)
+            return site.finish_again(summary), None
         names = [entry.name for entry in connection.entries]
         task = _task.ArrayTask(program, data, options, names, site.neighbors, directory, log)
         if record is None:
-            directory.write_json(_checks.PROGRAM_FILE, description)
+            directory.write_json(_description.PROGRAM_FILE, description)
         with site.joined(own, task.for_sites):
-            return site.train(task)
+            if stored is not None and change is not None:
+                # Local steps must not use a learning rate that the neighbours then refuse.
+                site.wait_for_agreement()
+                changes = [*stored.get("changes", []), change]
+                directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
+                log.note(
+                    f"Extending the run after step {change['step']}. Changed: {', '.join(changed)}."
+                )
+            return site.train(task), task.final_state
+
+
+def _earlier_end(directory: RunDirectory, steps: int) -> tuple[Summary | None, int | None]:
+    """Returns the summary if a call has already ended, or else the step from which it extends a run."""
+    summary = directory.summary()
+    if (
+        summary is None
+        or max(SiteCheckpoints(directory.checkpoints).steps(), default=0) > summary["steps"]
+    ):
+        return None, None
+    if steps in (summary["steps"], summary.get("planned_steps")):
+        return summary, None
+    return None, summary["steps"]

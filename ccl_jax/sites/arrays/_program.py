@@ -1,106 +1,193 @@
-"""Adapts a step from `make_train_step` and its state to the driver."""
+"""Adapts a step from `make_train_step` and its initial model to the driver."""
 
-from typing import Any
+import functools
+from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
+import numpy as np
 
 from ccl_jax import trees
+from ccl_jax._library import step_parts
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.network import Network
+from ccl_jax.sites.arrays import _devices, _optimizers, _result
 from ccl_jax.sites.arrays._result import from_plain, to_plain
-from ccl_jax.sites.driver import fingerprints
+from ccl_jax.sites.driver import recovery
+from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.site_step import Program
 from ccl_jax.sites.driver.task import PyTree
-from ccl_jax.training import custom_loss
 from ccl_jax.training.step import StepMetrics, TrainState
+
+
+class Model(NamedTuple):
+    """The variables of one model, without an agents axis."""
+
+    params: PyTree
+    model_state: PyTree
 
 
 class UserProgram:
     """A user's step at one site.
 
-    The driver's states have only the trainable parameters, so frozen ones are neither sent nor saved.
+    The driver's states have only the trainable parameters of one agent. Frozen parameters are an
+    argument of the step, so they are held once, and are neither sent nor part of a checkpoint.
 
     Args:
       parts: The parts of the step.
-      state: The initial state of all agents.
+      initial: The initial model, or the initial state of all agents.
       site: The number of this site.
       batch: A batch of this site, for its shapes.
+      steps: The planned number of steps.
+      placement: The shardings at this site.
 
     Attributes:
       parts: The parts of the step.
-      first_state: This site's initial state, for the driver.
+      initial: The argument of the same name.
+      batch: The shapes of a batch.
+      layout: The layout of the parameters.
+      placement: The argument of the same name.
+      frozen: The frozen parameters, without an agents axis.
+      shapes: The shapes and shardings of the driver's state, with the real random key.
+      model_state_shapes: The shapes and the user's dtypes of the model state, with an agents axis.
+      has_common_state: Whether all sites hold the same model after each exchange and at the end.
       program: The step, for the driver.
     """
 
-    def __init__(self, parts: StepParts, state: TrainState, site: int, batch: Any) -> None:
-        self.parts, self._site, self._batch = parts, site, jax.eval_shape(lambda x: x, batch)
-        self._layout = Layout(trees.shapes_of_one(state.params), parts.trainable)
-        own = jax.jit(self._own_part)(state)
-        self._first_params, self._dtypes = (
-            own.params,
-            jax.eval_shape(self._layout.for_algorithm, own),
+    def __init__(
+        self,
+        parts: StepParts,
+        initial: Model | TrainState,
+        site: int,
+        batch: Any,
+        steps: int,
+        placement: _devices.Placement,
+    ) -> None:
+        self.parts, self.initial, self._site = parts, initial, site
+        self.batch = jax.eval_shape(lambda x: x, batch)
+        self._inputs = trees.shapes_of_one(self.batch.inputs)
+        self.has_common_state = recovery.has_common_state(parts.method, parts.network.local_steps)
+        self.placement = placement
+        if isinstance(initial, TrainState):
+            self._key = initial.key
+            self.layout = Layout(trees.shapes_of_one(initial.params), parts.trainable)
+            frozen = jax.tree.map(lambda x: x[site], self.layout.frozen(initial.params))
+        else:
+            self._key = jax.random.key(parts.seed)
+            self.initial = self._placed(Model(*step_parts.initial_variables(*initial)))
+            parts.check_model(jax.eval_shape(tuple, self.initial), self._inputs)
+            self.layout = Layout(self.initial.params, parts.trainable)
+            frozen = self.layout.frozen(self.initial.params)
+        self.frozen = jax.device_put(frozen, self.layout.frozen(self.placement.params))
+        self._dtypes = jax.eval_shape(self._own_part, self.initial, site)
+        self.shapes = self._with_shardings(jax.eval_shape(_for_driver, self._dtypes))
+        self.model_state_shapes = self._dtypes.model_state
+        self._shardings = jax.tree.map(lambda x: x.sharding, self.shapes._replace(key=None))
+        self._build = jax.jit(self._start)
+        self.program = Program(
+            self._step,
+            parts.network_on(sites=True),
+            (self.frozen, np.int32(steps - 1)),
+            self.batch,
+            self.placement.sharding_of if self.placement.mesh else None,
         )
-        self.first_state = self._for_driver(own)
-        self.program = Program(self._step, parts.network_on(sites=True), own.params, self._batch)
+
+    def initial_state(self, site: int | None = None) -> TrainState:
+        """Returns the driver's state before the first step, by default that of this site."""
+        return self._state_from(self.initial, self._site if site is None else site)
+
+    def new_state(self, trained: PyTree, model_state: PyTree) -> TrainState:
+        """Returns the driver's state before a first step from one agent's `models`."""
+        return self._state_from(self._placed(self.complete(trained, model_state)), self._site)
+
+    def state_of_all_sites(self, model: Model) -> TrainState:
+        """Returns the result of `init`. It is meant to be traced."""
+        return self.parts.start(model, self._inputs, self._key)
 
     def for_user(self, state: TrainState) -> TrainState:
         """Converts a state of the driver to the form that `init` returns."""
-        return self._for_user(state, self._first_params)
+        return self.layout.for_user(self._for_algorithm(state), self._stacked_frozen)
+
+    def placed(self, state: TrainState) -> TrainState:
+        """Returns a state of the driver with all leaves on their devices."""
+        return jax.device_put(state._replace(key=None), self._shardings)._replace(key=state.key)
 
     def models(self, state: TrainState) -> tuple[PyTree, PyTree]:
         """Returns the trainable parameters in use and the model state, with leaves `[1, ...]`."""
         return self.parts.algorithm.models(state.params, state.algorithm), state.model_state
 
-    def complete(self, trained: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
+    def complete(self, trained: PyTree, model_state: PyTree) -> Model:
         """Converts one agent's `models` to the user's parameters and model state."""
-        frozen = jax.tree.map(lambda x: x[0], self._first_params)
-        params = self._layout.complete(jax.device_put(trained), frozen)
-        return params, from_plain(model_state, self._dtypes.model_state)
+        params = jax.device_put(self.layout.complete(trained, self.frozen), self.placement.params)
+        return Model(params, from_plain(model_state, self.model_state_shapes))
 
-    def new_state(self, trained: PyTree, model_state: PyTree) -> TrainState:
-        """Returns the driver's state before a first step from one agent's `models`."""
-        params, model_state = self.complete(trained, model_state)
-        inputs = jax.tree.map(jnp.zeros_like, trees.shapes_of_one(self._batch.inputs))
-        state = self.parts.init(params, inputs, model_state, key=self.first_state.key)
-        return self._for_driver(self._own_part(state))
+    @functools.cached_property
+    def frozen_digests(self) -> dict[str, str]:
+        """The exact checksum of each frozen parameter, by its name in a model file."""
+        return _result.digests(self.frozen)
 
-    def computations(self, state: TrainState) -> dict[str, Any]:
-        """Returns fingerprints of the whole step, and of the parts that a message can name."""
-        parts, batch, agents = self.parts, self._batch, self.program.network.topology.agents
-        shapes = (state.params, state.model_state, batch.inputs, batch.labels, batch.mask)
-        params, model_state, inputs, targets, mask = trees.shapes_of_one(shapes)
-        forward = (parts.model.train, params, model_state, inputs, state.key)
-        # The whole step comes first, because it explains wrong shapes.
-        stacked = jax.tree.map(lambda x: x.update(shape=(agents, *x.shape[1:])), batch)
-        whole = fingerprints.of_function(parts.step, state, stacked)
-        named = {
-            "the model's computation": fingerprints.of_function(*forward),
-            "the learning rate": fingerprints.of_function(parts.schedule, state.step),
-        }
-        if (loss_fn := parts.objective.loss_fn) is not None:
-            outputs = jax.eval_shape(*forward)[0]
-            named["loss_fn"] = fingerprints.of_function(
-                lambda *arguments: custom_loss.call(loss_fn, *arguments), outputs, targets, mask
-            )
-        return named | {"the whole step, with its optimizer and hyperparameters,": whole}
+    @functools.cached_property
+    def skips_non_finite(self) -> bool:
+        """Whether the user's optimizer copes with a gradient that is not finite."""
+        optimizer = self.parts.optimizer
+        return optimizer is not None and _optimizers.skips_non_finite(
+            optimizer, self.initial_state()
+        )
+
+    @functools.cached_property
+    def _stacked_frozen(self) -> PyTree:
+        return jax.tree.map(_devices.with_agents_axis, self.frozen)
 
     def _step(
-        self, network: Network, state: TrainState, first_params: PyTree, batch: Any
+        self, network: Network, state: TrainState, constants: PyTree, batch: Any
     ) -> tuple[TrainState, StepMetrics]:
-        typed = self._layout.for_algorithm(self._for_user(state, first_params))
-        frozen = jax.tree.map(lambda x: x[0], first_params)
-        state, metrics = self.parts.step_on(network, 1, self._layout, typed, frozen, batch)
-        return to_plain(state)._replace(key=state.key), metrics
+        frozen, final_step = constants
+        if self.has_common_state and network.local_steps > 1:
+            assert isinstance(network, SiteNetwork)
+            network.final_step = final_step
+        inputs, labels, mask = self.placement.divide(batch[:3])
+        batch = batch._replace(inputs=inputs, labels=labels, mask=mask)
+        state, metrics = self.parts.step_on(
+            network, 1, self.layout, self._for_algorithm(state), frozen, batch
+        )
+        return self._constrained(_for_driver(state)), metrics
 
-    def _own_part(self, state: TrainState) -> TrainState:
-        return trees.map_stacked(lambda x: x[self._site : self._site + 1], state)
+    def _state_from(self, initial: Model | TrainState, site: int) -> TrainState:
+        state = self._build(initial, site)
+        return self.placed(state._replace(key=self._key))
 
-    def _for_driver(self, state: TrainState) -> TrainState:
-        return to_plain(self._layout.for_algorithm(state))._replace(key=state.key)
+    def _start(self, initial: Model | TrainState, site: jax.Array) -> TrainState:
+        state = _for_driver(self._own_part(initial, site))
+        return self._constrained(state) if isinstance(initial, Model) else state
 
-    def _for_user(self, state: TrainState, first_params: PyTree) -> TrainState:
-        no_key: Any = None
-        typed = from_plain(state._replace(key=no_key), self._dtypes._replace(key=no_key))
-        return self._layout.for_user(typed._replace(key=state.key), first_params)
+    def _own_part(self, initial: Model | TrainState, site: jax.Array) -> TrainState:
+        """Under `jax.jit`, the rows of the other agents are never computed."""
+        state = self.state_of_all_sites(initial) if isinstance(initial, Model) else initial
+        own = trees.map_stacked(lambda x: jax.lax.dynamic_slice_in_dim(x, site, 1), state)
+        return self.layout.for_algorithm(own)
+
+    def _placed(self, model: Model) -> Model:
+        return jax.device_put(model, Model(self.placement.params, self.placement.sharding_of(())))
+
+    def _with_shardings(self, shapes: TrainState) -> TrainState:
+        def place(x: Any, sharding: Any) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+
+        placement = self.placement
+        placed = jax.tree.map(lambda x: place(x, placement.sharding_of(x.shape)), shapes)
+        shardings = jax.tree.map(placement.stacked, self.layout.select(placement.params))
+        return placed._replace(params=jax.tree.map(place, shapes.params, shardings), key=self._key)
+
+    def _constrained(self, state: TrainState) -> TrainState:
+        if self.placement.mesh is None:
+            return state
+        constrained = jax.lax.with_sharding_constraint(state._replace(key=None), self._shardings)
+        return constrained._replace(key=state.key)
+
+    def _for_algorithm(self, state: TrainState) -> TrainState:
+        typed = from_plain(state._replace(key=None), self._dtypes._replace(key=None))
+        return typed._replace(key=state.key)
+
+
+def _for_driver(state: TrainState) -> TrainState:
+    return to_plain(state)._replace(key=state.key)

@@ -3,20 +3,23 @@
 import contextlib
 import json
 import math
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from tqdm import tqdm
 
-from ccl_jax import trees
+from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.sites.arrays import _result
+from ccl_jax.sites.arrays import _description, _optimizers, _result
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
+from ccl_jax.sites.arrays._validation import VALIDATION_FILE, Validation, ValidationOptions
 from ccl_jax.sites.driver import recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.run_identity import Entries
@@ -30,6 +33,9 @@ from ccl_jax.training.step import StepMetrics, TrainState
 
 _PROGRESS_LINE_SECONDS = 30
 
+Changes = list[dict[str, Any]]
+"""The entry "changes" of program.json."""
+
 
 class Options(NamedTuple):
     """The arguments of `train_at_site` that control the loop."""
@@ -39,10 +45,15 @@ class Options(NamedTuple):
     checkpoint_minutes: float
     on_step: Callable[[TrainState, StepMetrics], Any] | None
     progress: bool
+    validation: ValidationOptions | None
 
 
 class ArrayTask(Task):
-    """`Task` documents the methods. Creating the task compiles its step, and needs no other site."""
+    """`Task` documents the methods. Creating the task compiles its step, and needs no other site.
+
+    Attributes:
+      final_state: The driver's state, once the run has ended.
+    """
 
     def __init__(
         self,
@@ -58,12 +69,17 @@ class ArrayTask(Task):
         self._exchange, self._directory, self._log = exchange, directory, log
         (self._site,) = exchange.here
         parts, network = program.parts, program.program.network
-        self.step = SiteStep(program.program, np.arange(len(names)), exchange, program.first_state)
+        self.step = SiteStep(program.program, np.arange(len(names)), exchange, program.shapes)
         self.steps, self.names, self.shared = options.steps, names, {"steps": options.steps}
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
         self.is_private = parts.objective.privacy is not None
         self.checkpoint_minutes = options.checkpoint_minutes
         self.scores, self.keeps_scores = {}, True
+        self.ends_with_exchange = program.has_common_state
+        self._validation = None
+        if options.validation is not None:
+            self._validation = Validation(program, options.validation, exchange, directory)
+        self.final_state: TrainState | None = None
 
     def for_sites(self, entries: Entries) -> "ArrayTask":
         """Learns the sizes of all sites, which determine the length of an epoch."""
@@ -71,24 +87,29 @@ class ArrayTask(Task):
         return self
 
     def execute(self, train: Train) -> Summary:
-        directory, state, progress = self._directory, self._program.first_state, Progress()
-        saved = _checkpoints(directory)
+        directory, saved = self._directory, _checkpoints(self._directory)
+        changes = directory.read_json(_description.PROGRAM_FILE).get("changes", [])
         with writing_to(directory.path), saved:
-            if saved.steps():
-                step = saved.choose("last")
-                state, progress = saved.read(step, state), saved.progress(step)
-                self._log.note(f"Resuming {directory.path} after step {step}.")
-            self._drop_metrics_after(progress.step)
+            progress = saved.progress(saved.choose("last")) if saved.steps() else Progress()
+            _drop_rows_after(directory.path / "metrics.jsonl", progress.step)
+            if self._validation is not None:
+                _drop_rows_after(directory.path / VALIDATION_FILE, progress.step)
             self._next_line = time.monotonic() + _PROGRESS_LINE_SECONDS
             hides = None if self._options.progress else True  # None shows a bar on a terminal.
             self._bar = tqdm(total=self.steps, initial=progress.step, unit="step", disable=hides)
             with self._bar, signals.stop_signals() as stop:
-                _, progress, entries = train(state, progress, saved, stop)
-            summary = {"steps": self.steps, **progress.rows[-1], **entries}
-            if (privacy := self._program.parts.objective.privacy) is not None:
-                spent = {"epsilon": privacy.epsilon(self.steps), "steps": self.steps}
-                summary["privacy"] = privacy.summary() | spent
-            _result.save_model(directory.path, *read(self._program, directory, summary).consensus)
+                # No variable here may keep the first state in memory.
+                outcome = train(
+                    self._first_state(saved, progress.step, changes), progress, saved, stop
+                )
+            self.final_state = outcome.state
+            summary = {"steps": self.steps, **outcome.progress.rows[-1], **outcome.summary}
+            summary |= self._further_entries(changes)
+            # Programs that pass a whole state may load the file without having the frozen parameters.
+            is_whole = isinstance(self._program.initial, TrainState)
+            omitted = {} if is_whole else self._program.frozen_digests
+            model = _consensus(self._program, saved, self.steps)
+            _result.save_model(directory.path / _result.MODEL_FILE, *model, omitted)
             directory.write_json("summary.json", summary)
         return summary
 
@@ -103,17 +124,30 @@ class ArrayTask(Task):
     ) -> Progress:
         step, seconds = progress.step + 1, progress.seconds_training + seconds
         row = _row(step, metrics)
-        self._directory.log(row)
         # Unlike the loss, the parameters of a private run do not react to one example.
         if not all(np.isfinite(x).all() for x in jax.device_get(jax.tree.leaves(state.params))):
+            self._directory.log(row)
             raise Diverged(
                 f"The parameters are no longer finite after step {step}. Check the data for missing "
                 "values, or lower the learning rate. Then start all sites with a new workdir."
             )
+        if self._validation and self._validation.is_due(step) and step < self._options.steps:
+            self._validate(self._validation, step, self._consensus_of(state, is_last=False))
+            self.wants_to_stop |= self._validation.has_stalled(step)
+        self._directory.log(row)
         self._show(step, row["loss"])
-        if self._options.on_step is not None:
-            self._options.on_step(self._program.for_user(state), metrics)
         return progress.after_sending(metrics.traffic)._replace(step=step, seconds_training=seconds)
+
+    def notify(self, state: TrainState, metrics: StepMetrics) -> None:
+        if self._options.on_step is None:
+            return
+        try:
+            self._options.on_step(self._program.for_user(state), metrics)
+        except _result.StopTraining:
+            self.wants_to_stop = True
+
+    def skips_non_finite(self) -> bool:
+        return self._program.skips_non_finite
 
     def wants_checkpoint(self, progress: Progress) -> bool:
         every = self._options.checkpoint_every
@@ -126,17 +160,17 @@ class ArrayTask(Task):
         return jax.device_get(self._program.models(state))
 
     def finish(self, state: TrainState, progress: Progress) -> tuple[TrainState, Progress, PyTree]:
-        own = self.models(state)
-        leaves, structure = jax.tree.flatten(own)
-        # In float64, the mean of identical models is exactly that model.
-        precise = [x.astype(np.promote_types(x.dtype, np.float64)) for x in leaves]
-        means = self._exchange.mean("consensus model", {self._site: precise})
-        consensus = jax.tree.map(
-            lambda mean, x: mean.astype(x.dtype), jax.tree.unflatten(structure, means), own
-        )
-        squares = jax.tree.map(lambda x, mean: np.square(x - mean).sum(), own[0], consensus[0])
-        squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
-        (mean_square,) = self._exchange.mean("distance to consensus", {self._site: [squared]})
+        consensus, mean_square = self._consensus_of(state, is_last=True), 0.0
+        if not self._program.has_common_state:
+            own = self.models(state)[0]
+            squares = jax.tree.map(lambda x, mean: np.square(x - mean).sum(), own, consensus[0])
+            squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
+            mean_square = float(
+                self._exchange.mean("distance to consensus", {self._site: [squared]})[0]
+            )
+        if self._validation is not None:
+            self._validate(self._validation, self.steps, consensus)
+            self._validation.share_best(consensus)
         metrics = {"consensus_distance": math.sqrt(mean_square)}
         return state, _with_last_row(progress, metrics), consensus
 
@@ -145,6 +179,66 @@ class ArrayTask(Task):
     ) -> tuple[TrainState, Progress]:
         progress = _with_last_row(self.skip_to(self.steps, progress), metrics)
         return self._program.new_state(*consensus), progress
+
+    def _first_state(self, saved: SiteCheckpoints, step: int, changes: Changes) -> TrainState:
+        """Returns the state of the checkpoint of a step, or the initial state if there is none."""
+        program = self._program
+        if not saved.steps():
+            return program.initial_state()
+        if any(x["step"] == step and _description.changes_optimizer(x) for x in changes):
+            algorithm = _optimizers.carry_over(saved.arrays(step), program.initial_state())
+            state = saved.read(step, program.shapes._replace(algorithm=None))
+            state = program.placed(state._replace(algorithm=algorithm))
+        else:
+            state = saved.read(step, program.shapes)
+        self._log.note(f"Resuming {self._directory.path} after step {step}.")
+        if step < self.steps and _optimizers.has_rate_zero(program.parts, state, step, self.steps):
+            _messages.warn(
+                f"The learning rate is 0 in all steps from {step + 1:,} to {self.steps:,}, so they "
+                "learn nothing. To extend a finished run, pass a schedule for the new number of steps "
+                "at every site."
+            )
+        return state
+
+    def _further_entries(self, changes: Changes) -> Summary:
+        """Returns the entries of summary.json that only some runs have."""
+        planned = self._options.steps
+        entries: Summary = self._validation.summary() if self._validation else {}
+        if self.steps < planned:
+            entries["planned_steps"] = planned
+        if changes:
+            entries["changes"] = changes
+        if (privacy := self._program.parts.objective.privacy) is not None:
+            # A stop can depend on the data, so it does not lower the guarantee's epsilon.
+            spent = {"epsilon": privacy.epsilon(planned), "steps": planned}
+            entries["privacy"] = privacy.summary() | spent
+        return entries
+
+    def _consensus_of(self, state: TrainState, is_last: bool) -> tuple[PyTree, PyTree]:
+        """Returns the mean of all sites' `models`, without an agents axis."""
+        params, model_state = self.models(state)
+        if self._program.has_common_state:
+            return jax.tree.map(lambda x: x[0], params), self._mean(model_state, is_last)
+        return self._mean((params, model_state), is_last)
+
+    def _mean(self, tree: PyTree, is_last: bool) -> PyTree:
+        leaves, structure = jax.tree.flatten(tree)
+        if not leaves:
+            return tree
+        # In float64, the mean of identical models is exactly that model.
+        precise = [x.astype(np.promote_types(x.dtype, np.float64)) for x in leaves]
+        means = self._exchange.mean("consensus model", {self._site: precise}, repeats=is_last)
+        typed = [mean.astype(x.dtype) for mean, x in zip(means, leaves, strict=True)]
+        return jax.tree.unflatten(structure, typed)
+
+    def _validate(self, validation: Validation, step: int, model: tuple[PyTree, PyTree]) -> None:
+        _drop_rows_after(self._directory.path / VALIDATION_FILE, step - 1)  # It may be repeated.
+        row = validation.run(step, *model)
+        losses = {"at this site": row["local"], "at all sites": row.get("pooled")}
+        shown = [f"{np.float64(x['loss']):.4g} {where}" for where, x in losses.items() if x]
+        write = self._log.note if self._options.progress else self._log.write
+        with self._bar.external_write_mode(file=sys.stderr):
+            write(f"Validation loss after step {step:,}: {', '.join(shown)}.")
 
     def _show(self, step: int, loss: float) -> None:
         self._bar.set_postfix(loss=loss, refresh=False)
@@ -155,27 +249,34 @@ class ArrayTask(Task):
             write = self._log.note if is_shown else self._log.write
             write(f"Step {step:,} of {self.steps:,}, loss {loss:.4g}.")
 
-    def _drop_metrics_after(self, step: int) -> None:
-        """Removes the rows of the steps that will be repeated, and a row that a crash has cut off."""
-        with (self._directory.path / "metrics.jsonl").open("a+b") as file:
-            file.seek(0)
-            size = 0
-            with contextlib.suppress(ValueError):
-                for line in file:
-                    if not line.endswith(b"\n") or json.loads(line)["step"] > step:
-                        break
-                    size += len(line)
-            file.truncate(size)
 
-
-def read(program: UserProgram, directory: RunDirectory, summary: Summary) -> _result.SiteResult:
-    """Returns the result in the last checkpoint of a finished run."""
+def read(
+    program: UserProgram, directory: RunDirectory, summary: Summary, state: TrainState | None
+) -> _result.SiteResult:
+    """Returns the result of a finished run. Without its final `state`, the last checkpoint is read."""
     saved = _checkpoints(directory)
     step = saved.choose(summary["steps"])
-    state = saved.read(step, program.first_state)
-    structure = jax.tree.structure((state.params, state.model_state))
-    consensus = program.complete(*jax.tree.unflatten(structure, saved.consensus(step) or ()))
-    return _result.SiteResult(consensus, program.for_user(state), summary)
+    state = saved.read(step, program.shapes) if state is None else program.placed(state)
+    params, model_state = _consensus(program, saved, step)
+    return _result.SiteResult((params, model_state), program.for_user(state), summary)
+
+
+def _consensus(program: UserProgram, saved: SiteCheckpoints, step: int) -> tuple[PyTree, PyTree]:
+    structure = jax.tree.structure((program.shapes.params, program.shapes.model_state))
+    return program.complete(*jax.tree.unflatten(structure, saved.consensus(step) or ()))
+
+
+def _drop_rows_after(path: Path, step: int) -> None:
+    """Removes the rows of the steps that will be repeated, and a row that a crash has cut off."""
+    with path.open("a+b") as file:
+        file.seek(0)
+        size = 0
+        with contextlib.suppress(ValueError):
+            for line in file:
+                if not line.endswith(b"\n") or json.loads(line)["step"] > step:
+                    break
+                size += len(line)
+        file.truncate(size)
 
 
 def _checkpoints(directory: RunDirectory) -> SiteCheckpoints:

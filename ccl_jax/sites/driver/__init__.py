@@ -11,6 +11,7 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   memory_limit           the memory of the machine or container, which bounds these messages
   position               the state after the last completed step
   private_steps          the private steps that must not be repeated with data
+  stopping               ends a run early at the same step at all sites
   protocols              the two ways to recover from a failure
   recovery               which methods can continue without a site
   neighbors              failures during gossip

@@ -59,6 +59,7 @@ class Notes:
       keeps_scores: Whether the site keeps its test scores to itself.
       released: The last step whose private gradient it may have revealed.
       group: The fields of its `group.Membership`; empty before format 4 and for other methods.
+      stop: The request to end the run early, if there is one; see `stopping`.
     """
 
     absences: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -70,6 +71,7 @@ class Notes:
     keeps_scores: bool = False
     released: int = -1
     group: dict[str, Any] = dataclasses.field(default_factory=dict)
+    stop: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 class LinkState(NamedTuple):
@@ -93,6 +95,10 @@ class SiteCheckpoints(Checkpoints):
     def has_intact(self, step: int) -> bool:
         """Whether a step has a checkpoint that was not found to be damaged; waits for the disk."""
         return step in self.steps() and step not in self._damaged
+
+    def has_result(self, step: int) -> bool:
+        """Whether a run has ended with the checkpoint of this step."""
+        return (self.path / str(step) / CONSENSUS_FILE).exists()
 
     def steps_without_logs(self) -> list[int]:
         """Returns the steps of all intact checkpoints if none has logs, and otherwise no steps."""

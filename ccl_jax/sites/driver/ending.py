@@ -22,7 +22,9 @@ from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors, make_message
 
-_MODEL, _REPORT = "result model", "result report"
+_MODEL, _REPORT, _STEPS = "result model", "result report", "result steps"
+
+_STEPS_FORMAT = Json(lambda steps: type(steps) is int and 0 < steps < 2**31, max_bytes=10)
 
 _POLL_SECONDS = 0.02
 _NOTE_SECONDS = 15
@@ -39,11 +41,13 @@ class Result(NamedTuple):
       model: The leaves of the consensus model.
       report: The entries of summary.json on absent sites.
       metrics: The final evaluation.
+      steps: The number of steps after which the run has ended.
     """
 
     model: list[np.ndarray]
     report: dict[str, Any]
     metrics: dict[str, float | None]
+    steps: int
 
 
 def read_result(saved: SiteCheckpoints, step: int) -> Result | None:
@@ -55,7 +59,8 @@ def read_result(saved: SiteCheckpoints, step: int) -> Result | None:
     notes = saved.read_notes(step)
     shared = ("consensus_distance",) if notes.keeps_scores else ("local_", "consensus_")
     report = {"restored_models": {}, **notes.report}  # Format 3 lacks this entry.
-    return Result(model, report, {name: row[name] for name in row if name.startswith(shared)})
+    metrics = {name: row[name] for name in row if name.startswith(shared)}
+    return Result(model, report, metrics, step)
 
 
 def fetch_result(neighbors: Neighbors, neighbor: int, like: Sequence[np.ndarray]) -> Result:
@@ -63,9 +68,10 @@ def fetch_result(neighbors: Neighbors, neighbor: int, like: Sequence[np.ndarray]
     formats: dict[str, Format] = {
         _MODEL: Arrays(tuple(map(Spec.of, like))),
         _REPORT: Json(_is_valid_report),
+        _STEPS: _STEPS_FORMAT,
     }
-    model, rest = neighbors.fetch(neighbor, formats)
-    return Result(model, **rest)
+    model, rest, steps = neighbors.fetch(neighbor, formats)
+    return Result(model, **rest, steps=steps)
 
 
 class Ending:
@@ -89,6 +95,7 @@ class Ending:
         messages = [
             make_message(Key(RESULT, 0), _MODEL, model_format, result.model),
             make_message(Key(RESULT, 1), _REPORT, Json(_is_valid_report), rest),
+            make_message(Key(RESULT, 2), _STEPS, _STEPS_FORMAT, result.steps),
         ]
         for link in self._links:
             link.result = messages

@@ -51,9 +51,14 @@ def digest(arrays: Iterable[Any]) -> str:
     """Returns the SHA-256 of the exact values of arrays, which may be larger than the memory."""
     result = hashlib.sha256()
     for array in arrays:
-        for chunk in _chunks(np.asarray(array)):
-            result.update(chunk.view(np.uint8).data)
+        update(result, array)
     return result.hexdigest()
+
+
+def update(checksum: "hashlib._Hash", array: Any) -> None:
+    """Adds the exact values of an array to a checksum."""
+    for chunk in _chunks(np.asarray(array)):
+        checksum.update(chunk.view(np.uint8).data)
 
 
 def quick_digest(arrays: Iterable[np.ndarray]) -> str:

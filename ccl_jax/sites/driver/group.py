@@ -170,12 +170,15 @@ class Group(Neighbors):
             if not awaited:
                 break
             self.check_before_start()
+            for link in () if self._gives_up else self.links.values():
+                if self._has_failed(link):
+                    self._leave_because_of(link)
             self._report_wait(awaited[0])
             time.sleep(_POLL_SECONDS)
         # An earlier process of this site may have sent other messages in the neighbours' view.
         newest = max(views.values(), default=0) + (not self._has_changed_view)
         self._view, self._has_changed_view = max(self._view + 1, newest), True
-        self._process.saved_step = 0  # The last checkpoint says nothing about the new messages.
+        self.process.saved_step = 0  # The last checkpoint says nothing about the new messages.
         for neighbor, link in self.links.items():
             link.change_view(self._view, is_used=neighbor in views)
         self.begin_step(NEW_VIEW)
@@ -194,8 +197,11 @@ class Group(Neighbors):
         )
         while True:
             self._raise_if_ended()
-            for neighbor in self.links:
+            for neighbor, link in self.links.items():
+                has_failed = self._has_failed(link)
                 self._review(neighbor)
+                if has_failed and link.is_dropped:
+                    self._leave_because_of(link)
             self._raise_if_neighbor_finished()
             time.sleep(_POLL_SECONDS)
 
@@ -215,6 +221,8 @@ class Group(Neighbors):
             raise ConnectionError(self._explain_loss(link))
         if must_change or (is_overdue and self._gives_up):
             raise Regroup
+        if is_overdue and link.failed_site is not None:
+            self._leave_because_of(link)
 
     def _after_invalid_message(self, link: Link, problem: str) -> None:
         if not self._gives_up:

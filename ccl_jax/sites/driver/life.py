@@ -96,6 +96,11 @@ class Site:
                 self._log.write(f"Resuming the run {self._roster.run_id}.")
                 yield prepare(self._record.roster)
 
+    def wait_for_agreement(self) -> None:
+        """Waits inside `joined` for all neighbours to have this site's settings, if all are required."""
+        if self._connection.min_sites is None:
+            self.neighbors.wait_until_connected()
+
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         directory, roster = self._directory, self._roster
@@ -181,6 +186,8 @@ class Site:
         for link in process.links.values():
             link.start(steps, Key(steps, REJOIN))
         process.run = {name: summary[name] for name in ("epochs", "steps") if name in summary}
+        if "planned_steps" in summary:
+            process.run = {"steps": summary["planned_steps"]}
         with signals.stop_signals() as stop, self.node:
             yield Ending(process, result, stop, self._log.note)
 

@@ -10,6 +10,9 @@ three cases:
   * Any other method waits, unless all sites hold the same state; see `group`.
   * In a run with --coordinator, a restarted site cannot be found again, so all sites save and exit.
 
+A neighbour whose own program has failed needs its operator. A site that would have to wait for it saves
+and exits instead.
+
 If a neighbour has already finished the run, the site repeats its missing steps with the logged messages
 if it can, and otherwise fetches the result.
 """
@@ -18,7 +21,7 @@ import dataclasses
 import functools
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import networkx as nx
 import numpy as np
@@ -39,6 +42,12 @@ _MODEL = "rejoin"
 
 # The messages that hold whole states or models.
 _STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result model")
+
+# The messages that are not finite after a gradient that an optimizer has skipped.
+_GRADIENT_MESSAGES = ("gradients", "mean of all agents", "state")
+
+# The longest time for which a failed site stays to deliver the messages of its last step.
+_DELIVERY_SECONDS = 60
 
 _INVALID_MESSAGE_ADVICE = (
     "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
@@ -94,9 +103,12 @@ class Neighbors(Exchange):
       note: Shows a line to the user.
 
     Attributes:
+      process: The state of the node.
+      end_step: The step at which this site is going to end, if that is earlier than planned.
       stop: Returns the number of a signal that asks this site to stop, or 0.
       record: The steps in which neighbours were absent.
       is_state_finite: False if a healthy state has infinite values, such as a mask or a best loss.
+      skips_non_finite: Returns whether the optimizer copes with gradients that are not finite.
     """
 
     def __init__(
@@ -108,7 +120,7 @@ class Neighbors(Exchange):
         note: Callable[[str], None],
     ) -> None:
         super().__init__(graph, [node.site])
-        self._node, self._process, self._note = node, node.process, note
+        self._node, self.process, self._note = node, node.process, note
         self._patience_seconds, self.stops_together = patience_seconds, stops_together
         self._next = self._awaited = Key(START, 0)
         self._next_note = 0.0
@@ -117,6 +129,8 @@ class Neighbors(Exchange):
         self._rejoining: Rejoining | None = None
         self.record = Record()
         self.is_state_finite = True
+        self.skips_non_finite: Callable[[], bool] = lambda: False
+        self.end_step: int | None = None
 
     def begin_waiting(self) -> None:
         """Starts the time after which `is_time_for_note` is true."""
@@ -146,8 +160,8 @@ class Neighbors(Exchange):
         self._rejoining = rejoining
         for link in self.links.values():
             link.last_rejoin_step = rejoining.steps if rejoining else -1
-        self._process.run = run
-        for session in self._process.connections():
+        self.process.run = run
+        for session in self.process.connections():
             session.send_ready()
 
     def last_step_heard(self) -> int:
@@ -155,13 +169,32 @@ class Neighbors(Exchange):
 
         This waits for each neighbour that is not given up.
         """
-        for neighbor, link in self.links.items():
-            self.begin_waiting()
-            while link.last_step_delivered is None and not link.is_dropped:
-                self._wait_for(neighbor)
-                time.sleep(0.05)
+        self._wait_until_ready()
         steps = [link.last_step_delivered for link in self.links.values()]
         return max((step for step in steps if step is not None), default=-1)
+
+    def last_step_requested(self) -> int:
+        """Returns the last step from which a neighbour has asked for messages; waits like the above."""
+        self._wait_until_ready()
+        return max((link.requested_step for link in self.links.values()), default=START)
+
+    def wait_until_connected(self) -> None:
+        """Waits for a connection to every neighbour, which shows that their settings are equal."""
+        self.begin_waiting()
+        for neighbor, link in self.links.items():
+            while link.outages.instance is None:
+                self.check_before_start()
+                self._report_wait(neighbor)
+                time.sleep(0.05)
+
+    def leave_after_failure(self) -> None:
+        """Announces that this site's program has failed, and lets the neighbours complete its step."""
+        self.process.announce(Kind.FAILED, site=self.process.name)
+        deadline = time.monotonic() + _DELIVERY_SECONDS
+        while any(link.has_unsent for link in self.links.values()):
+            if self.stop() or time.monotonic() > deadline:
+                return
+            time.sleep(0.01)
 
     def begin_step(self, step: int) -> None:
         """Starts a training step; `step` is the number of steps done."""
@@ -222,8 +255,8 @@ class Neighbors(Exchange):
 
     def announce_checkpoint(self, step: int) -> None:
         """Tells the neighbours that they can discard the messages before this step."""
-        self._process.saved_step = step
-        self._process.announce(Kind.SAVED, step=step)
+        self.process.saved_step = step
+        self.process.announce(Kind.SAVED, step=step)
 
     def fetch(self, neighbor: int, formats: Mapping[str, Format]) -> list[Any]:
         """Receives the messages of the result, by name, from a neighbour that has finished."""
@@ -250,9 +283,18 @@ class Neighbors(Exchange):
                 f"{link.name} sent {refused}. Use the same version at all sites."
             ) from None
 
+    def _wait_until_ready(self) -> None:
+        for neighbor, link in self.links.items():
+            self.begin_waiting()
+            while link.last_step_delivered is None and not link.is_dropped:
+                self._wait_for(neighbor)
+                time.sleep(0.05)
+
     def _accepted(self, name: str, format: Format) -> Format:
         if isinstance(format, Arrays) and name in _STATE_MESSAGES and not self.is_state_finite:
             return dataclasses.replace(format, allows_non_finite=True)
+        if isinstance(format, Arrays) and name in _GRADIENT_MESSAGES:
+            return dataclasses.replace(format, allows_non_finite=self.skips_non_finite)
         return format
 
     def _receive(self, neighbor: int, key: Key, name: str, format: Format) -> Any:
@@ -278,7 +320,14 @@ class Neighbors(Exchange):
 
     def _may_drop_at_end(self) -> bool:
         """Whether this is the last step of a method that can continue without a neighbour."""
-        return self._rejoining is not None and self._next.step == self._rejoining.steps - 1
+        return self._rejoining is not None and self._next.step + 1 in (self._steps, self.end_step)
+
+    @property
+    def _steps(self) -> int:
+        """The length of a run that can be rejoined, which a request to stop shortens."""
+        assert self._rejoining is not None
+        request = self.process.stop_requests.current
+        return min(self._rejoining.steps, request.step) if request else self._rejoining.steps
 
     def _raise_if_neighbor_finished(self) -> None:
         for neighbor, link in self.links.items():
@@ -290,14 +339,14 @@ class Neighbors(Exchange):
         for neighbor, link in self.links.items():
             if link.peer_last_key is not None and not link.is_used(step):
                 raise MissedEnd(neighbor)
-        if self._rejoining is None or step >= self._rejoining.steps - 1:
+        if self._rejoining is None or step >= self._steps - 1:
             return
         # A neighbour that is in its last step readmits nobody, but it will soon have a result.
         self.begin_waiting()
         while True:
             used = {site: link for site, link in self.links.items() if not link.is_dropped}
             connected = [site for site, link in used.items() if link.connection is not None]
-            if not connected or min(x.first_step for x in used.values()) < self._rejoining.steps:
+            if not connected or min(x.first_step for x in used.values()) < self._steps:
                 return
             self._raise_if_neighbor_finished()
             self._wait_for(connected[0])
@@ -308,6 +357,7 @@ class Neighbors(Exchange):
         last_key = self.links[neighbor].peer_last_key
         if last_key is not None and last_key < self._awaited:
             raise MissedEnd(neighbor)
+        has_failed = self._has_failed(self.links[neighbor])
         # A returning site must get an answer from every neighbour, even from one that waits in the
         # middle of a step. That wait may depend, through other sites, on the returning site itself.
         for other, link in self.links.items():
@@ -315,7 +365,20 @@ class Neighbors(Exchange):
             if self._next.step != START:
                 self._readmit(link, self._next.step + 1)
         if not self.links[neighbor].is_dropped:
+            if has_failed:
+                self._leave_because_of(self.links[neighbor])
             self._report_wait(neighbor)
+
+    def _has_failed(self, link: Link) -> bool:
+        """Whether a neighbour has left after a failure of a program, and has not returned in time."""
+        return link.failed_site is not None and self._is_overdue(link)
+
+    def _leave_because_of(self, link: Link) -> NoReturn:
+        self.process.announce(Kind.FAILED, site=link.failed_site)
+        raise ConnectionError(
+            f"The program at {link.failed_site} has raised an exception, and this run cannot continue "
+            "without that site. Correct the program, and start the stopped sites again."
+        )
 
     def _report_wait(self, neighbor: int) -> None:
         if not self.is_time_for_note():
@@ -351,7 +414,7 @@ class Neighbors(Exchange):
                 f"{link.name} has lost its last checkpoint, without which this method cannot continue. "
                 "Restore its run directory, or start a new run with a new --workdir at every site."
             )
-            self._process.warn(f"warning: {problem}")
+            self.process.warn(f"warning: {problem}")
             session.refuse(problem)
         elif self._is_overdue(link) and self.stops_together:
             raise ConnectionError(self._explain_loss(link))
@@ -380,13 +443,13 @@ class Neighbors(Exchange):
     def _readmit(self, link: Link, step: int) -> None:
         """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
         if self._rejoining and link.is_dropped and link.next_to_send is not None and step != START:
-            if step < self._rejoining.steps:
+            if step < self._steps:
                 self._note(f"{link.name} is connected again at step {step + 1}.")
             _offer_model(link, step, self._rejoining.get_model())
 
     def _is_far_ahead(self, link: Link, step: int) -> bool:
         """Whether the neighbour has offered a step that this site cannot reach by catching up."""
-        if self._rejoining is None or link.is_dropped or link.first_step >= self._rejoining.steps:
+        if self._rejoining is None or link.is_dropped or link.first_step >= self._steps:
             return False
         # The initial model cannot be computed without the neighbours.
         return link.first_step > step + (0 if step == START else self._rejoining.catch_up_steps)
@@ -395,14 +458,14 @@ class Neighbors(Exchange):
         return link.outages.exceed(self._patience_seconds)
 
     def _is_cut_off(self) -> bool:
-        return len(self.graph) > 2 and not self._process.connections()
+        return len(self.graph) > 2 and not self.process.connections()
 
     def _raise_if_ended(self) -> None:
         if signal := self.stop():
             raise Stopped(signal)
-        if self._process.failure is not None:
-            raise self._process.failure
-        for name, signal in list(self._process.farewells.items()) if self.stops_together else ():
+        if self.process.failure is not None:
+            raise self.process.failure
+        for name, signal in list(self.process.farewells.items()) if self.stops_together else ():
             if signal:
                 raise Stopped(signal)
             raise ConnectionError(

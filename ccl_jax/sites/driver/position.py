@@ -56,6 +56,10 @@ class Position:
         if self.step < self._task.steps or self.consensus is not None:
             self.latest = Point(state, self.progress, self._task.step.copies)
 
+    def recount(self, state: TrainState, step: int) -> TrainState:
+        """Gives another state the optimizer's step counts that this site would have after `step`."""
+        return self._task.step.with_counters(state, self.state, max(0, step - self.step))
+
     def skip_to(self, step: int, state: TrainState) -> None:
         """Continues after `step` steps with a neighbour's state."""
         progress = self.progress

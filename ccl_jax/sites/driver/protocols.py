@@ -57,7 +57,10 @@ class LinkProtocol:
         except Behind as behind:
             state = self._position.state
             step, arrays = self._neighbors.skip_ahead(behind.neighbor, replicas.to_arrays(state))
-            self._position.skip_to(step, replicas.from_arrays(arrays, state))
+            # The neighbour may have offered its state in the middle of the step before.
+            self._position.skip_to(
+                step, self._position.recount(replicas.from_arrays(arrays, state), step)
+            )
 
     def take_step(self, item: PyTree) -> tuple[TrainState, StepMetrics]:
         """Computes the step after the current position."""
@@ -176,13 +179,15 @@ class GroupProtocol(LinkProtocol):
         return self._task.step.network.local_steps
 
     def _has_exchange(self, step: int) -> bool:
-        return (step + 1) % self._local_steps == 0
+        is_last = self._task.ends_with_exchange and step + 1 == self._task.steps
+        return is_last or (step + 1) % self._local_steps == 0
 
     def _regroup(self) -> None:
         group, position, released = self._group, self._position, self._released
         # Sites agree on their last exchange, and each takes the local steps after it at its own pace.
         done = position.step
-        own_step = done - done % self._local_steps if position.has_state else START
+        last_exchange = done if self._has_exchange(done - 1) else done - done % self._local_steps
+        own_step = last_exchange if position.has_state else START
         checksum = replicas.checksum(position.state)
         offers = group.form(own_step, checksum, released.last, self._task.is_private)
         if not released.is_known or (self._is_restarted and not position.has_state):
@@ -196,6 +201,8 @@ class GroupProtocol(LinkProtocol):
             self._task.step.copies = self._task.step.zero_copies()
             if step != own_step:
                 self._log.note(f"Received the model and optimizer state of step {step}.")
+                if self._local_steps > 1:  # The neighbour may have taken local steps since.
+                    state = position.recount(state, step)
                 memory = state.memory._replace(fresh=jnp.asarray(step == 0))
                 position.skip_to(step, state._replace(memory=memory))
             elif state is not position.state:

@@ -38,7 +38,7 @@ class Task(abc.ABC):
 
     Attributes:
       step: The compiled step.
-      steps: The number of steps of the run.
+      steps: The number of steps of the run. The driver lowers it if a site asks to stop.
       names: The names of all sites in reports.
       shared: Values that must be equal at all sites, besides the settings of the `Site`.
       tolerates_loss: The result of `recovery.tolerates_loss`.
@@ -46,6 +46,8 @@ class Task(abc.ABC):
       checkpoint_minutes: The usual time between checkpoints.
       scores: JSON values by step, which checkpoints store and the sites exchange at the end.
       keeps_scores: Whether the scores must stay at this site.
+      ends_with_exchange: Whether the last step has an exact average even if it is a local step.
+      wants_to_stop: Set by the task to ask all sites to end the run soon.
     """
 
     step: SiteStep
@@ -57,6 +59,8 @@ class Task(abc.ABC):
     checkpoint_minutes: float
     scores: dict[str, Any]
     keeps_scores: bool
+    ends_with_exchange: bool = False
+    wants_to_stop: bool = False
 
     @abc.abstractmethod
     def execute(self, train: Train) -> Summary:
@@ -78,7 +82,15 @@ class Task(abc.ABC):
     def after_step(
         self, state: TrainState, metrics: StepMetrics, progress: Progress, seconds: float
     ) -> Progress:
-        """Reports a step without sending anything, and returns the new progress."""
+        """Reports a step, and returns the new progress. Any messages belong to that step."""
+
+    def notify(self, state: TrainState, metrics: StepMetrics) -> None:
+        """Calls the user's code for a completed step, which is saved if that code raises."""
+        return
+
+    def skips_non_finite(self) -> bool:
+        """Whether the optimizer copes with a mean gradient that is not finite."""
+        return False
 
     @abc.abstractmethod
     def wants_checkpoint(self, progress: Progress) -> bool:

@@ -1,10 +1,9 @@
 """The training loop of a real site, with its checkpoints. `protocols` recovers from failures."""
 
 import dataclasses
-import itertools
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -29,6 +28,7 @@ from ccl_jax.sites.driver.position import Position
 from ccl_jax.sites.driver.private_steps import ReleasedSteps
 from ccl_jax.sites.driver.protocols import GroupProtocol, LinkProtocol
 from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.stopping import Stopping
 from ccl_jax.sites.driver.task import Outcome, PyTree, Task
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import TrainState
@@ -63,10 +63,14 @@ class Driver:
         self._position = position = Position(self._task, state, progress, self._save)
         del state  # Its memory is freed after the first step.
         self._protocol = self._make_protocol()
+        self._stopping = Stopping(self._task, self._neighbors, progress.step)
         self._connect(is_restored=bool(saved.steps()))
         try:
             if progress.step < self._task.steps:
                 self._reach_result()
+                for step in saved.steps():
+                    if step >= self._task.steps:  # This site has learned of a stop too late.
+                        saved.drop(step)
                 self._save()
         except (Stopped, ConnectionError, ValueError) as error:
             step = self._save(is_leaving=True)
@@ -100,14 +104,16 @@ class Driver:
         task, position = self._task, self._position
         if not position.has_state:
             self._start()
-        done, began = position.step, time.perf_counter()
-        if done == task.steps:  # The messages of the end belong to the last step.
-            self._neighbors.begin_step(done - 1)
-        for item in itertools.islice(task.items(done), task.steps - done):
-            self._take_step(item, began)
-            if position.step < task.steps and self._is_checkpoint_due():
-                self._save()
-            began = time.perf_counter()
+        self._stopping.follow(position.step)
+        if position.step == task.steps:  # The messages of the end belong to the last step.
+            self._neighbors.begin_step(position.step - 1)
+        items = task.items(position.step)
+        while position.step < task.steps:
+            self._take_step(items)
+            if position.step < task.steps:
+                self._stopping.send_request(position.step)
+                if self._is_checkpoint_due():
+                    self._save()
         self._finish()
 
     def _start(self) -> None:
@@ -116,15 +122,23 @@ class Driver:
         is_repeated, self._has_tried_start = self._has_tried_start, True
         self._position.advance(self._task.start(self._position.state, is_repeated))
 
-    def _take_step(self, item: PyTree, began: float) -> None:
-        task, position = self._task, self._position
+    def _take_step(self, items: Iterator[PyTree]) -> None:
+        task, position, began = self._task, self._position, time.perf_counter()
+        item = next(items)
         self._neighbors.begin_step(position.step)
         is_new = self._released.release(position.step)
         if task.is_private and not is_new:
             item = task.without_data(item)
         state, metrics = self._protocol.take_step(item)
-        seconds = time.perf_counter() - began
-        position.advance(state, task.after_step(state, metrics, position.progress, seconds))
+        progress = task.after_step(state, metrics, position.progress, time.perf_counter() - began)
+        self._stopping.follow(progress.step)
+        position.advance(state, progress)
+        try:
+            task.notify(state, metrics)
+        except BaseException:
+            self._save(is_leaving=True)
+            self._neighbors.leave_after_failure()
+            raise
 
     def _finish(self) -> None:
         task, position = self._task, self._position
@@ -141,12 +155,14 @@ class Driver:
         task, neighbors, position = self._task, self._neighbors, self._position
         like, structure = jax.tree.flatten(task.models(position.state))
         result = ending.fetch_result(neighbors, neighbor, [np.asarray(x)[0] for x in like])
+        task.steps = result.steps
         neighbors.record.skipped.append([min(position.step + 1, task.steps), task.steps])
         self._notes.report, self._notes.result_from = result.report, neighbors.links[neighbor].name
         position.consensus = jax.tree.unflatten(structure, result.model)
         state, progress = task.adopt(
             position.consensus, result.metrics, position.state, position.progress
         )
+        state = position.recount(state, task.steps)
         position.advance(state._replace(step=jnp.int32(task.steps)), progress)
 
     # Checkpoints.
@@ -156,6 +172,7 @@ class Driver:
         task, neighbors, position = self._task, self._neighbors, self._position
         step, state = position.step, position.state
         neighbors.is_state_finite = all(np.isfinite(x).all() for x in replicas.to_arrays(state))
+        neighbors.skips_non_finite = task.skips_non_finite
         # A checkpoint has the state and, as a first estimate, logs of the same size.
         size = 2 * sum(x.nbytes for x in jax.tree.leaves((state.params, state.algorithm)))
         self._timer = CheckpointTimer(task.checkpoint_minutes, size)
@@ -193,6 +210,7 @@ class Driver:
         step.copies = None if copies is None else {self._site: copies}
         self._task.scores = self._notes.scores
         self._neighbors.record = absences.Record(**self._notes.absences)
+        self._stopping.restore(self._notes.stop, self._saved.has_result(self._position.step))
         self._position.advance(self._position.state)
         return self._protocol.restore(self._notes.group, logs)
 
@@ -235,6 +253,7 @@ class Driver:
         return step
 
     def _link_state(self, step: int, copies: Any, is_leaving: bool) -> LinkState:
+        is_result = step == self._task.steps and self._position.consensus is not None
         notes = dataclasses.replace(
             self._notes,
             absences=dataclasses.asdict(self._neighbors.record),
@@ -244,8 +263,9 @@ class Driver:
             released=self._released.last,
             keeps_scores=self._task.keeps_scores,
             group=self._protocol.notes(step),
+            stop=self._stopping.to_notes(is_result),
         )
-        if step == self._task.steps:
+        if is_result:
             return LinkState(notes, copies and copies[self._site], {}, self._position.consensus)
         links = self._neighbors.links
         logs = {neighbor: link.logged() for neighbor, link in links.items() if not link.is_dropped}

@@ -20,7 +20,7 @@ from ccl_jax.devices import environment
 from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
-from ccl_jax.sites.arrays import _function
+from ccl_jax.sites.arrays import _description, _function
 from ccl_jax.sites.driver import ending, fingerprints, group, start
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
@@ -211,25 +211,25 @@ def _install_observers(patch):
 
     def observe_messages(self, key, name, incoming):
         received = receive_all(self, key, name, incoming)
-        truth = current.truth_of(self._process.roster.run_id)
+        truth = current.truth_of(self.process.roster.run_id)
         truth.data_versions[local.life.name].add(local.life.data_version)
         truth.heard.update((*edge, key.step) for edge in received)
         truth.has_gaps |= len(received) < len(incoming)
         return received
 
     def observe_skip(self, neighbor, _):
-        truth = current.truth_of(self._process.roster.run_id)
+        truth = current.truth_of(self.process.roster.run_id)
         truth.has_gaps = True
         truth.rejoined_at[self.here[0]].add(self.links[neighbor].first_step)
 
     def observe_models(exchange, name, own):
         if name in ("consensus model", "final merge"):
-            truth = current.truth_of(exchange._process.roster.run_id)
+            truth = current.truth_of(exchange.process.roster.run_id)
             leaves = jax.tree.leaves(own[exchange.here[0]])
             truth.final_models[local.life.name].append([x[0] for x in leaves])
 
     def observe_regrouping(self, *_):
-        current.truth_of(self._process.roster.run_id).has_regrouped = True
+        current.truth_of(self.process.roster.run_id).has_regrouped = True
 
     def observe_attempt(step, state, item):
         has_data = any(x.dtype == bool and x.any() for x in jax.tree.leaves(item))
@@ -301,8 +301,8 @@ def _install_caches(patch):
         )
 
     cache(ImageTask, "_fingerprints")
-    cache(_function, "_describe")
-    cache(_function, "UserProgram", key=lambda parts, state, site, batch: site)
+    cache(_description, "describe")
+    cache(_function, "UserProgram", key=lambda parts, initial, site, *_: site)
     patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
     patch.setattr(site_step.SiteStep, "_compile", cached_step)
     patch.setattr(training.step, "_for_one_call", jax.jit)  # Its compiler options cannot be nested.

@@ -56,6 +56,7 @@ def train(plan, version, **arguments):
         steps=STEPS,
         checkpoint_every=3 * plan.checkpoint_every,
         progress=False,
+        devices=1,
         **arguments,
     )
 

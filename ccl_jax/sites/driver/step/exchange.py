@@ -137,7 +137,12 @@ class Exchange(abc.ABC):
         return {int(site): result[site] for site in sorted(result, key=int)}
 
     def total(
-        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+        self,
+        name: str,
+        values: Mapping[int, Sequence[np.ndarray]],
+        *,
+        all_present: bool = False,
+        repeats: bool = True,
     ) -> list[np.ndarray]:
         """Sums arrays over all reachable sites, up a spanning tree and back down.
 
@@ -147,6 +152,8 @@ class Exchange(abc.ABC):
           name: The name of the messages.
           values: The arrays of each site in this process.
           all_present: Whether no member can be absent, which saves the search for reachable sites.
+          repeats: Whether to repeat the sum if a site is lost meanwhile. Without that, sites may get
+            different partial sums, but never disagree on the number of messages.
         """
         if all_present:
             tree = Tree.of(self.members, min(self.members))
@@ -155,20 +162,22 @@ class Exchange(abc.ABC):
         while True:
             tree = Tree.of(graph, min(nx.node_connected_component(graph, self.here[0])))
             sums = self._total_over(tree, name, values, all_present)
+            if not repeats:
+                return sums
             before, graph = graph, self._connected_graph()
             # A site that is lost during the sum leaves the others with different partial sums.
             if nx.utils.edges_equal(before.edges, graph.edges):
                 return sums
 
     def mean(
-        self, name: str, values: Mapping[int, Sequence[np.ndarray]], *, all_present: bool = False
+        self, name: str, values: Mapping[int, Sequence[np.ndarray]], **options: bool
     ) -> list[np.ndarray]:
         """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
         sums = {}
         for site, arrays in values.items():
             precise = (x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays)
             sums[site] = [*map(_sum_over_agents, precise), np.array(len(arrays[0]), np.int32)]
-        *totals, count = self.total(name, sums, all_present=all_present)
+        *totals, count = self.total(name, sums, **options)
         pairs = zip(totals, values[self.here[0]], strict=True)
         return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
 

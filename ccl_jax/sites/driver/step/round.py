@@ -58,12 +58,18 @@ class SiteNetwork(Network):
     Attributes:
       copies: By name, the foreign rows of what receivers know of a compressed message. The step
         updates them.
+      final_step: A step that has an exchange even if it would be a local step, or None.
     """
 
     def __init__(self, network: Network, tables: Tables, copies: dict[str, PyTree]) -> None:
         vars(self).update(vars(network))
         self._block = SiteBlock(tables)
         self.copies = dict(copies)
+        self.final_step: jax.Array | None = None
+
+    def talks(self, step: jax.Array) -> jax.Array:
+        usual = super().talks(step)
+        return usual if self.final_step is None else usual | (step == self.final_step)
 
     def block(self) -> SiteBlock:
         return self._block

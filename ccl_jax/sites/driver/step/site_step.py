@@ -4,13 +4,14 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.network import Network
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.routing import Request, Router, Tables, Transfer
-from ccl_jax.sites.driver.step.stages import Call, Staged
+from ccl_jax.sites.driver.step.stages import Call, ShardingOf, Staged
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.trees import map_stacked
 
@@ -27,12 +28,14 @@ class Program(NamedTuple):
       network: The network of all agents.
       constants: The arrays that are the same in every step, such as frozen parameters.
       item: The shapes and dtypes of the data of one step, with leaves `[agents, ...]`.
+      sharding_of: Places arrays on the site's devices; None uses the default device.
     """
 
     function: Callable[[Network, TrainState, PyTree, PyTree], tuple[TrainState, StepMetrics]]
     network: Network
     constants: PyTree
     item: PyTree
+    sharding_of: ShardingOf | None = None
 
 
 class SiteStep:
@@ -91,6 +94,30 @@ class SiteStep:
         state, metrics = _join([result[:2] for result in results.values()])
         return state, jax.device_get(metrics)
 
+    def with_counters(self, state: TrainState, own: TrainState, steps: int) -> TrainState:
+        """Returns `state` with the integers that the optimizer of `own` has after some more steps.
+
+        Wrappers such as `optax.MultiSteps` do not add 1 to every counter, so this runs the step without
+        data or messages. The compiler removes everything on which the integers do not depend.
+        """
+        (site,) = self._exchange.here
+        staged, tables = self._programs[site], self._router.tables(site)
+        assert staged is not None
+        shapes = (self._copy_shapes, _item_shapes(self._program, len(tables.ids)))
+
+        def advance(own: TrainState, constants: PyTree, steps: jax.Array) -> dict[int, Any]:
+            def take_step(k: jax.Array, counters: dict[int, Any]) -> dict[int, Any]:
+                before = _with_counters(own, counters)._replace(step=own.step + k)
+                copies, item = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+                return _counters(staged.without_host(before, copies, tables, constants, item)[0])
+
+            return jax.lax.fori_loop(jnp.int32(0), steps, take_step, _counters(own))
+
+        counters = _counters(own)
+        if counters and steps:
+            counters = jax.jit(advance)(own, self._program.constants, np.int32(steps))
+        return _with_counters(state, counters)
+
     def _compile(self, site: int, state: TrainState) -> Staged:
         program = self._program
 
@@ -101,14 +128,11 @@ class SiteStep:
             return *program.function(network, state, constants, item), network.copies
 
         tables = self._router.tables(site)
-        agents = len(tables.ids)
-        item = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), program.item
-        )
+        item = _item_shapes(program, len(tables.ids))
         state, rest = self._of_site(site, state), (tables, program.constants, item)
         if program.network.compressor is not None:
             self._copy_shapes = jax.eval_shape(step, state, {}, *rest)[2]
-        return Staged(step, state, self._copy_shapes, *rest)
+        return Staged(step, state, self._copy_shapes, *rest, sharding_of=program.sharding_of)
 
     def _run_together(
         self, running: Mapping[int, Generator[list[Call], Any, Any]]
@@ -145,6 +169,24 @@ class SiteStep:
         if len(self._rows) == 1:
             return tree
         return map_stacked(lambda x: np.asarray(x)[self._rows[site]], tree)
+
+
+def _counters(state: TrainState) -> dict[int, Any]:
+    """Returns the integer leaves of the algorithm's state, by their position."""
+    leaves = enumerate(jax.tree.leaves(state.algorithm))
+    return {k: x for k, x in leaves if jnp.issubdtype(x.dtype, jnp.integer)}
+
+
+def _with_counters(state: TrainState, counters: Mapping[int, Any]) -> TrainState:
+    leaves, structure = jax.tree.flatten(state.algorithm)
+    leaves = [counters.get(k, x) for k, x in enumerate(leaves)]
+    return state._replace(algorithm=jax.tree.unflatten(structure, leaves))
+
+
+def _item_shapes(program: Program, agents: int) -> PyTree:
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), program.item
+    )
 
 
 def _transfer(calls: Mapping[int, Call]) -> Transfer:

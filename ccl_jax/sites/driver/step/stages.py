@@ -9,16 +9,20 @@ Everything else is computed as late as possible, which sends messages early and 
 """
 
 import itertools
-from collections.abc import Generator, Hashable, Sequence
+from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import jax
+import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
 PyTree = Any
 Call = tuple[Any, list[Any]]
 """A request, and the values of its operands."""
+
+ShardingOf = Callable[[tuple[int, ...]], jax.sharding.Sharding]
+"""Returns the sharding for an array of a given shape."""
 
 
 def call_host(
@@ -41,11 +45,18 @@ class _Stage(NamedTuple):
 class Staged:
     """A function that is traced for some arguments, and compiled in stages.
 
+    Args:
+      function: The function.
+      *arguments: Its arguments, or their shapes.
+      sharding_of: Places the arrays that have no sharding yet. None uses the default device.
+
     Attributes:
       requests: The requests of its calls to the host, with a list for each pause.
     """
 
-    def __init__(self, function: Any, *arguments: PyTree) -> None:
+    def __init__(
+        self, function: Any, *arguments: PyTree, sharding_of: ShardingOf | None = None
+    ) -> None:
         closed, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self._jaxpr = jaxpr = closed.jaxpr
         # A nested `Round` also leaks tracers into the constants, for which JAX has an obscure error.
@@ -53,8 +64,15 @@ class Staged:
             _refuse_nesting()
         self._structure = jax.tree.structure(shapes)
         self._constants = dict(zip(jaxpr.constvars, jax.device_put(closed.consts), strict=True))
+        self._is_sharded = sharding_of is not None
+        shardings = _first_shardings(jaxpr, arguments, sharding_of) if sharding_of else {}
         groups = _schedule(jaxpr)
-        self._stages = [_compile(jaxpr, group, groups[k + 1 :]) for k, group in enumerate(groups)]
+        self._stages = []
+        for k, group in enumerate(groups):
+            stage = _compile(jaxpr, group, groups[k + 1 :], shardings)
+            if self._is_sharded and stage.outputs:
+                shardings.update(zip(stage.outputs, stage.compiled.output_shardings, strict=True))
+            self._stages.append(stage)
         self.requests = [[x.params["request"] for x in stage.calls] for stage in self._stages[:-1]]
 
     def run(self, *arguments: PyTree) -> Generator[list[Call], Sequence[Sequence[Any]], PyTree]:
@@ -67,7 +85,9 @@ class Staged:
 
         for stage in self._stages:
             if stage.outputs:
-                values.update(zip(stage.outputs, stage.compiled(*read(stage.inputs)), strict=True))
+                values.update(
+                    zip(stage.outputs, self._call(stage, read(stage.inputs)), strict=True)
+                )
             if stage.calls:
                 answers = yield [
                     (call.params["request"], read(call.invars)) for call in stage.calls
@@ -75,6 +95,37 @@ class Staged:
                 for call, results in zip(stage.calls, answers, strict=True):
                     values.update(zip(call.outvars, results, strict=True))
         return jax.tree.unflatten(self._structure, read(jaxpr.outvars))
+
+    def without_host(self, *arguments: PyTree) -> PyTree:
+        """Returns the result if the host answers all calls with zeros. JAX can trace this method."""
+        jaxpr = self._jaxpr
+        answers = [x for call in filter(_is_call, jaxpr.eqns) for x in call.outvars]
+        equations = list(itertools.filterfalse(_is_call, jaxpr.eqns))
+        function = _as_function(
+            jaxpr, [*self._constants, *jaxpr.invars, *answers], jaxpr.outvars, equations
+        )
+        avals: list[Any] = [x.aval for x in answers]
+        zeros = [jnp.zeros(x.shape, x.dtype) for x in avals]
+        results = function(*self._constants.values(), *jax.tree.leaves(arguments), *zeros)
+        return jax.tree.unflatten(self._structure, results)
+
+    def _call(self, stage: _Stage, inputs: list[Any]) -> list[jax.Array]:
+        if self._is_sharded:
+            inputs = jax.device_put(inputs, list(stage.compiled.input_shardings[0]))
+        return stage.compiled(*inputs)
+
+
+def _first_shardings(
+    jaxpr: core.Jaxpr, arguments: PyTree, sharding_of: ShardingOf
+) -> dict[core.Var, Any]:
+    """Returns the shardings of all values that no stage computes."""
+    answers = [x for call in filter(_is_call, jaxpr.eqns) for x in call.outvars]
+    variables: list[Any] = [*jaxpr.constvars, *jaxpr.invars, *answers]
+    shardings = {variable: sharding_of(variable.aval.shape) for variable in variables}
+    for variable, leaf in zip(jaxpr.invars, jax.tree.leaves(arguments), strict=True):
+        if isinstance(getattr(leaf, "sharding", None), jax.NamedSharding):
+            shardings[variable] = leaf.sharding
+    return shardings
 
 
 def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
@@ -113,7 +164,10 @@ def _has_nested_call(equation: core.JaxprEqn) -> bool:
 
 
 def _compile(
-    jaxpr: core.Jaxpr, group: list[core.JaxprEqn], later_groups: Sequence[list[core.JaxprEqn]]
+    jaxpr: core.Jaxpr,
+    group: list[core.JaxprEqn],
+    later_groups: Sequence[list[core.JaxprEqn]],
+    shardings: Mapping[core.Var, Any],
 ) -> _Stage:
     calls = list(filter(_is_call, group))
     equations = list(itertools.filterfalse(_is_call, group))
@@ -124,6 +178,28 @@ def _compile(
     inputs = list(itertools.filterfalse(set(defined).__contains__, _variables_read(equations)))
     if not outputs:
         return _Stage(None, [], [], calls)
+    avals: list[Any] = [variable.aval for variable in inputs]
+    shapes = [
+        jax.ShapeDtypeStruct(
+            x.shape, x.dtype, weak_type=x.weak_type, sharding=shardings.get(variable)
+        )
+        for variable, x in zip(inputs, avals, strict=True)
+    ]
+    function = _as_function(jaxpr, inputs, outputs, equations)
+
+    def stage(*arguments: jax.Array) -> list[jax.Array]:
+        return function(*arguments)
+
+    return _Stage(jax.jit(stage).lower(*shapes).compile(), inputs, outputs, calls)
+
+
+def _as_function(
+    jaxpr: core.Jaxpr,
+    inputs: list[core.Var],
+    outputs: Sequence[Any],
+    equations: list[core.JaxprEqn],
+) -> Callable[..., list[jax.Array]]:
+    """Returns the function that evaluates some equations of a jaxpr."""
     part = jaxpr.replace(
         constvars=[],
         invars=inputs,
@@ -132,14 +208,7 @@ def _compile(
         effects=frozenset().union(*(equation.effects for equation in equations)),
         debug_info=jaxpr.debug_info._replace(arg_names=None, result_paths=None),
     )
-    avals: list[Any] = [variable.aval for variable in inputs]
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
-    function = core.jaxpr_as_fun(core.ClosedJaxpr(part, ()))
-
-    def stage(*arguments: jax.Array) -> list[jax.Array]:
-        return function(*arguments)
-
-    return _Stage(jax.jit(stage).lower(*shapes).compile(), inputs, outputs, calls)
+    return core.jaxpr_as_fun(core.ClosedJaxpr(part, ()))
 
 
 def _variables(atoms: Sequence[Any]) -> list[core.Var]:

@@ -1,0 +1,223 @@
+"""program.json: the description of a call, which other sites and later calls must match.
+
+  settings      the arguments and the initial model
+  computations  fingerprints of the traced functions, which only equal package versions can compare
+  versions      these versions
+  local         values that only later calls at this site must match
+  changes       the steps at which the run was extended with other settings
+
+Format 4 has neither "local" nor "changes", and its fingerprints cover the initial state of all sites.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import optax
+
+from ccl_jax import _messages, trees
+from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.storage import formats
+from ccl_jax.sites._transport import comparison, frames
+from ccl_jax.sites.arrays import _optimizers
+from ccl_jax.sites.arrays._program import Model, UserProgram
+from ccl_jax.sites.arrays._validation import ValidationOptions
+from ccl_jax.sites.driver import fingerprints, run_identity
+from ccl_jax.training import custom_loss
+from ccl_jax.training.step import TrainState
+
+PROGRAM_FILE = "program.json"
+
+Description = dict[str, Any]
+
+_RATE, _OPTIMIZER = "the learning rate", "the Optax optimizer"
+_OPTIMIZER_STATE = "the initial optimizer state"
+_NO_VALIDATION = {
+    "the use of validation": False,
+    "validate_every": None,
+    "early_stopping": None,
+    "share_validation": None,
+}
+
+
+def describe(
+    program: UserProgram,
+    arguments: Mapping[str, Any],
+    shared: Mapping[str, Any],
+    validation: ValidationOptions | None,
+) -> Description:
+    """Returns the description of a call."""
+    parts = program.parts
+    example = jax.tree.leaves_with_path(trees.shapes_of_one(program.batch))
+    privacy = parts.objective.privacy
+    settings = {
+        "the kind of program": "train_at_site",
+        **arguments,
+        "the algorithm": parts.choices.algorithm,
+        "compression": parts.choices.compression,
+        "local_steps": parts.network.local_steps,
+        "lambda_m": parts.choices.lambda_m,
+        "lambda_d": parts.choices.lambda_d,
+        "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
+        "the graph": fingerprints.of_values([parts.network.topology.weights]),
+        "the form of a batch": {trees.name_of(path): trees.form(x) for path, x in example},
+        "the list of shared values": sorted(shared),
+        **shared,
+        **_NO_VALIDATION,
+        **_of_initial_state(program),
+    }
+    local = {}
+    if validation is not None:
+        values = (True, validation.every, validation.early_stopping, validation.is_shared)
+        settings |= dict(zip(_NO_VALIDATION, values, strict=True))
+        local["the validation data"] = _exact(validation.data.digest)
+    return {
+        "settings": plain(settings),
+        "computations": _computations(program),
+        "versions": fingerprints.versions(),
+        "local": local,
+        "changes": [],
+        "made_with": provenance.made_with(),
+    }
+
+
+def read(directory: RunDirectory) -> Description | None:
+    """Returns the description of the run in a directory, or None if it holds no run."""
+    path = directory.path
+    has_files = any((path / x).exists() for x in (run_identity.SITE_FILE, "config.json"))
+    if not has_files and not any(x.name.isdecimal() for x in directory.checkpoints.glob("*")):
+        return None
+    try:
+        stored = directory.read_json(PROGRAM_FILE)
+    except (OSError, ValueError):
+        raise ValueError(
+            f"{path} holds a run that train_at_site did not start, or its {PROGRAM_FILE} is damaged. "
+            "Pass another workdir."
+        ) from None
+    formats.of(stored)
+    return stored
+
+
+def changes_since(
+    stored: Description,
+    description: Description,
+    program: UserProgram,
+    directory: RunDirectory,
+    is_extended: bool,
+) -> list[str]:
+    """Returns the names of the values that differ from a stored run.
+
+    Raises:
+      ValueError: Unless a finished run `is_extended`, and they belong to the learning rate or to the
+        schedule of validations.
+    """
+    now = description["settings"] | description["computations"] | description["local"]
+    before = _NO_VALIDATION | stored["settings"] | stored.get("local", {})
+    changeable = {_RATE, _OPTIMIZER, "validate_every", "early_stopping"}
+    if not before["the use of validation"]:
+        changeable |= _NO_VALIDATION.keys()
+    if "changes" not in stored:
+        now |= fingerprints.of_state(_state_of_all_sites(program))
+    elif (
+        program.parts.optimizer is not None
+    ):  # It may hold a learning rate or a schedule's counter.
+        changeable.add(_OPTIMIZER_STATE)
+    if stored["versions"] == description["versions"]:
+        before |= stored["computations"]
+    else:  # Other versions may trace a function differently.
+        _messages.warn(
+            f"Package versions have changed since {directory.path} was started, so its computation "
+            "cannot be compared with this one. Make sure that the model, loss and optimizer are "
+            "unchanged."
+        )
+    changed = [x for x in now if comparison.differences("", {x: now[x]}, "", before)]
+    refused = {x: now[x] for x in changed if not is_extended or x not in changeable}
+    if refused:
+        listed = comparison.differences("now", refused, "in that run", before)
+        fix = "Restore the original program, or pass a new workdir at every site."
+        if changeable.issuperset(refused):
+            fix += " This change is possible once the run has ended, if you also pass more steps."
+        raise ValueError(f"{directory.path} holds the run of another program: {listed}. {fix}")
+    return changed
+
+
+def changes_optimizer(change: Mapping[str, Any]) -> bool:
+    """Whether an entry of "changes" may have changed the form of the optimizer's state."""
+    return bool({_OPTIMIZER, _OPTIMIZER_STATE}.intersection(change["changed"]))
+
+
+def _of_initial_state(program: UserProgram) -> dict[str, Any]:
+    """Only the state of site 0 is built, because the others follow from the same computation."""
+    state = program.initial_state(site=0)
+    forms = [(name, trees.form(x)) for name, x in _optimizers.by_name(state).items()]
+    named = fingerprints.of_state(state) | {
+        "the dtypes of the parameters": _exact(
+            list(map(trees.form, jax.tree.leaves(program.layout.shapes)))
+        ),
+        # No exchange would ever correct a difference here, so there is no tolerance.
+        "one of the frozen parameters": _exact(program.frozen_digests),
+        "the form of the optimizer state": _exact(
+            [x for x in forms if not _optimizers.is_count(x[0])]
+        ),
+    }
+    if isinstance(
+        initial := program.initial, TrainState
+    ):  # Its agents may start from different models.
+        models = jax.tree.leaves((program.layout.select(initial.params), initial.model_state))
+        named["the initial model of another site"] = fingerprints.of_values(models)
+    return named
+
+
+def _state_of_all_sites(program: UserProgram) -> TrainState:
+    if isinstance(program.initial, TrainState):
+        return program.initial
+    return jax.jit(program.state_of_all_sites)(program.initial)
+
+
+def _computations(program: UserProgram) -> dict[str, Any]:
+    """Returns fingerprints of the step at a fixed rate, and of parts that a message can name."""
+    parts, batch, key = program.parts, program.batch, program.shapes.key
+    shapes = (program.model_state_shapes, batch.inputs, batch.labels, batch.mask)
+    model_state, inputs, targets, mask = trees.shapes_of_one(shapes)
+    model = Model(program.layout.shapes, model_state)
+    # The whole step comes first, because it explains wrong shapes.
+    fixed_rate = parts.with_fixed_rate()
+    state = jax.eval_shape(lambda model: fixed_rate.start(model, inputs, key), model)
+    agents = parts.network.topology.agents
+    stacked = jax.tree.map(lambda x: x.update(shape=(agents, *x.shape[1:])), batch)
+    whole = fingerprints.of_function(fixed_rate.step, state, stacked)
+    forward = (parts.model.train, *model, inputs, key)
+    named = {
+        "the model's computation": fingerprints.of_function(*forward),
+        _RATE: fingerprints.of_function(parts.schedule, state.step),
+        _OPTIMIZER: _of_optimizer(parts.optimizer, trees.shapes_of_one(program.shapes.params)),
+    }
+    if (loss_fn := parts.objective.loss_fn) is not None:
+        outputs = jax.eval_shape(*forward)[0]
+        named["loss_fn"] = fingerprints.of_function(
+            lambda *arguments: custom_loss.call(loss_fn, *arguments), outputs, targets, mask
+        )
+    return named | {"the whole step, with its hyperparameters,": whole}
+
+
+def _of_optimizer(optimizer: optax.GradientTransformation | None, params: Any) -> Any:
+    if optimizer is None:
+        return fingerprints.of_values([])
+
+    def update(grads: Any, params: Any, loss: jax.Array) -> Any:
+        with jax.numpy_dtype_promotion("standard"):
+            extended = optax.with_extra_args_support(optimizer)
+            return extended.update(grads, extended.init(params), params, value=loss)
+
+    return fingerprints.of_function(update, params, params, jax.ShapeDtypeStruct((), "float32"))
+
+
+def _exact(value: Any) -> dict[str, Any]:
+    return comparison.fingerprint(frames.checksum(value), [])
+
+
+def _rounded(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The last digits of a calibrated noise multiplier may depend on the processor."""
+    return {name: float(f"{x:.4g}") if isinstance(x, float) else x for name, x in values.items()}
