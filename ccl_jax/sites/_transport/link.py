@@ -114,6 +114,7 @@ class Link:
         self._inbox: collections.deque[Chunk] = collections.deque()
         self._sending: Iterator[bytes] = iter(())
         self._is_sending = False
+        self._recycler = payloads.Recycler()
         # The bytes on this connection that were sent, received and read, and are not yet credited.
         self._sent_window = self._received_window = self._read_window = 0
         # The key and the start of the message that is being read.
@@ -235,7 +236,7 @@ class Link:
                 if (chunk := self._take(key)) is not None:
                     _check(chunk, key, label, name, format)
                     if chunk.offset == 0:  # Also after a reconnection, if the message has changed.
-                        payload, filled = payloads.allocate(chunk.length), 0
+                        payload, filled = self._recycler.allocate(chunk.length), 0
                     if (chunk.offset, chunk.length) != (filled, len(payload)):
                         raise Refused(f"the chunks of {name!r} out of order")
                     payload[filled : filled + len(chunk.data)] = chunk.data

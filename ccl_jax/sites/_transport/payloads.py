@@ -1,7 +1,9 @@
 """The bytes of messages, which are as large as a model and must not be copied needlessly."""
 
 import bisect
+import collections
 import itertools
+import weakref
 import zlib
 from collections.abc import Iterable
 
@@ -9,6 +11,8 @@ import numpy as np
 
 # On a CPU, XLA uses a NumPy array without copying it if its address is a multiple of this.
 _ALIGNMENT_BYTES = 64
+
+_RECYCLED_BYTES = 1 << 20
 
 
 class Parts:
@@ -57,3 +61,32 @@ def allocate(length: int) -> memoryview:
     memory = np.empty(length + _ALIGNMENT_BYTES, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT_BYTES
     return memory[start : start + length].data
+
+
+class Recycler:
+    """Allocates like `allocate`, but reuses the memory of recent messages that are no longer needed.
+
+    The page faults of new memory would cost about as much as decrypting the message.
+    """
+
+    def __init__(self) -> None:
+        self._recent: collections.deque[tuple[np.ndarray, weakref.ref]] = collections.deque(
+            maxlen=2
+        )
+
+    def allocate(self, length: int) -> memoryview:
+        """Returns aligned, uninitialized memory."""
+        if length < _RECYCLED_BYTES:
+            return allocate(length)
+        unused = [
+            k for k, (x, user) in enumerate(self._recent) if len(x) == length and user() is None
+        ]
+        if unused:
+            memory, _ = self._recent[unused[0]]
+            del self._recent[unused[0]]
+        else:
+            memory = np.frombuffer(allocate(length), np.uint8)
+        # Everything that is derived from the result keeps this view alive.
+        view = memory[:]
+        self._recent.append((memory, weakref.ref(view)))
+        return view.data

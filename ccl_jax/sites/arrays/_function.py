@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 
 from ccl_jax import _messages, ranges
@@ -13,7 +14,7 @@ from ccl_jax._library import step_parts
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import site_file
-from ccl_jax.sites.arrays import _checks, _data, _description, _task
+from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _task
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
@@ -173,7 +174,8 @@ def train_at_site(
     )
     directory = RunDirectory(workdir or Path("runs") / name)
     placement = Placement(initial.params, isinstance(initial, TrainState), devices)
-    with placement.as_context():
+    model_bytes = sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(initial.params))
+    with placement.as_context(), _allocator.returning_large_buffers(model_bytes):
         with _checks.explaining_agents_axis(initial, topology.agents):
             program = UserProgram(
                 parts, initial, connection.site, own_data.example, steps, placement

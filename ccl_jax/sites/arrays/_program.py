@@ -90,6 +90,8 @@ class UserProgram:
             (self.frozen, np.int32(steps - 1)),
             self.batch,
             self.placement.sharding_of if self.placement.mesh else None,
+            # Programs that pass a whole state may keep any reference to later states.
+            donates=isinstance(initial, Model),
         )
 
     def initial_state(self, site: int | None = None) -> TrainState:

@@ -79,6 +79,7 @@ class ArrayTask(Task):
         self._validation = None
         if options.validation is not None:
             self._validation = Validation(program, options.validation, exchange, directory)
+        self._is_state_kept = False
         self.final_state: TrainState | None = None
 
     def for_sites(self, entries: Entries) -> "ArrayTask":
@@ -141,10 +142,16 @@ class ArrayTask(Task):
     def notify(self, state: TrainState, metrics: StepMetrics) -> None:
         if self._options.on_step is None:
             return
+        leaves = jax.tree.leaves(state)
+        references = list(map(sys.getrefcount, leaves))
         try:
             self._options.on_step(self._program.for_user(state), metrics)
         except _result.StopTraining:
             self.wants_to_stop = True
+        self._is_state_kept = list(map(sys.getrefcount, leaves)) != references
+
+    def needs_state(self, step: int) -> bool:
+        return self._is_state_kept or bool(self._validation and self._validation.is_due(step + 1))
 
     def skips_non_finite(self) -> bool:
         return self._program.skips_non_finite

@@ -21,6 +21,7 @@ from ccl_jax.sites.driver.neighbors import START, Behind, Neighbors
 from ccl_jax.sites.driver.position import Position
 from ccl_jax.sites.driver.private_steps import ReleasedSteps
 from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.step.site_step import is_donated
 from ccl_jax.sites.driver.task import PyTree, Summary, Task
 from ccl_jax.training.step import StepMetrics, TrainState
 
@@ -64,7 +65,11 @@ class LinkProtocol:
 
     def take_step(self, item: PyTree) -> tuple[TrainState, StepMetrics]:
         """Computes the step after the current position."""
-        return self._task.step(self._position.state, item)
+        task, step, state = self._task, self._position.step, self._position.state
+        return task.step(task.step.expendable(state) if self._may_abandon(step) else state, item)
+
+    def check_step(self) -> None:
+        """Raises the exception of a failure that came too late to abandon the last step."""
 
     def before_result(self) -> str:
         """Prepares the final state, and returns a checksum that must be equal at all sites."""
@@ -91,6 +96,10 @@ class LinkProtocol:
         """Whether a checkpoint of the current position could continue from the neighbours' logs."""
         return True
 
+    def _may_abandon(self, step: int) -> bool:
+        """Whether the current state is needed if something fails after the next one is computed."""
+        return step + 1 == self._task.steps or self._task.needs_state(step)
+
     def _learn_released_steps(self) -> None:
         if not self._released.is_known:
             self._released.learn(self._neighbors.last_step_heard())
@@ -116,6 +125,7 @@ class GroupProtocol(LinkProtocol):
         super().__init__(task, group, position, released)
         self._group, self._log, self._is_restarted = group, log, is_restarted
         self._verifier = replicas.Verifier(group, self._record_restoration)
+        self._late_failure: Exception | None = None
         self.needs_whole_logs = not replicas.is_replaceable(position.state)
         step_bytes = sum(x.nbytes for x in jax.tree.leaves(position.state.params))
         self._logged_steps = max(1, _SHORT_LOG_BYTES // (step_bytes + _STEP_OVERHEAD_BYTES))
@@ -141,9 +151,20 @@ class GroupProtocol(LinkProtocol):
             self._task.step.copies = None  # The first exchange of a new group requests them again.
         differing = self._verifier.compare(self._position.state)
         state, metrics = super().take_step(item)
-        state = self._verifier.restore(state, differing)
+        try:
+            state = self._verifier.restore(state, differing)
+        except Exception as failure:
+            if not is_donated(self._position.state):
+                raise
+            # The sum was complete, so a new group can continue from this state.
+            self._group.is_formed, self._late_failure = False, failure
         self._group.complete_step()
         return state, metrics
+
+    def check_step(self) -> None:
+        failure, self._late_failure = self._late_failure, None
+        if failure is not None:
+            raise failure
 
     def before_result(self) -> str:
         if not self._has_exchange(self._task.steps - 1):
@@ -177,6 +198,9 @@ class GroupProtocol(LinkProtocol):
     @property
     def _local_steps(self) -> int:
         return self._task.step.network.local_steps
+
+    def _may_abandon(self, step: int) -> bool:
+        return super()._may_abandon(step) or (self.needs_whole_logs and self._has_exchange(step))
 
     def _has_exchange(self, step: int) -> bool:
         is_last = self._task.ends_with_exchange and step + 1 == self._task.steps

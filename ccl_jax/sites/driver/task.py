@@ -84,6 +84,13 @@ class Task(abc.ABC):
     ) -> Progress:
         """Reports a step, and returns the new progress. Any messages belong to that step."""
 
+    def needs_state(self, step: int) -> bool:
+        """Whether the state after `step` steps must outlast the next step.
+
+        That is so if the user has kept it, or if `after_step` will send messages, and may thus fail.
+        """
+        return False
+
     def notify(self, state: TrainState, metrics: StepMetrics) -> None:
         """Calls the user's code for a completed step, which is saved if that code raises."""
         return

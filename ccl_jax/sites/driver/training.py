@@ -28,6 +28,7 @@ from ccl_jax.sites.driver.position import Position
 from ccl_jax.sites.driver.private_steps import ReleasedSteps
 from ccl_jax.sites.driver.protocols import GroupProtocol, LinkProtocol
 from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.step.site_step import is_donated
 from ccl_jax.sites.driver.stopping import Stopping
 from ccl_jax.sites.driver.task import Outcome, PyTree, Task
 from ccl_jax.training.progress import Progress
@@ -139,6 +140,7 @@ class Driver:
             self._save(is_leaving=True)
             self._neighbors.leave_after_failure()
             raise
+        self._protocol.check_step()
 
     def _finish(self) -> None:
         task, position = self._task, self._position
@@ -242,6 +244,8 @@ class Driver:
         step, saved, began = progress.step, self._saved, time.monotonic()
         if saved.has_intact(step):
             return step
+        if is_donated(state):  # The next step was computed, but could not be completed.
+            return max(saved.steps(), default=0)
         saved.link_state = self._link_state(step, copies, is_leaving or self._neighbors.stop() != 0)
         saved.save(state, progress)
         if saved.has_intact(step):  # This waits for the disk. A diverged state is not saved.

@@ -13,7 +13,7 @@ from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.routing import Request, Router, Tables, Transfer
 from ccl_jax.sites.driver.step.stages import Call, ShardingOf, Staged
 from ccl_jax.training.step import StepMetrics, TrainState
-from ccl_jax.trees import map_stacked
+from ccl_jax.trees import copy, map_stacked
 
 PyTree = Any
 Copies = dict[str, PyTree]
@@ -29,6 +29,7 @@ class Program(NamedTuple):
       constants: The arrays that are the same in every step, such as frozen parameters.
       item: The shapes and dtypes of the data of one step, with leaves `[agents, ...]`.
       sharding_of: Places arrays on the site's devices; None uses the default device.
+      donates: Whether a step reuses the memory of its state, which must then not be used again.
     """
 
     function: Callable[[Network, TrainState, PyTree, PyTree], tuple[TrainState, StepMetrics]]
@@ -36,6 +37,7 @@ class Program(NamedTuple):
     constants: PyTree
     item: PyTree
     sharding_of: ShardingOf | None = None
+    donates: bool = False
 
 
 class SiteStep:
@@ -77,6 +79,14 @@ class SiteStep:
         """Returns the copies before the first step."""
         zeros = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), self._copy_shapes)
         return dict.fromkeys(self._exchange.here, zeros)
+
+    def expendable(self, state: TrainState) -> TrainState:
+        """Returns a state for a step that must leave this one intact."""
+        return (
+            copy(state._replace(key=None))._replace(key=state.key)
+            if self._program.donates
+            else state
+        )
 
     def __call__(self, state: TrainState, item: PyTree) -> tuple[TrainState, StepMetrics]:
         """Runs one step. If it raises, `state` and `copies` are unchanged."""
@@ -132,7 +142,14 @@ class SiteStep:
         state, rest = self._of_site(site, state), (tables, program.constants, item)
         if program.network.compressor is not None:
             self._copy_shapes = jax.eval_shape(step, state, {}, *rest)[2]
-        return Staged(step, state, self._copy_shapes, *rest, sharding_of=program.sharding_of)
+        return Staged(
+            step,
+            state,
+            self._copy_shapes,
+            *rest,
+            sharding_of=program.sharding_of,
+            donates=program.donates,
+        )
 
     def _run_together(
         self, running: Mapping[int, Generator[list[Call], Any, Any]]
@@ -169,6 +186,11 @@ class SiteStep:
         if len(self._rows) == 1:
             return tree
         return map_stacked(lambda x: np.asarray(x)[self._rows[site]], tree)
+
+
+def is_donated(state: TrainState) -> bool:
+    """Whether a step has reused the memory of a state."""
+    return any(isinstance(x, jax.Array) and x.is_deleted() for x in jax.tree.leaves(state))
 
 
 def _counters(state: TrainState) -> dict[int, Any]:

@@ -5,17 +5,21 @@ receives messages. Unlike a host callback, that code may wait for hours, raise e
 the stages of several simulated sites. The stages can also be stored in JAX's compilation cache.
 
 Calls that do not depend on each other's results share a pause, so their messages travel together.
-Everything else is computed as late as possible, which sends messages early and keeps stages small.
+Everything else is computed as late as possible, which sends messages early and keeps stages small. Only
+metrics are computed at once, so that no large array is kept for their sake.
 """
 
+import collections
 import itertools
-from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
+
+_RECYCLED_VALUES = 1 << 16
 
 PyTree = Any
 Call = tuple[Any, list[Any]]
@@ -34,12 +38,16 @@ def call_host(
 
 
 class _Stage(NamedTuple):
-    """A compiled list of equations, and the calls to the host that follow it."""
+    """A compiled list of equations, and the calls to the host that follow it.
+
+    After its inputs, `compiled` takes an array like each of the `recycled` outputs, to overwrite it.
+    """
 
     compiled: Any
     inputs: list[core.Var]
     outputs: list[core.Var]
     calls: list[core.JaxprEqn]
+    recycled: Sequence[Any] = ()
 
 
 class Staged:
@@ -49,13 +57,20 @@ class Staged:
       function: The function.
       *arguments: Its arguments, or their shapes.
       sharding_of: Places the arrays that have no sharding yet. None uses the default device.
+      donates: Whether the last stage may overwrite the first argument with the first result, which has
+        the same form. An exception during a pause still leaves all arguments intact. On a CPU, where new
+        memory is expensive, the operands of the calls also overwrite those of an earlier run.
 
     Attributes:
       requests: The requests of its calls to the host, with a list for each pause.
     """
 
     def __init__(
-        self, function: Any, *arguments: PyTree, sharding_of: ShardingOf | None = None
+        self,
+        function: Any,
+        *arguments: PyTree,
+        sharding_of: ShardingOf | None = None,
+        donates: bool = False,
     ) -> None:
         closed, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self._jaxpr = jaxpr = closed.jaxpr
@@ -68,8 +83,16 @@ class Staged:
         shardings = _first_shardings(jaxpr, arguments, sharding_of) if sharding_of else {}
         groups = _schedule(jaxpr)
         self._stages = []
+        self._spares: collections.deque[dict[core.Var, jax.Array]] = collections.deque(maxlen=2)
+        recycles = donates and not self._is_sharded and jax.default_backend() == "cpu"
         for k, group in enumerate(groups):
-            stage = _compile(jaxpr, group, groups[k + 1 :], shardings)
+            is_donating = donates and k == len(groups) - 1
+            donated = (
+                _overwritable(jaxpr, group, len(jax.tree.leaves(arguments[0])))
+                if is_donating
+                else set()
+            )
+            stage = _compile(jaxpr, group, groups[k + 1 :], shardings, donated, recycles)
             if self._is_sharded and stage.outputs:
                 shardings.update(zip(stage.outputs, stage.compiled.output_shardings, strict=True))
             self._stages.append(stage)
@@ -83,10 +106,13 @@ class Staged:
         def read(atoms: Sequence[Any]) -> list[Any]:
             return [x.val if isinstance(x, core.Literal) else values[x] for x in atoms]
 
+        # The operands of the last run may still be on their way to a neighbour. XLA overwrites no array
+        # of which NumPy has a view, but it would have to allocate another one.
+        spares = self._spares.popleft() if len(self._spares) == self._spares.maxlen else {}
         for stage in self._stages:
             if stage.outputs:
                 values.update(
-                    zip(stage.outputs, self._call(stage, read(stage.inputs)), strict=True)
+                    zip(stage.outputs, self._call(stage, read(stage.inputs), spares), strict=True)
                 )
             if stage.calls:
                 answers = yield [
@@ -94,6 +120,7 @@ class Staged:
                 ]
                 for call, results in zip(stage.calls, answers, strict=True):
                     values.update(zip(call.outvars, results, strict=True))
+        self._spares.append({x: values[x] for stage in self._stages for x in stage.recycled})
         return jax.tree.unflatten(self._structure, read(jaxpr.outvars))
 
     def without_host(self, *arguments: PyTree) -> PyTree:
@@ -109,7 +136,12 @@ class Staged:
         results = function(*self._constants.values(), *jax.tree.leaves(arguments), *zeros)
         return jax.tree.unflatten(self._structure, results)
 
-    def _call(self, stage: _Stage, inputs: list[Any]) -> list[jax.Array]:
+    def _call(
+        self, stage: _Stage, inputs: list[Any], spares: Mapping[core.Var, jax.Array]
+    ) -> list[jax.Array]:
+        inputs += [
+            spares[x] if spares else jnp.zeros(x.aval.shape, x.aval.dtype) for x in stage.recycled
+        ]
         if self._is_sharded:
             inputs = jax.device_put(inputs, list(stage.compiled.input_shardings[0]))
         return stage.compiled(*inputs)
@@ -138,7 +170,8 @@ def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
         available_from |= dict.fromkeys(equation.outvars, stage + _is_call(equation))
 
     last = max(available_from.values(), default=0)
-    needed_in: dict[core.Var, int] = {}
+    results: list[Any] = _variables(jaxpr.outvars)
+    needed_in = {x: available_from.get(x, 0) for x in results if x.aval.ndim <= 1}
     groups: list[list[core.JaxprEqn]] = [[] for _ in range(last + 1)]
     for equation, stage in zip(reversed(jaxpr.eqns), reversed(earliest), strict=True):
         if not _is_call(equation):
@@ -147,6 +180,21 @@ def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
             needed_in[variable] = min(stage, needed_in.get(variable, last))
         groups[stage].append(equation)
     return [group[::-1] for group in groups]
+
+
+def _overwritable(jaxpr: core.Jaxpr, group: list[core.JaxprEqn], count: int) -> set[core.Var]:
+    """Returns those of the first arguments whose results get memory of their own in the last stage.
+
+    Any other result may be the same array as a constant or as another leaf when it is passed in again.
+    """
+    uses = collections.Counter(_variables(jaxpr.outvars))
+    computed = {x for equation in group for x in equation.outvars if uses[x] == 1}
+    pairs: Iterable[tuple[Any, Any]] = zip(jaxpr.invars[:count], jaxpr.outvars[:count], strict=True)
+    return {
+        old
+        for old, new in pairs
+        if old.aval.ndim > 1 and not uses[old] and isinstance(new, core.Var) and new in computed
+    }
 
 
 def _is_call(equation: core.JaxprEqn) -> bool:
@@ -168,6 +216,8 @@ def _compile(
     group: list[core.JaxprEqn],
     later_groups: Sequence[list[core.JaxprEqn]],
     shardings: Mapping[core.Var, Any],
+    donated: set[core.Var],
+    recycles: bool,
 ) -> _Stage:
     calls = list(filter(_is_call, group))
     equations = list(itertools.filterfalse(_is_call, group))
@@ -178,19 +228,25 @@ def _compile(
     inputs = list(itertools.filterfalse(set(defined).__contains__, _variables_read(equations)))
     if not outputs:
         return _Stage(None, [], [], calls)
-    avals: list[Any] = [variable.aval for variable in inputs]
+    sent = set(_variables_read(calls)).difference(_variables(jaxpr.outvars)) if recycles else set()
+    candidates: list[Any] = [x for x in outputs if x in sent]
+    recycled = [x for x in candidates if x.aval.size >= _RECYCLED_VALUES]
+    avals: list[Any] = [variable.aval for variable in [*inputs, *recycled]]
     shapes = [
         jax.ShapeDtypeStruct(
             x.shape, x.dtype, weak_type=x.weak_type, sharding=shardings.get(variable)
         )
-        for variable, x in zip(inputs, avals, strict=True)
+        for variable, x in zip([*inputs, *recycled], avals, strict=True)
     ]
     function = _as_function(jaxpr, inputs, outputs, equations)
 
     def stage(*arguments: jax.Array) -> list[jax.Array]:
-        return function(*arguments)
+        return function(*arguments[: len(inputs)])
 
-    return _Stage(jax.jit(stage).lower(*shapes).compile(), inputs, outputs, calls)
+    positions = [k for k, variable in enumerate(inputs) if variable in donated]
+    positions += range(len(inputs), len(shapes))
+    jitted = jax.jit(stage, donate_argnums=positions, keep_unused=bool(recycled))
+    return _Stage(jitted.lower(*shapes).compile(), inputs, outputs, calls, recycled)
 
 
 def _as_function(
