@@ -1,0 +1,117 @@
+"""One process of the benchmark in `_sites`, which prints its cost as JSON.
+
+    python -P _site_worker.py KIND RANK LAYERS STEPS FOLDER PORT
+
+PyTorch may be installed in another environment, so each kind imports only what it needs.
+"""
+
+import json
+import resource
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+WIDTH, BATCH_SIZE, LEARNING_RATE = 2048, 256, 1e-4
+WARMUP_STEPS = 5
+
+
+def initial_weights(layers: int) -> list[np.ndarray]:
+    """Returns the same matrices in every process."""
+    random = np.random.default_rng(0)
+    scale = np.float32(WIDTH**-0.5)
+    return [scale * random.standard_normal((WIDTH, WIDTH), np.float32) for _ in range(layers)]
+
+
+def train_with_torch(
+    rank: int, layers: int, steps: int, port: int, data: np.ndarray, tick: Callable[[], None]
+) -> None:
+    """Trains with DistributedDataParallel, without TLS or checkpoints."""
+    import torch
+
+    torch.set_num_threads(1)
+    address = f"tcp://127.0.0.1:{port}"
+    torch.distributed.init_process_group("gloo", init_method=address, rank=rank, world_size=2)
+    model = torch.nn.Sequential()
+    for _ in range(layers):
+        model.extend([torch.nn.Linear(WIDTH, WIDTH, bias=False), torch.nn.Tanh()])
+    parallel = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    optimizer = torch.optim.AdamW(parallel.parameters(), LEARNING_RATE, fused=True)
+    inputs, targets = torch.from_numpy(data)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(parallel(inputs), targets).backward()
+        optimizer.step()
+        tick()
+    torch.distributed.destroy_process_group()
+
+
+def train_at_site(
+    kind: str,
+    rank: int,
+    layers: int,
+    steps: int,
+    folder: Path,
+    data: np.ndarray,
+    tick: Callable[[], None],
+) -> None:
+    """Trains with exact averages or with gossip."""
+    import jax
+    import optax
+
+    import ccl_jax
+
+    def model(weights: list[jax.Array], x: jax.Array) -> jax.Array:
+        for matrix in weights:
+            x = jax.numpy.tanh(x @ matrix)
+        return x
+
+    optimizer = optax.adamw(LEARNING_RATE)
+    method: dict[str, Any] = {"algorithm": optimizer}
+    if kind == "tree-all-reduce":
+        method = {"algorithm": kind, "hyperparameters": {"optimizer": optimizer}}
+    _, step = ccl_jax.make_train_step(
+        model,
+        ccl_jax.graphs.make("ring", 2),
+        loss_fn=lambda outputs, targets: optax.squared_error(outputs, targets).mean(axis=-1),
+        **method,
+    )
+    ccl_jax.train_at_site(
+        step,
+        jax.device_put(initial_weights(layers)),
+        (data[0], data[1]),
+        batch_size=BATCH_SIZE,
+        steps=steps,
+        sites=folder / "sites.toml",
+        name=f"site{rank}",
+        workdir=folder / f"site{rank}",
+        on_step=lambda *_: tick(),
+        progress=False,
+    )
+
+
+def main() -> None:
+    """Prints the processor seconds per step after the warm-up, and the peak memory."""
+    kind, folder = sys.argv[1], Path(sys.argv[5])
+    rank, layers, steps, port = (int(sys.argv[k]) for k in (2, 3, 4, 6))
+    data = np.random.default_rng(rank + 1).standard_normal((2, BATCH_SIZE, WIDTH), np.float32)
+    times: list[float] = []
+
+    def tick() -> None:
+        times.append(time.process_time())
+
+    if kind == "pytorch":
+        train_with_torch(rank, layers, steps, port, data, tick)
+    else:
+        train_at_site(kind, rank, layers, steps, folder, data, tick)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    seconds = (times[-1] - times[WARMUP_STEPS - 1]) / (steps - WARMUP_STEPS)
+    gigabytes = peak * (1 if sys.platform == "darwin" else 1024) / 1e9
+    print(json.dumps({"seconds": seconds, "gigabytes": gigabytes}))
+
+
+if __name__ == "__main__":
+    main()
