@@ -31,7 +31,7 @@ def folder(tmp_path):
 @pytest.mark.parametrize("method", HEADS)
 def test_a_run_of_753723fb_resumes(method, folder):
     def train(name):
-        return site_program.train(method, folder, name)
+        return site_program.train(method, folder, name, passes_state=name == "a")
 
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         results = list(pool.map(train, "ab"))
@@ -40,3 +40,10 @@ def test_a_run_of_753723fb_resumes(method, folder):
         np.testing.assert_allclose(params["head"], HEADS[method], atol=1e-5)
         assert summary["complete"] and not summary["restored_models"]
     assert "after step 5" in (folder / method / "b/site.log").read_text()
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+def test_other_initial_parameters_are_still_refused(folder, monkeypatch):
+    monkeypatch.setitem(site_program.PARAMS, "base", np.eye(3, dtype=np.float32))
+    with pytest.raises(ValueError, match="the initial parameter base is not the same"):
+        site_program.train("diloco", folder, "a", passes_state=False)

@@ -237,3 +237,20 @@ def test_another_kind_of_optimizer_state_is_refused(folder):
     at_all_sites(train, exact(optax.sgd(0.02)), folder, steps=5)
     with pytest.raises(ValueError, match="the form of the optimizer state is not the same"):
         train(exact(optax.adam(0.02)), folder, "a")
+
+
+@slow
+def test_a_site_that_has_fetched_the_result_takes_part_in_an_extension(folder):
+    program = exact(optax.adam(0.02))
+    at_all_sites(train, program, folder, steps=5)
+    shutil.rmtree(folder / "b")
+
+    def deliver(site):
+        return site != "c" and train(
+            program, folder, site, steps=5, serve=site == "a", patience=0.5
+        )
+
+    assert at_all_sites(deliver)[1].summary["result_from"] == "a"
+    (params, _), _, summary = at_all_sites(train, program, folder)[1]
+    assert_close(params, ccl_jax.consensus(simulate(program).params))
+    assert summary["complete"] and not summary["result_from"]

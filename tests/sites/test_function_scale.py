@@ -1,5 +1,6 @@
 """What `train_at_site` needs for large models: one copy, short logs, several devices, lazy data."""
 
+import gc
 import json
 import shutil
 
@@ -17,6 +18,7 @@ from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols
+from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
     RING,
     STEPS,
@@ -57,6 +59,44 @@ def test_frozen_parameters_are_held_once_and_never_saved(folder):
         ccl_jax.load_site_model(folder / "a", other)
     with pytest.raises(ValueError, match="one of the frozen parameters is not the same"):
         train(program, folder, "a", state=other)
+
+
+def test_a_step_reuses_the_memory_of_a_state_unless_the_callback_has_kept_it(folder, monkeypatch):
+    monkeypatch.setattr(stages, "_RECYCLED_VALUES", 1)
+    monkeypatch.setattr(payloads, "_RECYCLED_BYTES", 1)
+    program, kept, views, addresses = classifier(), {}, {}, {}
+
+    def on_step(state, _):
+        step = int(state.step)
+        addresses[step] = state.params["head"].unsafe_buffer_pointer()
+        if step == 3:
+            kept[step] = state.params["head"]
+        if step == 6:
+            views[step] = np.asarray(state.params["head"])
+
+    def run(site):
+        return train(
+            program, folder, site, state=mlp_params(), on_step=on_step if site == "a" else None
+        )
+
+    kept[STEPS] = at_all_sites(run)[0].state.params["head"]
+    for step, head in (kept | views).items():
+        assert_close(head[0], simulate(program, step).params["head"][0])
+    assert addresses[3] != addresses[4] == addresses[5] == addresses[6] != addresses[7]
+
+
+def test_the_memory_of_a_message_is_reused_only_when_nothing_refers_to_it():
+    recycler = payloads.Recycler()
+
+    def receive():
+        return jax.device_put(np.frombuffer(recycler.allocate(1 << 21)[64:], np.float32))
+
+    first, second = receive(), receive()
+    address = first.unsafe_buffer_pointer()
+    assert second.unsafe_buffer_pointer() != address
+    del first
+    gc.collect()  # JAX releases NumPy arrays lazily.
+    assert receive().unsafe_buffer_pointer() == address
 
 
 @slow

@@ -121,7 +121,7 @@ def _choose_devices(leaves: Sequence[Any], devices: Any) -> list[Any]:
         committed = [x for x in leaves if isinstance(x, jax.Array) and x.committed]
         if used := {device for x in committed for device in x.devices()}:
             return sorted(used, key=lambda device: device.id)
-        return local if jax.config.jax_default_device is None else [_default_device()]
+        return local if jax.default_device.value is None else [_default_device()]
     if isinstance(devices, numbers.Integral) and 1 <= int(devices) <= len(local):
         return local[: int(devices)]
     chosen = list(devices) if np.iterable(devices) else []
@@ -134,5 +134,5 @@ def _choose_devices(leaves: Sequence[Any], devices: Any) -> list[Any]:
 
 
 def _default_device() -> Any:
-    default = jax.config.jax_default_device
+    default = jax.default_device.value
     return default if isinstance(default, jax.Device) else jax.local_devices(backend=default)[0]

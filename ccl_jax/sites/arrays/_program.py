@@ -82,7 +82,7 @@ class UserProgram:
         self._dtypes = jax.eval_shape(self._own_part, self.initial, site)
         self.shapes = self._with_shardings(jax.eval_shape(_for_driver, self._dtypes))
         self.model_state_shapes = self._dtypes.model_state
-        self._shardings = jax.tree.map(lambda x: x.sharding, self.shapes._replace(key=None))
+        self._shardings = jax.tree.map(lambda x: x.sharding, _without_key(self.shapes))
         self._build = jax.jit(self._start)
         self.program = Program(
             self._step,
@@ -112,7 +112,7 @@ class UserProgram:
 
     def placed(self, state: TrainState) -> TrainState:
         """Returns a state of the driver with all leaves on their devices."""
-        return jax.device_put(state._replace(key=None), self._shardings)._replace(key=state.key)
+        return jax.device_put(_without_key(state), self._shardings)._replace(key=state.key)
 
     def models(self, state: TrainState) -> tuple[PyTree, PyTree]:
         """Returns the trainable parameters in use and the model state, with leaves `[1, ...]`."""
@@ -183,13 +183,19 @@ class UserProgram:
     def _constrained(self, state: TrainState) -> TrainState:
         if self.placement.mesh is None:
             return state
-        constrained = jax.lax.with_sharding_constraint(state._replace(key=None), self._shardings)
+        constrained = jax.lax.with_sharding_constraint(_without_key(state), self._shardings)
         return constrained._replace(key=state.key)
 
     def _for_algorithm(self, state: TrainState) -> TrainState:
-        typed = from_plain(state._replace(key=None), self._dtypes._replace(key=None))
+        typed = from_plain(_without_key(state), _without_key(self._dtypes))
         return typed._replace(key=state.key)
 
 
 def _for_driver(state: TrainState) -> TrainState:
     return to_plain(state)._replace(key=state.key)
+
+
+def _without_key(state: TrainState) -> TrainState:
+    """The key of the run never changes, and is neither converted nor sharded."""
+    no_key: Any = None
+    return state._replace(key=no_key)

@@ -41,7 +41,7 @@ START = -1
 _MODEL = "rejoin"
 
 # The messages that hold whole states or models.
-_STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result model")
+_STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result model", "best model")
 
 # The messages that are not finite after a gradient that an optimizer has skipped.
 _GRADIENT_MESSAGES = ("gradients", "mean of all agents", "state")

@@ -21,7 +21,7 @@ from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
 from ccl_jax.sites.arrays import _description, _function
-from ccl_jax.sites.driver import ending, fingerprints, group, start
+from ccl_jax.sites.driver import ending, fingerprints, group, protocols, start
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
@@ -146,11 +146,22 @@ def install(patch):
     patch.setattr(group, "_POLL_SECONDS", 0.02)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
     patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
+    _install_short_logs(patch)
     _install_signals(patch)
     _install_disks(patch)
     _install_observers(patch)
     _install_caches(patch)
     _serialize_parsing(patch)
+
+
+def _install_short_logs(patch):
+    """With the feature "short logs", the sites behave as if their model were large."""
+
+    def shorten(protocol, *_):
+        if current.plan.feature == "short logs":
+            protocol._logged_steps = 1
+
+    _before(patch, protocols.GroupProtocol, "take_step", shorten)
 
 
 def _serialize_parsing(patch):
@@ -264,6 +275,14 @@ def _once(key, compute):
         return _programs[key]
 
 
+def _key_of_program(parts, initial, site, *_):
+    return site, float(initial.params["base"]) if current.plan.feature else None
+
+
+def _key_of_description(program, arguments, shared, validation):
+    return str(program.frozen_digests), validation and validation.data.digest
+
+
 def _install_caches(patch):
     compile_step, init_state, shapes = (
         site_step.SiteStep._compile,
@@ -274,7 +293,7 @@ def _install_caches(patch):
 
     def kind_of_run():
         plan = current.plan
-        return plan.method, plan.names, plan.topology, plan.uses_function
+        return plan.method, plan.names, plan.topology, plan.uses_function, plan.feature
 
     def cached_step(self, site, state):
         sizes = tuple(
@@ -301,8 +320,8 @@ def _install_caches(patch):
         )
 
     cache(ImageTask, "_fingerprints")
-    cache(_description, "describe")
-    cache(_function, "UserProgram", key=lambda parts, initial, site, *_: site)
+    cache(_description, "describe", key=_key_of_description)
+    cache(_function, "UserProgram", key=_key_of_program)
     patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
     patch.setattr(site_step.SiteStep, "_compile", cached_step)
     patch.setattr(training.step, "_for_one_call", jax.jit)  # Its compiler options cannot be nested.

@@ -17,6 +17,9 @@ EXACT_METHODS = ("exact", "private", "int8", "diloco")
 
 # The seeds from here on also have exact averages, permanent losses, split graphs and `train_at_site`.
 FIRST_GROUP_SEED = 500
+# The seeds from here on pass one model, whose memory the steps reuse, and have one of these features.
+FIRST_FEATURE_SEED = 850
+FEATURES = ("short logs", "accumulates", "validates", "stops", "uneven rounds")
 GRAPHS = (("ab", "chain"), ("abc", "ring"), ("abc", "chain"), ("abcd", "ring"))
 
 # These faults kill a site, and change its files before it is started again.
@@ -48,10 +51,13 @@ class Plan:
     faults: list[Fault]
     uses_function: bool = False
     min_sites: int | None = None
+    feature: str | None = None
 
 
 def draw(seed: int) -> Plan:
     choice = random.Random(seed)
+    if seed >= FIRST_FEATURE_SEED:
+        return _draw_with_feature(choice)
     if seed >= FIRST_GROUP_SEED:
         return _draw_for_groups(choice)
     names, topology = choice.choice(GRAPHS)
@@ -71,6 +77,17 @@ def draw(seed: int) -> Plan:
         start_delays=[choice.choice([0, 0, 0.2]) for _ in names],
         faults=faults,
     )
+
+
+def _draw_with_feature(choice: random.Random) -> Plan:
+    feature = choice.choice(FEATURES)
+    methods = {"short logs": ["exact"], "uneven rounds": ["diloco"]}
+    method = choice.choice(methods.get(feature, ["exact", "diloco", "continues"]))
+    while not (plan := _draw_for_groups(choice)).uses_function or plan.method != method:
+        pass
+    if choice.random() < 0.3:
+        plan.faults.append(Fault("changed base", choice.choice(plan.names), "step 14", 1, 0, 0))
+    return dataclasses.replace(plan, feature=feature)
 
 
 def _draw_for_groups(choice: random.Random) -> Plan:

@@ -11,6 +11,9 @@ from tests.sites.schedules.plan import STEPS
 
 BATCH_SIZE, MOMENTUM = 8, 0.8
 
+# The steps per update with the feature "accumulates", and the step from which a site asks to stop.
+ACCUMULATED_STEPS, STOP_STEP = 5, 13
+
 
 def learning_rate(step):
     """A rejoining site would restart this schedule if it did not receive the optimizer state."""
@@ -28,8 +31,10 @@ def data_of(name, version):
 
 
 @functools.cache
-def program(method, topology, sites):
+def program(method, topology, sites, feature):
     optimizer = optax.sgd(lambda step: learning_rate(step.astype(float)), MOMENTUM)
+    if feature == "accumulates":
+        optimizer = optax.apply_if_finite(optax.MultiSteps(optimizer, ACCUMULATED_STEPS), 1)
     exact = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optimizer}}
     arguments = {
         "exact": exact,
@@ -38,19 +43,42 @@ def program(method, topology, sites):
             "privacy": ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=24)
         },
         "int8": exact | {"compression": "int8"},
-        "diloco": exact | {"algorithm": "diloco", "local_steps": 3},
+        "diloco": exact
+        | {"algorithm": "diloco", "local_steps": 5 if feature == "uneven rounds" else 3},
         "continues": {"algorithm": optimizer},
     }[method]
     graph = ccl_jax.graphs.make(topology, sites)
+    if feature is not None:
+        return ccl_jax.make_train_step(
+            lambda params, x: params["base"] * x @ params["w"],
+            graph,
+            loss_fn=optax.squared_error,
+            trainable={"base": False, "w": True},
+            **arguments,
+        )[1], None
     init, step = ccl_jax.make_train_step(
         lambda w, x: x @ w, graph, loss_fn=optax.squared_error, **arguments
     )
     return step, init(np.zeros(3, np.float32), np.zeros((1, 3), np.float32))
 
 
-def train(plan, version, **arguments):
+def stop_late(state, _):
+    if state.step >= STOP_STEP:
+        raise ccl_jax.StopTraining
+
+
+def train(plan, version, has_other_base, **arguments):
+    step, state = program(plan.method, plan.topology, len(plan.names), plan.feature)
+    if state is None:
+        base = np.nextafter(np.float32(1), np.float32(1 + has_other_base))
+        state = {"base": base, "w": np.zeros(3, np.float32)}
+    if plan.feature == "validates":
+        arguments |= {"validation": data_of(arguments["name"], 0), "validate_every": 6}
+    if plan.feature == "stops" and arguments["name"] == "b":
+        arguments["on_step"] = stop_late
     ccl_jax.train_at_site(
-        *program(plan.method, plan.topology, len(plan.names)),
+        step,
+        state,
         data_of(arguments["name"], version),
         batch_size=None if plan.method == "private" else BATCH_SIZE,
         steps=STEPS,
@@ -61,19 +89,20 @@ def train(plan, version, **arguments):
     )
 
 
-def expected(versions, absent_sites):
+def expected(versions, absent_sites, steps, steps_per_update):
     """Trains one model on the batches of the sites that a report lists as present in each step."""
     inputs, targets = zip(*itertools.starmap(data_of, versions.items()), strict=True)
     ends = np.cumsum([len(y) for y in targets])
     shards = np.split(np.arange(ends[-1]), ends[:-1])
     pooled = np.concatenate(inputs), np.concatenate(targets)
     batches = ccl_jax.batches(*pooled, shards, BATCH_SIZE, epochs=STEPS)
-    weights, velocity = np.zeros(3), np.zeros(3)
-    for step, (x, y, mask) in enumerate(itertools.islice(batches, STEPS)):
+    weights, velocity, gradients = np.zeros(3), np.zeros(3), []
+    for step, (x, y, mask) in enumerate(itertools.islice(batches, steps)):
         for site, name in enumerate(versions):
             if any(first <= step + 1 <= last for first, last in absent_sites.get(name, [])):
                 mask[site] = False
-        gradient = 2 * (x[mask] @ weights - y[mask]) @ x[mask] / mask.sum()
-        velocity = MOMENTUM * velocity + gradient
-        weights = weights - learning_rate(step) * velocity
+        gradients.append(2 * (x[mask] @ weights - y[mask]) @ x[mask] / mask.sum())
+        if len(gradients) == steps_per_update:
+            velocity, gradients = MOMENTUM * velocity + np.mean(gradients, axis=0), []
+            weights = weights - learning_rate(step // steps_per_update) * velocity
     return weights

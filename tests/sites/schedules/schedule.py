@@ -30,6 +30,7 @@ _HANG_SECONDS = 120
 _CAUSES = {
     "No space left on device": {"full disk"},
     "examples or labels have changed": {"changed data"},
+    "one of the frozen parameters is not the same": {"changed base"},
     "belong to different runs": {"directory of another run"},
     "has lost its last checkpoint": set(DAMAGES),
     "was lost while it sent the result": {
@@ -86,6 +87,7 @@ class Schedule:
         self.errors: list[str] = []
         self.crashes: list[Exception] = []
         self.finished: set[str] = set()
+        self._with_other_base: set[str] = set()
         self.lost: set[str] = set()
         self.attempts: dict[tuple, object] = {}  # By sender, step and content of a gradient.
         self._min_sites = plan.min_sites
@@ -223,6 +225,12 @@ class Schedule:
         if error is None and not life.is_dead:
             self.finished.add(name)
             return
+        if (
+            fault is not None
+            and fault.kind == "changed base"
+            and _last_checkpoint(self.directory(name)) > 0
+        ):
+            self._with_other_base.add(name)
         self._start_at[name] = self._now() + (fault.seconds if fault else 0.05)
         if not life.is_dead and not (
             life.signal and isinstance(error, Stopped | KeyboardInterrupt)
@@ -240,6 +248,8 @@ class Schedule:
         if not is_explained or not isinstance(error, ValueError | OSError):
             raise AssertionError(f"{name} has failed without a cause: {message}") from error
         assert self.plan.method not in EXACT_METHODS or "lost its last checkpoint" not in message
+        if "frozen" in message:
+            self._with_other_base.remove(name)
         if "have changed" in message:
             agreed = [x.node.process.roster.run_id for x in self.lives.values() if x.node]
             known = [self.truths[x].data_versions[name] for x in agreed if x in self.truths]
@@ -287,7 +297,11 @@ class Schedule:
             machine.local.life = life
             try:
                 if self.plan.uses_function:
-                    regression.train(self.plan, life.data_version, workdir=workdir, **connecting)
+                    has_other_base = name in self._with_other_base
+                    regression.train(
+                        self.plan, life.data_version, has_other_base, workdir=workdir, **connecting
+                    )
+                    assert not has_other_base, "Other frozen weights were accepted."
                 else:
                     given = settings_of(self.plan) | {"data_dir": str(data), "workdir": workdir}
                     site._run(given, connecting, None)

@@ -1,7 +1,7 @@
 """Seeded schedules of faults over the whole life of a run.
 
 The seed fixes the faults and the events that trigger them, but not the timing of the threads.
-`pytest -m "" tests/sites/schedules` runs all 850.
+`pytest -m "" tests/sites/schedules` runs all 1,000.
 """
 
 import pytest
@@ -14,7 +14,7 @@ BY_DEFAULT += (505, 519, 526, 535, 547, 555, 572, 583, 591, 608)
 
 SEEDS = [
     seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
-    for seed in range(850)
+    for seed in range(1000)
 ]
 
 

@@ -30,11 +30,13 @@ def check(schedule: Schedule) -> None:
             "Different data were combined."
         )
         assert all(len(versions) <= 1 for versions in truth.data_versions.values())
+        if schedule.plan.uses_function:
+            _check_features(schedule, name, summary, saved)
         if schedule.plan.method in EXACT_METHODS:
             _check_exact(schedule, number, summary, saved, truth)
             continue
         _check_report(schedule, summary, truth)
-        consensus = saved.consensus(saved.choose(STEPS))
+        consensus = saved.consensus(saved.choose(summary["steps"]))
         if not summary["sites_with_other_consensus"]:
             _check_consensus(schedule, summary, consensus, truth)
         if schedule.plan.method == "waits" or not truth.has_gaps:
@@ -43,17 +45,45 @@ def check(schedule: Schedule) -> None:
                 _check_against_simulation(schedule, number, summary, saved, truth)
 
 
+def _check_features(schedule: Schedule, name: str, summary: dict, saved: Checkpoints) -> None:
+    """Checks the end of the run, the optimizer's counters, and the best model."""
+    plan, steps = schedule.plan, summary["steps"]
+    assert steps == STEPS or (plan.feature == "stops" and steps > regression.STOP_STEP)
+    arrays = saved.arrays(steps)
+    counters = {
+        key.rpartition(".")[2]: x.item()
+        for key, x in arrays.items()
+        if key.startswith(".algorithm") and x.dtype == np.int32
+    }
+    wanted = {"count": steps}
+    if plan.feature == "accumulates":
+        updates, rest = divmod(steps, regression.ACCUMULATED_STEPS)
+        wanted = {"count": updates, "gradient_step": updates, "mini_step": rest}
+        wanted |= {"notfinite_count": 0, "total_notfinite": 0}
+    assert counters == wanted
+    if plan.method == "diloco":
+        assert not arrays[".algorithm.samples"].any(), "The last local steps were not averaged."
+    if plan.feature == "validates" and not summary["result_from"]:
+        assert summary["validation"]["step"] == STEPS
+        if (local := summary["best_validation"]["local"]) and plan.method in EXACT_METHODS:
+            x, y = regression.data_of(name, 0)
+            with np.load(schedule.directory(name) / "best.npz") as best:
+                loss = np.mean((x @ best["params/w"] - y) ** 2)
+            np.testing.assert_allclose(local["loss"], loss, rtol=1e-4)  # For float32.
+
+
 def _check_exact(
     schedule: Schedule, number: int, summary: dict, saved: Checkpoints, truth: Truth
 ) -> None:
     """All survivors have one model, which follows from the sites that the report lists as present."""
-    plan, absent = schedule.plan, summary["absent_sites"]
+    plan, absent, steps = schedule.plan, summary["absent_sites"], summary["steps"]
     # The command's consensus model, which a site may have fetched, is a rounded mean of equal models.
     atol = 0 if plan.uses_function else 1e-6
     for other in set(plan.names) - schedule.lost:
         theirs = Checkpoints(schedule.directory(other) / "checkpoints")
+        assert theirs.steps()[-1] == steps
         np.testing.assert_allclose(_params(theirs), _params(saved), rtol=0, atol=atol)
-    np.testing.assert_allclose(_flat(saved.consensus(STEPS)), _params(saved), rtol=0, atol=atol)
+    np.testing.assert_allclose(_flat(saved.consensus(steps)), _params(saved), rtol=0, atol=atol)
     for step in range(1, STEPS + 1):
         missing = sum(first <= step <= last for ranges in absent.values() for first, last in ranges)
         assert missing < len(plan.names) / 2, "A minority has continued."
@@ -69,13 +99,16 @@ def _check_exact(
             x: min(truth.data_versions[x], default=schedule.versions[x]) for x in plan.names
         }
         atol = 0.01 if plan.method == "int8" else 1e-5
-        np.testing.assert_allclose(_params(saved), regression.expected(versions, absent), atol=atol)
+        steps_per_update = regression.ACCUMULATED_STEPS if plan.feature == "accumulates" else 1
+        expected = regression.expected(versions, absent, steps, steps_per_update)
+        np.testing.assert_allclose(_params(saved), expected, atol=atol)
     elif not plan.uses_function and summary["complete"]:
         _check_against_simulation(schedule, number, summary, saved, truth)
 
 
 def _params(saved: Checkpoints) -> np.ndarray:
-    return _flat([x for name, x in saved.arrays(STEPS).items() if name.startswith(".params")])
+    arrays = saved.arrays(saved.steps()[-1])
+    return _flat([x for name, x in arrays.items() if name.startswith(".params")])
 
 
 def _label(schedule: Schedule, number: int) -> str:
@@ -92,7 +125,7 @@ def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
         ranges = [x for end in ends for x in summary["absent_sites"].get(end, [])]
         for key in ("broken_links", "unrecorded_links"):
             ranges += summary[key].get(" - ".join(ends), [])
-        for step in range(STEPS):
+        for step in range(summary["steps"]):
             deaf = [a for a, b in ((one, other), (other, one)) if (a, b, step) not in truth.heard]
             # A site may deliver its message, crash, and rejoin after that step without any loss.
             if deaf and not (len(deaf) == 1 and step + 1 in truth.rejoined_at[deaf[0]]):

@@ -13,7 +13,7 @@ from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.routing import Request, Router, Tables, Transfer
 from ccl_jax.sites.driver.step.stages import Call, ShardingOf, Staged
 from ccl_jax.training.step import StepMetrics, TrainState
-from ccl_jax.trees import copy, map_stacked
+from ccl_jax.trees import map_stacked
 
 PyTree = Any
 Copies = dict[str, PyTree]
@@ -82,11 +82,9 @@ class SiteStep:
 
     def expendable(self, state: TrainState) -> TrainState:
         """Returns a state for a step that must leave this one intact."""
-        return (
-            copy(state._replace(key=None))._replace(key=state.key)
-            if self._program.donates
-            else state
-        )
+        if not self._program.donates:
+            return state
+        return jax.tree.map(lambda x: jnp.copy(x) if np.ndim(x) else x, state)
 
     def __call__(self, state: TrainState, item: PyTree) -> tuple[TrainState, StepMetrics]:
         """Runs one step. If it raises, `state` and `copies` are unchanged."""

@@ -90,7 +90,7 @@ class Staged:
             donated = (
                 _overwritable(jaxpr, group, len(jax.tree.leaves(arguments[0])))
                 if is_donating
-                else set()
+                else {}
             )
             stage = _compile(jaxpr, group, groups[k + 1 :], shardings, donated, recycles)
             if self._is_sharded and stage.outputs:
@@ -182,8 +182,10 @@ def _schedule(jaxpr: core.Jaxpr) -> list[list[core.JaxprEqn]]:
     return [group[::-1] for group in groups]
 
 
-def _overwritable(jaxpr: core.Jaxpr, group: list[core.JaxprEqn], count: int) -> set[core.Var]:
-    """Returns those of the first arguments whose results get memory of their own in the last stage.
+def _overwritable(
+    jaxpr: core.Jaxpr, group: list[core.JaxprEqn], count: int
+) -> dict[core.Var, core.Var]:
+    """Maps those of the first results that get memory of their own in a stage to their arguments.
 
     Any other result may be the same array as a constant or as another leaf when it is passed in again.
     """
@@ -191,7 +193,7 @@ def _overwritable(jaxpr: core.Jaxpr, group: list[core.JaxprEqn], count: int) -> 
     computed = {x for equation in group for x in equation.outvars if uses[x] == 1}
     pairs: Iterable[tuple[Any, Any]] = zip(jaxpr.invars[:count], jaxpr.outvars[:count], strict=True)
     return {
-        old
+        new: old
         for old, new in pairs
         if old.aval.ndim > 1 and not uses[old] and isinstance(new, core.Var) and new in computed
     }
@@ -216,7 +218,7 @@ def _compile(
     group: list[core.JaxprEqn],
     later_groups: Sequence[list[core.JaxprEqn]],
     shardings: Mapping[core.Var, Any],
-    donated: set[core.Var],
+    donated: Mapping[core.Var, core.Var],
     recycles: bool,
 ) -> _Stage:
     calls = list(filter(_is_call, group))
@@ -228,9 +230,13 @@ def _compile(
     inputs = list(itertools.filterfalse(set(defined).__contains__, _variables_read(equations)))
     if not outputs:
         return _Stage(None, [], [], calls)
+    # JAX pairs donated arguments with results of the same shape in their order.
+    overwritten = {x: donated[x] for x in outputs if x in donated and donated[x] in inputs}
+    inputs = list(dict.fromkeys([*overwritten.values(), *inputs]))
     sent = set(_variables_read(calls)).difference(_variables(jaxpr.outvars)) if recycles else set()
     candidates: list[Any] = [x for x in outputs if x in sent]
     recycled = [x for x in candidates if x.aval.size >= _RECYCLED_VALUES]
+    outputs = list(dict.fromkeys([*overwritten, *recycled, *outputs]))
     avals: list[Any] = [variable.aval for variable in [*inputs, *recycled]]
     shapes = [
         jax.ShapeDtypeStruct(
@@ -243,8 +249,7 @@ def _compile(
     def stage(*arguments: jax.Array) -> list[jax.Array]:
         return function(*arguments[: len(inputs)])
 
-    positions = [k for k, variable in enumerate(inputs) if variable in donated]
-    positions += range(len(inputs), len(shapes))
+    positions = [*range(len(overwritten)), *range(len(inputs), len(shapes))]
     jitted = jax.jit(stage, donate_argnums=positions, keep_unused=bool(recycled))
     return _Stage(jitted.lower(*shapes).compile(), inputs, outputs, calls, recycled)
 
