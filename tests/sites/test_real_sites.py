@@ -111,6 +111,14 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "distance to consensus",
     }
     only_otherwise |= {"gradients", "outer gradients", "checksum", "state", "regroup"}
+    only_otherwise |= {
+        "STOP",
+        "FAILED",
+        "validation",
+        "best validation",
+        "best model",
+        "result steps",
+    }
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
     entry = max(rosters, key=len)[0]
