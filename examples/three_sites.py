@@ -60,7 +60,7 @@ def train_one_site(name: str, sites: Path) -> Any:
     rows = train[NAMES.index(name)]
     result = ccl_jax.train_at_site(
         step,
-        initial_state,
+        initial_params,
         (rows[:, :-1], rows[:, 1:]),
         batch_size=BATCH_SIZE,
         steps=STEPS,
