@@ -108,7 +108,7 @@ def main() -> None:
     else:
         train_at_site(kind, rank, layers, steps, folder, data, tick)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    seconds = (times[-1] - times[WARMUP_STEPS - 1]) / (steps - WARMUP_STEPS)
+    seconds = (times[-1] - times[WARMUP_STEPS - 1]) / (len(times) - WARMUP_STEPS)
     gigabytes = peak * (1 if sys.platform == "darwin" else 1024) / 1e9
     print(json.dumps({"seconds": seconds, "gigabytes": gigabytes}))
 

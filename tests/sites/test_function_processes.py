@@ -17,6 +17,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax.runs.directory import RunDirectory
+from experiments.benchmark import _site_worker
 from tests.sites.test_separate_hosts import HOSTS, Ring
 from tests.support import example_at_site, real_sites
 from tests.support.real_sites import ROOT, Processes
@@ -80,6 +81,33 @@ def test_killing_the_root_does_not_change_the_result(task, tmp_path):
             start(ring, tmp_path, name, task, **arguments)
         ring.wait(600)
     np.testing.assert_array_equal(interrupted, [model_of(tmp_path, "a")] * 3)
+
+
+@pytest.mark.parametrize("kind", ["tree-all-reduce", "gossip"])
+def test_killing_a_site_with_a_large_model_does_not_change_the_result(kind, tmp_path):
+    names = ["site0", "site1"]
+    real_sites.write_site_file(tmp_path, names)
+    metrics = tmp_path / "site0/metrics.jsonl"
+
+    def start_worker(sites, rank):
+        words = map(str, [kind, rank, 1, 30, tmp_path, 0])
+        sites.run(names[rank], [sys.executable, "-P", _site_worker.__file__, *words])
+
+    models = []
+    for is_killed in (True, False):
+        with Processes(tmp_path) as sites:
+            start_worker(sites, 0)
+            start_worker(sites, 1)
+            if is_killed:
+                sites.wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") > 15)
+                sites.kill("site0")
+                start_worker(sites, 0)
+            sites.wait()
+        for name in names:
+            models.append(model_of(tmp_path, name))
+            shutil.rmtree(tmp_path / name)
+    assert all(np.array_equal(model, models[0]) for model in models)
+    assert ("Received the model" in sites.log("site0")) == (kind == "tree-all-reduce")
 
 
 def computation_seconds(task):

@@ -35,11 +35,9 @@ def has_rate_zero(parts: StepParts, state: TrainState, first: int, end: int) -> 
     if parts.optimizer is None:
         rates = np.abs(jax.jit(jax.vmap(parts.schedule))(np.arange(end, dtype=np.int32)))
         return rates[first:].max() <= _ROUNDING * rates.max()
-    names = list(by_name(state))
-    # The schedule of `optax.MultiSteps` does not count steps, and most of its updates are 0.
-    if not any(map(is_count, names)) or any(name.endswith(".mini_step") for name in names):
-        return False
     optimizer = parts.optimizer
+    if not any(map(_is_schedule, jax.tree.leaves(state.algorithm, is_leaf=_is_schedule))):
+        return False
 
     @jax.jit
     def largest_update(params: PyTree, count: jax.Array) -> jax.Array:
@@ -54,7 +52,9 @@ def has_rate_zero(parts: StepParts, state: TrainState, first: int, end: int) -> 
         counts = np.linspace(start, stop - 1, _PROBED_STEPS).astype(np.int32)
         return max(float(largest_update(state.params, count)) for count in counts)
 
-    return largest_between(first, end) <= _ROUNDING * largest_between(0, max(1, first))
+    # The first update of a wrapper such as `optax.MultiSteps` is always 0, which shows nothing.
+    peak = largest_between(0, max(1, first))
+    return peak > 0 and largest_between(first, end) <= _ROUNDING * peak
 
 
 def by_name(state: TrainState) -> dict[str, Any]:
@@ -82,16 +82,20 @@ def carry_over(stored: Mapping[str, np.ndarray], initial: TrainState) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(initial.algorithm), leaves)
 
 
+def _is_schedule(node: Any) -> bool:
+    # Optax does not export the second class.
+    return type(node).__name__ in ("ScaleByScheduleState", "WrappedScheduleState")
+
+
 def _first_updates(
     optimizer: optax.GradientTransformation, params: PyTree, gradient: float, count: Any = None
 ) -> list[jax.Array]:
-    """Returns the updates of a new optimizer for a constant gradient and loss."""
+    """Returns the updates of a new optimizer for a constant gradient; its schedules are at `count`."""
     params = jax.tree.map(lambda x: x[0], params)
     state = optimizer.init(params)
     if count is not None:
-        state = jax.tree.map_with_path(
-            lambda path, x: count.astype(x.dtype) if is_count(jax.tree_util.keystr(path)) else x,
-            state,
+        state = jax.tree.map(
+            lambda x: x._replace(count=count) if _is_schedule(x) else x, state, is_leaf=_is_schedule
         )
     grads = jax.tree.map(lambda x: jnp.full_like(x, gradient), params)
     with jax.numpy_dtype_promotion("standard"):
