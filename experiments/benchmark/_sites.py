@@ -82,7 +82,7 @@ def _write_site_file(folder: Path, ports: list[int]) -> None:
     entries = []
     for rank, port in enumerate(ports):
         name = f"site{rank}"
-        key, certificate = identity.create(name, 30)
+        key, certificate = identity.create(name, 365)
         (folder / f"{name}.key").write_bytes(key)
         entries.append(site_file.Entry(name, f"127.0.0.1:{port}", certificate))
     (folder / "sites.toml").write_text("".join(map(site_file.format_entry, entries)))
