@@ -28,11 +28,17 @@ class StopTraining(Exception):
     The sites end together, as soon as all of them can know of the request: with exact averages after the
     next exchange, and with gossip a few exchanges later. `train_at_site` then returns as usual.
 
+    Args:
+      reason: A text for this site's log. It is not sent to the other sites.
+
     Example:
       >>> def on_step(state, metrics):
       ...     if metrics.loss[0] < 0.01:
       ...         raise ccl_jax.StopTraining
     """
+
+    def __init__(self, reason: str = "") -> None:
+        super().__init__(reason)
 
 
 class SiteResult(NamedTuple):

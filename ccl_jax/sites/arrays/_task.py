@@ -146,7 +146,8 @@ class ArrayTask(Task):
         references = list(map(sys.getrefcount, leaves))
         try:
             self._options.on_step(self._program.for_user(state), metrics)
-        except _result.StopTraining:
+        except _result.StopTraining as request:
+            self._log.write(f"on_step has asked to stop the run. {request}".strip())
             self.wants_to_stop = True
         self._is_state_kept = list(map(sys.getrefcount, leaves)) != references
 
