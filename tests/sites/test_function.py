@@ -161,7 +161,7 @@ def test_a_gossip_site_without_its_directory_continues_the_optimizers_schedule(f
     def run(site):
         if site == "b":
             with pytest.raises(Crash):
-                train(program, folder, site, steps=30, checkpoint_every=4, on_step=crash_at(10))
+                train(program, folder, site, steps=30, checkpoint_every=4, on_step=crash_at(16))
             shutil.rmtree(folder / site)
         return train(program, folder, site, steps=30)
 
