@@ -34,6 +34,9 @@ from ccl_jax.sites.driver.task import Outcome, PyTree, Task
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import TrainState
 
+# The mean of the models takes memory of its own, so a checkpoint empties long logs before it.
+_LOG_BYTES_AT_END = 16 << 20
+
 
 class Driver:
     """Trains a task together with the neighbours.
@@ -234,6 +237,8 @@ class Driver:
         if self._task.is_private or self._task.wants_checkpoint(self._position.progress):
             return True
         limits = [link.peer_limit_bytes for link in self._neighbors.links.values()]
+        if self._position.step + 1 == self._task.steps:
+            limits.append(_LOG_BYTES_AT_END)
         return self._timer.is_due(self._received(), min(limits, default=math.inf))
 
     def _save(self, is_leaving: bool = False) -> int:
