@@ -1,9 +1,63 @@
-"""Questions about traced programs, which the checks of users' models share."""
+"""Walks and analyses jaxprs, including those nested in `jax.jit`, `jax.checkpoint` and control flow."""
 
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import jax
 from jax.extend import core
+
+Program = core.Jaxpr | core.ClosedJaxpr
+
+_PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
+
+
+def nested(equation: core.JaxprEqn) -> list[Program]:
+    """Returns the programs directly inside an equation, such as the branches of a `cond`."""
+    values = jax.tree.leaves(list(equation.params.values()))
+    return [value for value in values if isinstance(value, Program)]
+
+
+def walk(*programs: Program) -> Iterator[core.JaxprEqn]:
+    """Yields the equations of the programs at every depth, each before those nested in it."""
+    for program in programs:
+        for equation in program.eqns:
+            yield equation
+            yield from walk(*nested(equation))
+
+
+def result_bytes(equation: core.JaxprEqn) -> int:
+    """Returns the total size of an equation's results."""
+    return sum(math.prod(x.aval.shape) * x.aval.dtype.itemsize for x in equation.outvars)
+
+
+def activation_bytes(program: Program, size: Callable[[core.JaxprEqn], int] = result_bytes) -> int:
+    """Estimates the memory of a program's intermediate results.
+
+    Args:
+      program: The traced function.
+      size: Returns the number of bytes to count for one operation.
+    """
+    total = 0
+    for equation in program.eqns:
+        if _contains_layers(equation):
+            # The backward pass needs the results of every iteration of a scan.
+            repeats = equation.params["length"] if equation.primitive.name == "scan" else 1
+            total += repeats * sum(activation_bytes(inner, size) for inner in nested(equation))
+        else:
+            total += size(equation)
+    return total
+
+
+def _contains_layers(equation: core.JaxprEqn) -> bool:
+    """Whether an equation wraps a part of a model, and is not itself a single operation.
+
+    A function with its own derivative or batching rule is a single operation. So is a function without
+    products, such as `jnp.where`, because XLA fuses it.
+    """
+    if equation.primitive.name.startswith(("custom_", "ruled")):
+        return False
+    return any(inner.primitive.name in _PRODUCTS for inner in walk(*nested(equation)))
 
 
 def called_by(equation: Any) -> Any:

@@ -21,7 +21,7 @@ import numpy as np
 from flax import linen as nn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ccl_jax import models
+from ccl_jax import _jaxprs, models
 from ccl_jax.devices import environment, hosts
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.pretrained import Checkpoint
@@ -134,11 +134,10 @@ def _constants(program: Any) -> Iterator[Any]:
     for constant in getattr(program, "consts", ()):
         is_key = jax.dtypes.issubdtype(jax.typeof(constant).dtype, jax.dtypes.prng_key)
         yield jax.random.key_data(constant) if is_key else constant
-    for equation in getattr(program, "eqns", ()):
+    for equation in program.eqns:
         yield from (operand.val for operand in equation.invars if hasattr(operand, "val"))
-        for parameter in equation.params.values():
-            for inner in parameter if isinstance(parameter, (tuple, list)) else (parameter,):
-                yield from _constants(inner)
+        for inner in _jaxprs.nested(equation):
+            yield from _constants(inner)
 
 
 def _forward(

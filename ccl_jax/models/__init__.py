@@ -14,7 +14,6 @@ import contextlib
 import functools
 import inspect
 import itertools
-import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -23,7 +22,7 @@ import jax.numpy as jnp
 from flax import errors
 from flax import linen as nn
 
-from ccl_jax import _messages, _plain_layers, trees
+from ccl_jax import _jaxprs, _messages, _plain_layers, trees
 from ccl_jax._plain_layers import plain_layers
 from ccl_jax.kernels import with_own_convolutions
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
@@ -290,9 +289,11 @@ def activation_bytes(model: Model, variables: tuple[Any, Any], images: Any) -> i
         trace = jax.make_jaxpr(functools.partial(apply_eval, model), return_shape=True)
         program, outputs = trace(*variables, images)
     _check_outputs(model, outputs, len(images))
-    equations = [each for each in program.eqns if each.primitive is not _plain_layers.marker]
-    made = (variable.aval for equation in equations for variable in equation.outvars)
-    return sum(math.prod(x.shape) * x.dtype.itemsize for x in made)
+
+    def size(equation: Any) -> int:
+        return 0 if equation.primitive is _plain_layers.marker else _jaxprs.result_bytes(equation)
+
+    return _jaxprs.activation_bytes(program, size)
 
 
 def _check_outputs(model: Model, outputs: Any, batch_size: int) -> None:

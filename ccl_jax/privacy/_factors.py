@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
+from ccl_jax import _jaxprs
+
 PyTree = Any
 
 Leaf = tuple[jax.Array, ...]
@@ -41,8 +43,7 @@ def factor(gradient_fn: Callable[..., tuple[PyTree, PyTree]], *args: PyTree) -> 
         _outer_product(variable, producers) or (variable,) for variable in jaxpr.outvars[:count]
     ]
     outvars = [*(variable for leaf in leaves for variable in leaf), *jaxpr.outvars[count:]]
-    equations = _needed_equations(jaxpr, outvars)
-    changed = jaxpr.replace(outvars=outvars, eqns=equations)
+    changed = jaxpr.replace(outvars=outvars, eqns=_needed_equations(jaxpr, outvars))
     evaluate = core.jaxpr_as_fun(core.ClosedJaxpr(changed, program.consts))
 
     def fn(*args: PyTree) -> tuple[list[Leaf], PyTree]:
@@ -51,8 +52,11 @@ def factor(gradient_fn: Callable[..., tuple[PyTree, PyTree]], *args: PyTree) -> 
         values = [leaf if len(leaf) == 1 else tuple(x.ravel() for x in leaf) for leaf in values]
         return values, jax.tree.unflatten(jax.tree.structure(aux), results)
 
-    computed = (variable.aval for equation in equations for variable in equation.outvars)
-    return Factored(fn, sum(4 * math.prod(getattr(aval, "shape", ())) for aval in computed))
+    return Factored(fn, _jaxprs.activation_bytes(changed, _float32_bytes))
+
+
+def _float32_bytes(equation: core.JaxprEqn) -> int:
+    return sum(4 * math.prod(getattr(x.aval, "shape", ())) for x in equation.outvars)
 
 
 def _outer_product(variable: Any, producers: dict[Any, Any]) -> tuple[Any, ...] | None:

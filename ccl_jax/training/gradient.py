@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import losses, lowering, trees
+from ccl_jax import _jaxprs, losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
@@ -210,5 +210,4 @@ def _activation_bytes(
 ) -> int:
     """The total size of all intermediate results of one forward pass."""
     program = jax.make_jaxpr(model.forward)(*jax.eval_shape(lambda: (variables, inputs)))
-    results = (variable.aval for equation in program.eqns for variable in equation.outvars)
-    return sum(math.prod(x.shape) * x.dtype.itemsize for x in results)
+    return _jaxprs.activation_bytes(program)
