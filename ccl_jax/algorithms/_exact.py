@@ -11,6 +11,8 @@ from ccl_jax.network import Round
 
 PyTree = Any
 
+WEIGHTINGS = ("samples", "agents")
+
 
 @dataclasses.dataclass(frozen=True)
 class ExactUpdate:
@@ -29,6 +31,11 @@ class ExactUpdate:
     ) -> tuple[PyTree, PyTree]:
         grads, *other_means = self.average(grads, comm)
         return self.apply(grads, params, state, comm, lr, *other_means)
+
+
+def agent_weights(weighting: str, samples: jax.Array) -> jax.Array:
+    """Returns each agent's weight in a mean, given its number of samples or their total weight."""
+    return samples if weighting == "samples" else (samples != 0).astype(samples.dtype)
 
 
 def weighted(means: PyTree, weights: jax.Array) -> tuple[PyTree, jax.Array]:

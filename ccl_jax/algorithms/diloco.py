@@ -7,6 +7,7 @@ n_i samples, and reaches x_i. Then:
     d = sum_i n_i (z - x_i) / sum_i n_i;   m <- beta m + d;   z <- z - eta_outer (d + beta m);   x_i <- z
 
 The sum travels along a spanning tree of the graph. The state of the inner optimizer stays local.
+With `weighting="agents"`, n_i is 1 for every agent that had any samples.
 """
 
 import dataclasses
@@ -51,6 +52,7 @@ def diloco(
     optimizer: str | optax.GradientTransformation = "adamw",
     outer_learning_rate: float = 0.7,
     outer_momentum: float = 0.9,
+    weighting: str = "samples",
     **options: Any,
 ) -> base.Algorithm:
     """DiLoCo with the paper's optimizers. The network's `local_steps` is the number of inner steps.
@@ -59,8 +61,10 @@ def diloco(
       optimizer: The inner optimizer: "muon", "soap", the name of an Optax optimizer, or an object.
       outer_learning_rate: eta_outer.
       outer_momentum: beta.
+      weighting: Whether all "samples" or all "agents" have the same weight in the average.
       **options: The arguments of a named inner optimizer.
     """
+    base.choice("weighting", weighting, _exact.WEIGHTINGS)
     inner = optimizers._from_transformation(optimizer, 1.0, **options)
     nesterov = base.heavy_ball(outer_momentum, nesterov=True, weight_decay=0.0)
 
@@ -81,6 +85,7 @@ def diloco(
     ) -> tuple[PyTree, DilocoState]:
         params, inner_state = inner.update(grads, params, state.inner, comm, lr)
         samples = state.samples + comm.batch_weights.astype(state.samples.dtype)
+        samples = _exact.agent_weights(weighting, samples)
         local = state._replace(inner=inner_state, samples=samples)
 
         changes = optax.tree.sub(state.common, params)

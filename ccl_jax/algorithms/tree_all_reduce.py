@@ -8,7 +8,8 @@ along a spanning tree, the root sends both sums back, and every agent takes the 
 The models therefore stay identical, and training equals that of a single model on the union of the
 batches, however the data are partitioned. This is the usual all-reduce of data centres (for example
 Goyal et al., arXiv:1706.02677), routed between neighbours. With weighted examples, n_i is their total
-weight. The running statistics of batch norm are averaged in the same message.
+weight. With `weighting="agents"`, n_i is 1 for every batch that is not empty. The running statistics of
+batch norm are averaged in the same message.
 
 A step takes twice the depth of the tree in communication rounds and needs every agent. The method is
 therefore meant for few steps with large batches, and for an optimizer that makes good use of them.
@@ -62,21 +63,28 @@ class TreeState(NamedTuple):
     **GRAPH,
 )
 def tree_all_reduce(
-    *, optimizer: str | optax.GradientTransformation = "sgd", **options: Any
+    *,
+    optimizer: str | optax.GradientTransformation = "sgd",
+    weighting: str = "samples",
+    **options: Any,
 ) -> base.Algorithm:
     """Averages the gradients exactly, and applies an Optax optimizer.
 
     Args:
       optimizer: "sgd", "muon", "soap", the name of another Optax optimizer such as "adamw", or an
         optimizer object. The updates of an object are multiplied by the learning rate of the step.
+      weighting: "samples" gives every sample the same weight, as in training on pooled data. "agents"
+        gives every agent with a nonempty batch the same weight, as in gossip.
       **options: The arguments of a named optimizer. "sgd" and "muon" accept `momentum` (default 0.9),
         `nesterov` (True) and `weight_decay` (1e-4). "muon" also accepts `matrix_axes` and the other
         arguments of `optax.contrib.muon`. "soap" accepts `matrix_axes` and the arguments of
         `algorithms.soap`. Other names accept their arguments in Optax.
 
     Raises:
-      ValueError: If the optimizer is unknown or does not accept the options.
+      ValueError: If the optimizer or the weighting is unknown, or the optimizer does not accept the
+        options.
     """
+    base.choice("weighting", weighting, _exact.WEIGHTINGS)
     _named_optimizers.check_ranges(NAME, options)
     for_step = _named_optimizers.make(optimizer, options, **OWN_OPTIMIZERS)
 
@@ -95,7 +103,8 @@ def tree_all_reduce(
     def average(grads: PyTree, comm: Round) -> tuple[PyTree, jax.Array | None]:
         needs_loss = _optax.needs_loss(for_step(grads, comm, 1.0), grads)
         losses = _optax.losses_of(comm) if needs_loss else None
-        return _exact.mean_along_tree(comm, "gradients", grads, comm.batch_weights, losses)
+        weights = _exact.agent_weights(weighting, comm.batch_weights)
+        return _exact.mean_along_tree(comm, "gradients", grads, weights, losses)
 
     def apply(
         grads: PyTree,

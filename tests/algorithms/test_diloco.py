@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import ccl_jax
 from tests.test_examples import default_promotion  # noqa: F401 (a fixture)
@@ -11,7 +12,10 @@ from tests.test_examples import default_promotion  # noqa: F401 (a fixture)
 SIZES, INNER_STEPS = np.array([4, 1, 2]), 3
 
 
-def test_it_equals_the_published_algorithm(float64, default_promotion):  # noqa: F811
+@pytest.mark.parametrize(
+    ("hyperparameters", "weights"), [({}, SIZES), ({"weighting": "agents"}, [1, 1, 1])]
+)
+def test_it_equals_the_published_algorithm(float64, default_promotion, hyperparameters, weights):  # noqa: F811
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(3, 4, 2)), rng.normal(size=(3, 4))
     init, step = ccl_jax.make_train_step(
@@ -19,6 +23,7 @@ def test_it_equals_the_published_algorithm(float64, default_promotion):  # noqa:
         ccl_jax.graphs.make("chain", 3),
         "diloco",
         learning_rate=0.1,
+        hyperparameters=hyperparameters,
         local_steps=INNER_STEPS,
         loss_fn=optax.l2_loss,
     )
@@ -34,7 +39,7 @@ def test_it_equals_the_published_algorithm(float64, default_promotion):  # noqa:
                 grad = x[i, :n].T @ (x[i, :n] @ local[i] - y[i, :n]) / n
                 update, inner_states[i] = inner.update(grad, inner_states[i], local[i])
                 local[i] += update
-        update, outer_state = outer.update(common - np.average(local, 0, SIZES), outer_state)
+        update, outer_state = outer.update(common - np.average(local, 0, weights), outer_state)
         common += update
         np.testing.assert_allclose(state.params, [common] * 3, atol=1e-12)
     assert rounds == [0, 0, 2] * 3

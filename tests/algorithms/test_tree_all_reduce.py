@@ -121,6 +121,31 @@ def test_an_optimizer_object_on_an_irregular_graph_and_several_devices(float64, 
     assert_all_agents_have(train_one_model(optimizer, params, batches), trained)
 
 
+@pytest.mark.parametrize(("weighting", "expected"), [("samples", 3.0), ("agents", 5.0)])
+@pytest.mark.parametrize("mask_type", [bool, np.float32])
+def test_the_weighting_decides_whether_samples_or_agents_count_equally(
+    weighting, expected, mask_type
+):
+    """The gradient of a sample is its input. The agents have the samples (1, 1, 1), (9) and none."""
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: w * x,
+        graphs.make("chain", 3),
+        "tree-all-reduce",
+        hyperparameters={"optimizer": optax.sgd(1.0), "weighting": weighting},
+        loss_fn=lambda outputs, _: outputs,
+    )
+    inputs = np.float32([[1, 1, 1], [9, 9, 9], [100, 100, 100]])
+    mask = (np.arange(3) < np.array([[3], [1], [0]])).astype(mask_type)
+    state, _ = jax.jit(step)(init(jnp.zeros(()), inputs[0]), (inputs, inputs, mask))
+    np.testing.assert_allclose(state.params, [-expected] * 3, rtol=1e-6)
+
+
+@pytest.mark.parametrize("algorithm", ["tree-all-reduce", "diloco"])
+def test_an_unknown_weighting_is_refused(algorithm):
+    with pytest.raises(ValueError, match="weighting is 'sites'; it must be samples or agents"):
+        ccl_jax.algorithms.create(algorithm, weighting="sites")
+
+
 def test_many_agents_take_the_same_step_with_one_computation(float64, monkeypatch):
     monkeypatch.setattr(ccl_jax.algorithms.tree_all_reduce, "_FEW_AGENTS", AGENTS - 1)
     params, batches = make_problem()
