@@ -93,7 +93,9 @@ class _Uses:
     def _apply(self, equation: Any, operands: list[_Value]) -> list[_Value]:
         name, options = equation.primitive.name, equation.params
         if name == "dot_general":
-            return [self._product(equation, operands)]
+            return [self._product(equation, operands, *options["dimension_numbers"])]
+        if name == "ragged_dot_general":
+            return [self._ragged_product(equation, operands)]
         if name == "conv_general_dilated":
             output, *inputs = options["dimension_numbers"].rhs_spec
             self._record(operands[1], inputs, [output])
@@ -109,13 +111,21 @@ class _Uses:
             return self.follow(inner, operands)
         return [_rearranged(equation, operands, result.aval) for result in equation.outvars]
 
-    def _product(self, equation: Any, operands: list[_Value]) -> _Value:
-        summed_axes, batch_axes = equation.params["dimension_numbers"]
-        sides = zip(equation.invars, operands, summed_axes, batch_axes, strict=True)
+    def _product(
+        self, equation: Any, operands: list[_Value], summed_axes: Any, batch_axes: Any
+    ) -> _Value:
+        sides = zip(equation.invars[:2], operands, summed_axes, batch_axes, strict=True)
         for variable, operand, summed, batch in sides:
             free = set(range(variable.aval.ndim)) - {*summed, *batch}
             self._record(operand, summed, free)
         return self._layer(operands)
+
+    def _ragged_product(self, equation: Any, operands: list[_Value]) -> _Value:
+        """Each group of a ragged product, such as an expert, has a matrix of its own."""
+        numbers = equation.params["ragged_dot_dimension_numbers"]
+        summed_axes, (left_batch, right_batch) = numbers.dot_dimension_numbers
+        batch_axes = (left_batch, (*right_batch, *numbers.rhs_group_dimensions))
+        return self._product(equation, operands[:2], summed_axes, batch_axes)
 
     def _lookup(self, equation: Any, operands: list[_Value]) -> _Value:
         table, shape = operands[0], equation.invars[0].aval.shape

@@ -131,6 +131,23 @@ def test_stacks_of_layers_and_rearranged_weights():
     }
 
 
+def test_experts_in_a_ragged_product_are_a_stack_of_matrices():
+    def apply_fn(p, x):
+        gates = jax.nn.softmax(x @ p["router"])
+        sizes = jnp.bincount(gates.argmax(axis=1), length=3)
+        x = gates.max(axis=1, keepdims=True) * jax.lax.ragged_dot(x, p["up"], sizes)
+        return jax.lax.ragged_dot(jnp.tanh(x), p["down"].mT, sizes) @ p["last"]
+
+    shapes = {"router": (4, 3), "up": (3, 4, 5), "down": (3, 4, 5), "last": (4, 2)}
+    params = {name: np.ones(shape) for name, shape in shapes.items()}
+    assert summary(ccl_jax.matrix_axes(apply_fn, params, np.ones((6, 4)))) == {
+        "router": DENSE,
+        "up": ((1,), (2,)),
+        "down": ((2,), (1,)),
+        "last": "output layer",
+    }
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["resnet8", "resnet20", "digits-cnn", "lenet5", "mobilenetv2"])
 def test_built_in_models_have_the_axes_of_their_recorded_runs(name):
