@@ -23,10 +23,13 @@ class Axes(NamedTuple):
     inputs: tuple[int, ...]
     outputs: tuple[int, ...]
 
+    def sides(self, shape: tuple[int, ...]) -> list[int]:
+        """Returns the numbers of inputs and outputs of a parameter with the given shape."""
+        return [math.prod(shape[axis] for axis in group) for group in self]
+
     def to_matrices(self, x: jax.Array) -> jax.Array:
         """Reshapes a parameter to `[stack, inputs, outputs]`."""
-        sizes = [math.prod(x.shape[axis] for axis in group) for group in self]
-        return jnp.transpose(x, self._order(x.ndim)).reshape(-1, *sizes)
+        return jnp.transpose(x, self._order(x.ndim)).reshape(-1, *self.sides(x.shape))
 
     def from_matrices(self, matrices: jax.Array, shape: tuple[int, ...]) -> jax.Array:
         """The inverse of `to_matrices`, for a parameter of the given shape."""

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from ccl_jax import ranges
-from ccl_jax.algorithms import _matrix_axes, _soap
+from ccl_jax.algorithms import _matrix_axes, _relative_step, _soap
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 from ccl_jax.algorithms._matrix_options import MatrixOptions
 from ccl_jax.network import Round
@@ -150,6 +150,8 @@ def _make_matrix_optimizer(name: str, options: dict[str, Any]) -> ForStep:
 
     def for_step(params: PyTree, comm: Round, lr: Any) -> optax.GradientTransformation:
         axes, factor = matrices.axes(params, comm), matrices.adam_factor(comm, lr)
+        if options.get("relative_step") and matrices.adam_learning_rate is not None:
+            factor /= _relative_step.VECTOR_SIZE  # Adam's own rate is absolute.
         transform = build(1.0, axes)
 
         def rescale(role: Role, update: jax.Array) -> jax.Array:

@@ -8,18 +8,28 @@ For a parameter that is a matrix with gradient G:
 
 M and V have Adam's bias corrections. Without A and B this is Adam, which all other parameters get.
 
-This implementation is designed for short runs, and differs from Algorithm 3 of the paper as follows:
+This implementation is designed for short runs. It differs from Algorithm 3 of the paper, and from the
+authors' code, as follows:
 
 - L and R include the current gradient, so the first step is already preconditioned.
-- The eigenvectors come from `eigh` instead of one power iteration, and are recomputed in each of the
-  first 20 steps.
+- The eigenvectors come from `eigh` instead of one power iteration.
+- They are recomputed in each of the first 20 steps, and by default also in every later step. The
+  authors recompute them every 10 steps (`precondition_frequency`).
+- By default, a side longer than 1,024 is not preconditioned. The authors' limit is several thousand
+  (`max_precond_dim`).
 - V moves to a new basis as (A_new^T A)^2 V (B^T B_new)^2, with elementwise squares.
 - For a matrix, eps grows by 1e-5 max(sqrt(V)). Otherwise the rounding errors in the null space of a
   low-rank gradient would become steps of full size.
+- A parameter with more than two axes is reshaped to matrices of inputs by outputs, and does not get a
+  factor for each axis.
+- Only matrices have weight decay, by default 1e-4 instead of 0.01.
+- Two options, which are off by default, are not in the paper: `block_size` and `relative_step`.
 """
 
 import functools
+import math
 import os
+from numbers import Integral
 from typing import Any, NamedTuple
 
 import jax
@@ -27,8 +37,8 @@ import jax.numpy as jnp
 import optax
 import threadpoolctl
 
-from ccl_jax import lowering, ranges, trees
-from ccl_jax.algorithms import _matrix_axes
+from ccl_jax import _messages, lowering, ranges, trees
+from ccl_jax.algorithms import _blocks, _matrix_axes, _relative_step
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 
 PyTree = Any
@@ -37,13 +47,16 @@ Sides = tuple[jax.Array | None, ...]
 
 _FIRST_STEPS = 20
 _RELATIVE_EPS = 1e-5
+# A parameter with this many entries is reported if it gets Adam. Biases are rarely as large.
+_LARGE = 100_000
+_BLOCK_SIZES = ranges.Range("a whole number > 0", lambda x: isinstance(x, Integral) and x > 0)
 
 # The default precision of TPUs and GPUs would hide the small eigenvalues.
 _matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
 
 
 class Moments(NamedTuple):
-    """SOAP's state for one parameter. A matrix has the shape `[stack, inputs, outputs]`.
+    """SOAP's state for one parameter. Its matrices or blocks have the shape `[stack, inputs, outputs]`.
 
     Attributes:
       first: M.
@@ -81,11 +94,14 @@ def soap(
     weight_decay: float = 1e-4,
     precondition_frequency: int = 1,
     max_precond_dim: int = 1024,
+    block_size: int | None = None,
+    relative_step: bool = False,
 ) -> optax.GradientTransformation:
     """Builds the SOAP optimizer (arXiv:2409.11321) as an Optax transformation.
 
     With `hyperparameters={"optimizer": "soap"}`, algorithms build it themselves and find its axes.
-    On a CPU, it limits OpenBLAS to one thread in this process, unless OPENBLAS_NUM_THREADS is set.
+    Parameters without a preconditioner get Adam, with a warning if they have at least 100,000 entries.
+    On a CPU, SOAP limits OpenBLAS to one thread in this process, unless OPENBLAS_NUM_THREADS is set.
 
     Args:
       learning_rate: A number or an Optax schedule.
@@ -97,14 +113,21 @@ def soap(
       eps: The constant that is added to the root of the second moment.
       weight_decay: The decoupled weight decay of matrices. Other parameters do not decay.
       precondition_frequency: The number of steps between eigendecompositions, after the first 20 steps.
-      max_precond_dim: The largest size of a factor. A longer side of a matrix, such as a vocabulary, is
-        not preconditioned.
+      max_precond_dim: The largest size of a factor. A longer side of a matrix or block, such as a
+        vocabulary, is not preconditioned.
+      block_size: Divides each matrix into blocks whose sides have at most this length, and preconditions
+        each block separately. The cost per weight then does not grow with the width of a layer. By
+        default, matrices stay whole.
+      relative_step: Whether to multiply the step of each matrix by the root mean square of its weights
+        at the first step, or by `0.25 / sqrt(inputs)` if that is larger. The steps of other parameters
+        are multiplied by 0.05. The learning rate is then a fraction of the weights' size. Weight decay
+        is not scaled.
 
     Returns:
       An `optax.GradientTransformation`, whose state is at least float32.
 
     Raises:
-      ValueError: If `precondition_frequency` or `max_precond_dim` is below 1.
+      ValueError: If `precondition_frequency`, `max_precond_dim` or `block_size` is below 1.
 
     Example:
       >>> optimizer, params = ccl_jax.algorithms.soap(1.0), jnp.zeros((2, 2))
@@ -116,19 +139,27 @@ def soap(
     """
     ranges.check_range("precondition_frequency", precondition_frequency, ranges.COUNT)
     ranges.check_range("max_precond_dim", max_precond_dim, ranges.COUNT)
+    ranges.check_range("block_size", block_size, _BLOCK_SIZES)
+
+    def axes_of(tree: PyTree) -> MatrixAxes:
+        return axes or _matrix_axes.flattened(tree)
 
     def with_roles(tree: PyTree) -> list[tuple[Role, jax.Array]]:
-        roles = axes or _matrix_axes.flattened(tree)
+        roles = axes_of(tree)
         return [(roles[trees.name_of(path)], x) for path, x in jax.tree.leaves_with_path(tree)]
 
     def init(params: PyTree) -> SoapState:
-        moments = [_initial_moments(*pair, max_precond_dim) for pair in with_roles(params)]
+        moments = [
+            _initial_moments(role, _as_matrices(role, x, block_size), max_precond_dim)
+            for role, x in with_roles(params)
+        ]
+        _report_adam(axes_of(params), params, moments)
         return SoapState(jnp.zeros((), jnp.int32), moments)
 
     def update_leaf(
         role: Role, grad: jax.Array, moments: Moments, step: jax.Array
     ) -> tuple[jax.Array, Moments]:
-        g = _as_matrices(role, grad)
+        g = _as_matrices(role, grad, block_size)
         if jax.tree.leaves(moments.factors):
             moments = _accumulate_factors(moments, g, shampoo_beta)
             is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
@@ -144,6 +175,7 @@ def soap(
         )
         direction = _rotate(direction, jax.tree.map(jnp.matrix_transpose, moments.bases))
         if role.axes:
+            direction = _blocks.join(direction, *role.axes.sides(grad.shape))
             direction = role.axes.from_matrices(direction, grad.shape)
         return direction.astype(grad.dtype), moments._replace(first=first, second=second)
 
@@ -155,10 +187,13 @@ def soap(
         return directions, SoapState(step, [moments for _, moments in results])
 
     def is_matrix(params: PyTree) -> PyTree:
-        return (axes or _matrix_axes.flattened(params)).map(lambda role, _: bool(role.axes), params)
+        return axes_of(params).map(lambda role, _: bool(role.axes), params)
 
+    directions = optax.GradientTransformation(init, update)
+    if relative_step:
+        directions = optax.chain(directions, _relative_step.scale_by_initial_size(axes_of))
     return optax.chain(
-        optax.GradientTransformation(init, update),
+        directions,
         optax.add_decayed_weights(weight_decay, is_matrix),
         optax.scale_by_learning_rate(learning_rate),
     )
@@ -173,14 +208,13 @@ def is_in(state: optax.OptState) -> bool:
     return any(map(is_soap, jax.tree.leaves(state, is_leaf=is_soap)))
 
 
-def _as_matrices(role: Role, x: jax.Array) -> jax.Array:
+def _as_matrices(role: Role, x: jax.Array, block_size: int | None) -> jax.Array:
     x = jnp.asarray(x)
     x = x.astype(trees.sum_type(x))
-    return role.axes.to_matrices(x) if role.axes else x
+    return _blocks.split(role.axes.to_matrices(x), block_size) if role.axes else x
 
 
-def _initial_moments(role: Role, parameter: jax.Array, max_precond_dim: int) -> Moments:
-    x = _as_matrices(role, parameter)
+def _initial_moments(role: Role, x: jax.Array, max_precond_dim: int) -> Moments:
     bases: Sides = (None, None)
     if role.axes:
         bases = tuple(
@@ -188,6 +222,35 @@ def _initial_moments(role: Role, parameter: jax.Array, max_precond_dim: int) -> 
             for size in x.shape[1:]
         )
     return Moments(jnp.zeros_like(x), jnp.zeros_like(x), optax.tree.zeros_like(bases), bases)
+
+
+def _report_adam(axes: MatrixAxes, params: PyTree, moments: list[Moments]) -> None:
+    """Warns about large parameters without a preconditioner, unless the user has chosen Adam."""
+    too_wide, without_axes = [], []
+    for (path, x), own in zip(jax.tree.leaves_with_path(params), moments, strict=True):
+        name = trees.name_of(path)
+        is_rotated = any(basis.shape[-1] > 1 for basis in jax.tree.leaves(own.bases))
+        if is_rotated or math.prod(x.shape) < _LARGE:
+            continue
+        label = f"{name or 'the parameter'} {list(x.shape)}"
+        if axes[name].axes:
+            too_wide.append(label)
+        elif axes[name].kind != "override":
+            without_axes.append(label)
+    if too_wide:
+        _messages.warn(
+            f"SOAP uses Adam for {_first_of(too_wide)}, because max_precond_dim excludes both sides. "
+            "Set block_size, for example to 256, or raise max_precond_dim."
+        )
+    if without_axes:
+        _messages.warn(
+            f"SOAP uses Adam for {_first_of(without_axes)}, because it found no input and output "
+            "axes. Set the axes in the hyperparameter matrix_axes, or choose 'adam' there."
+        )
+
+
+def _first_of(labels: list[str]) -> str:
+    return labels[0] if len(labels) == 1 else f"{labels[0]} and {len(labels) - 1} more"
 
 
 def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments:

@@ -1,13 +1,17 @@
 """SOAP against a NumPy computation in float64, and on degenerate gradients and large matrices."""
 
+import itertools
+import warnings
+
 import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import ccl_jax
-from ccl_jax.algorithms import soap
+from ccl_jax.algorithms import _blocks, _matrix_axes, soap
 
 
 def updates_of(optimizer, params, grads):
@@ -124,3 +128,100 @@ def test_the_compiled_step_computes_eigenvectors_only_when_they_are_due(agents):
     text = jax.jit(update).lower(params, jax.eval_shape(init, params), params).compile().as_text()
     conditional, _, always = text.partition("\nENTRY")
     assert "syevd" in conditional and "syevd" not in always
+
+
+def test_each_block_is_trained_like_a_matrix_of_its_own(float64):
+    params, *grads = np.random.default_rng(0).normal(size=(6, 7, 8))
+    grads = np.array(grads)
+    updates = updates_of(soap(1.0, block_size=5), params, grads)
+    for rows, columns in itertools.product([slice(4), slice(4, 7)], [slice(4), slice(4, 8)]):
+        expected = updates_of(soap(1.0), params[rows, columns], grads[:, rows, columns])
+        # The first step divides rounding errors by 1e-5.
+        np.testing.assert_allclose(updates[:, rows, columns], expected, atol=1e-8)
+
+
+@pytest.mark.parametrize("block_size", [None, 1, 3, 4, 100])
+def test_blocks_keep_a_stack_of_matrices_apart(block_size):
+    matrices = np.arange(2 * 10 * 7).reshape(2, 10, 7)
+    blocks = _blocks.split(matrices, block_size)
+    assert max(blocks.shape[1:]) <= (block_size or 10)
+    assert np.max(blocks[: len(blocks) // 2]) == matrices[0].max()
+    np.testing.assert_array_equal(_blocks.join(blocks, 10, 7), matrices)
+
+
+def init_for(shape, axes=None, **options):
+    params = {"w": jax.ShapeDtypeStruct(shape, jnp.float32)}
+    return jax.eval_shape(soap(0.1, axes, **options).init, params)
+
+
+@pytest.mark.parametrize("shape", [(1280, 1280), (200_000, 1)])
+def test_a_matrix_that_is_too_wide_is_reported_and_blocks_help(shape):
+    with pytest.warns(UserWarning, match=rf"Adam for w \[{shape[0]}, .*block_size"):
+        init_for(shape)
+    (moments,) = optax.tree.get(init_for(shape, block_size=256), "moments")
+    assert moments.bases[0].shape[1:] == (256, 256)
+
+
+def test_a_large_parameter_without_axes_is_reported_unless_adam_is_chosen():
+    params = {"w": jax.ShapeDtypeStruct((400, 400), jnp.float32)}
+    axes = ccl_jax.matrix_axes(lambda p, x: x * p["w"], params, params["w"])
+    with pytest.warns(UserWarning, match=r"Adam for w \[400, 400\].*matrix_axes"):
+        init_for((400, 400), axes)
+    with warnings.catch_warnings(action="error"):
+        init_for((400, 400), axes.override("w:adam"))
+        init_for((50_000,))
+
+
+def test_relative_steps_keep_the_size_of_the_weights_at_the_first_step():
+    signs = np.float32([[1, -1], [1, 1], [-1, 1], [1, -1]])
+    params = {"stack": np.stack([3 * signs, 0.5 * signs]), "zero": 0 * signs, "bias": np.ones(2)}
+    # A zero matrix with four inputs gets 0.25 / sqrt(4).
+    sizes = {"stack": np.array([3, 0.5])[:, None, None], "zero": 0.125, "bias": 0.05}
+    axes = _matrix_axes.flattened(params).override("stack:1:2")
+    optimizers = [soap(1.0, axes, weight_decay=0.0, relative_step=x) for x in (False, True)]
+    # The weights that count are loaded after `init`.
+    states = [optimizer.init(optax.tree.zeros_like(params)) for optimizer in optimizers]
+    update_fns = [jax.jit(optimizer.update) for optimizer in optimizers]
+    rng = np.random.default_rng(0)
+    for _ in range(2):
+        grads = jax.tree.map(lambda x: rng.normal(size=x.shape), params)
+        results = [fn(grads, state, params) for fn, state in zip(update_fns, states, strict=True)]
+        (absolute, relative), states = zip(*results, strict=True)
+        for name, size in sizes.items():
+            np.testing.assert_allclose(relative[name], size * np.array(absolute[name]), rtol=1e-5)
+        params = jax.tree.map(lambda x: 10 * x + 1, params)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "adam_rate", "bias_step"),
+    [("tree-all-reduce", None, 0.3 * 0.05), ("optax", 0.002, 0.002)],
+)
+def test_relative_steps_as_a_hyperparameter(algorithm, adam_rate, bias_step):
+    options = {"relative_step": True, "adam_learning_rate": adam_rate, "weight_decay": 0.0}
+    init, step = ccl_jax.make_train_step(
+        lambda p, x: (x, x @ p["w"] + p["b"][None]),
+        ccl_jax.graphs.make("ring", 2),
+        algorithm,
+        learning_rate=0.3,
+        hyperparameters={"optimizer": "soap", **options},
+    )
+    inputs = np.ones((2, 1, 4))
+    state = init({"w": jnp.zeros((4, 3)), "b": jnp.zeros(3)}, inputs[0])
+    params = jax.jit(step)(state, (inputs, np.zeros((2, 1), int)))[0].params
+    np.testing.assert_allclose(abs(params["b"]), bias_step, rtol=1e-4)
+    # The first direction is the gradient with a singular value of 1.
+    assert np.linalg.norm(params["w"][0], 2) == pytest.approx(0.3 * 0.125, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"block_size": 0}, "block_size is 0; it must be a whole number"),
+        ({"block_size": 2.5}, "block_size is 2.5; it must be a whole number"),
+        ({"block_size": "big"}, "block_size is big; it must be a whole number"),
+        ({"relative_step": 0.3}, "true or false"),
+    ],
+)
+def test_wrong_options(options, message):
+    with pytest.raises(ValueError, match=message):
+        ccl_jax.algorithms.create("tree-all-reduce", optimizer="soap", **options)
