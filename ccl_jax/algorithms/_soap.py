@@ -285,12 +285,19 @@ def _limit_lapack_threads() -> None:
 
 
 def _eigenvectors(factor: jax.Array) -> jax.Array:
-    if lowering.platform() == "cpu":
-        _limit_lapack_threads()
+    def decompose(x: jax.Array) -> jax.Array:
+        return jnp.linalg.eigh(x)[1]
+
     largest = factor.max(axis=(1, 2), keepdims=True)
     # The shift keeps the eigenvectors, and spares the solver a singular matrix.
     shift = jnp.finfo(factor.dtype).eps * jnp.eye(factor.shape[1], dtype=factor.dtype)[None]
-    return jnp.linalg.eigh(factor / trees.nonzero(largest) + shift)[1]
+    factor = factor / trees.nonzero(largest) + shift
+    if lowering.platform() != "cpu":
+        return decompose(factor)
+    _limit_lapack_threads()
+    # A batched `eigh` occupies one of XLA's threads while it waits for the others. Several at once can
+    # occupy all threads and wait forever, so the matrices of all blocks and agents take turns.
+    return jax.vmap(jax.custom_batching.sequential_vmap(decompose))(factor)
 
 
 def _rotate(x: jax.Array, bases: Sides) -> jax.Array:

@@ -11,6 +11,7 @@ import optax
 import pytest
 
 import ccl_jax
+from ccl_jax import _jaxprs
 from ccl_jax.algorithms import _blocks, _matrix_axes, soap
 
 
@@ -225,3 +226,12 @@ def test_relative_steps_as_a_hyperparameter(algorithm, adam_rate, bias_step):
 def test_wrong_options(options, message):
     with pytest.raises(ValueError, match=message):
         ccl_jax.algorithms.create("tree-all-reduce", optimizer="soap", **options)
+
+
+def test_a_cpu_decomposes_one_matrix_at_a_time():
+    """Batched decompositions can deadlock, but only with some numbers of cores and devices."""
+    init, update = map(jax.vmap, soap(1.0, block_size=4))
+    params = jnp.ones((3, 8, 8))
+    program = jax.make_jaxpr(update)(params, jax.eval_shape(init, params), params)
+    solves = [x for x in _jaxprs.walk(program) if x.primitive.name == "eigh"]
+    assert [x.invars[0].aval.shape for x in solves] == [(4, 4), (4, 4)]
