@@ -185,8 +185,9 @@ def test_the_library_page_reports_the_results_of_the_examples(name):
 
 
 def test_all_examples_are_run():
+    of_lora = ["lora_sites", "gpt2", "gpt2_text", "local_sites"]  # See test_lora_example.py.
     assert sorted(path.stem for path in ROOT.glob("examples/*.py")) == sorted(
-        [*PROGRAMS, "three_sites"]
+        [*PROGRAMS, "three_sites", *of_lora]
     )
     with_blocks = [page.stem for page in PAGES if "```python" in page.read_text()]
     assert with_blocks == [*EXAMPLES, "sites"]
