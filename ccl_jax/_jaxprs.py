@@ -28,7 +28,8 @@ def walk(*programs: Program) -> Iterator[core.JaxprEqn]:
 
 def result_bytes(equation: core.JaxprEqn) -> int:
     """Returns the total size of an equation's results."""
-    return sum(math.prod(x.aval.shape) * x.aval.dtype.itemsize for x in equation.outvars)
+    results: list[Any] = [variable.aval for variable in equation.outvars]
+    return sum(math.prod(x.shape) * x.dtype.itemsize for x in results)
 
 
 def activation_bytes(program: Program, size: Callable[[core.JaxprEqn], int] = result_bytes) -> int:

@@ -14,7 +14,7 @@ import safetensors
 
 Arrays = dict[str, jax.Array]
 
-FILES = ("config.json", "model.safetensors", "vocab.json", "merges.txt")
+FILES = ("config.json", "vocab.json", "merges.txt", "model.safetensors")
 ADAPTED_LAYERS = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 
 # Other values of these settings would need another forward pass.

@@ -5,9 +5,9 @@ import multiprocessing
 import socket
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Callable, Collection, Iterable
-from multiprocessing import connection
 from pathlib import Path
 
 
@@ -49,14 +49,12 @@ def run_in_processes(functions: Iterable[Callable[[], None]]) -> None:
     for process in processes:
         process.start()
     try:
-        running = {process.sentinel: process for process in processes}
-        while running:
-            process = running.pop(connection.wait(running)[0])
-            process.join()
-            if process.exitcode:  # The other sites would wait for this one.
-                for other in running.values():
-                    other.terminate()
-                sys.exit("A site has failed; see its message above.")
+        while None in (codes := [process.exitcode for process in processes]) and not any(codes):
+            time.sleep(0.1)
+        if any(codes):
+            for process in processes:  # The other sites would wait for the one that has failed.
+                process.terminate()
+            sys.exit("A site has failed; see its message above.")
     finally:
         # After a signal, including Ctrl-C, the sites need time to save their checkpoints.
         for process in processes:

@@ -171,6 +171,7 @@ def main(arguments: argparse.Namespace) -> None:
         raise ValueError("Pass one --text with --sites, or at least two without --sites.")
     texts = read_texts(arguments.text) or gpt2_text.installed_texts()
     checkpoint = gpt2.find_checkpoint(arguments.model)
+    gpt2.load_config(checkpoint)  # An unsupported model is reported once, and not by every site.
     data = {
         name: make_rows(name, gpt2_text.tokenize(checkpoint, text), arguments.steps)
         for name, text in texts.items()

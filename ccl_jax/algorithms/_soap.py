@@ -29,7 +29,6 @@ authors' code, as follows:
 import functools
 import math
 import os
-from numbers import Integral
 from typing import Any, NamedTuple
 
 import jax
@@ -49,7 +48,7 @@ _FIRST_STEPS = 20
 _RELATIVE_EPS = 1e-5
 # A parameter with this many entries is reported if it gets Adam. Biases are rarely as large.
 _LARGE = 100_000
-_BLOCK_SIZES = ranges.Range("a whole number > 0", lambda x: isinstance(x, Integral) and x > 0)
+_BLOCK_SIZES = ranges.Range("a whole number > 0", lambda x: isinstance(x, int) and x > 0)
 
 # The default precision of TPUs and GPUs would hide the small eigenvalues.
 _matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
