@@ -2,7 +2,7 @@
 """Sets up this checkout and runs it: needs Python, and nothing that is installed.
 
     python3 run.py                       compares five methods on handwritten digits
-    python3 run.py --agents=16           with flags, runs experiments/digits.py
+    python3 run.py digits --agents=4     compares three methods; with flags, "digits" is optional
     python3 run.py test                  runs the quick tests; further arguments go to pytest
     python3 run.py solar                 trains a detector at eleven sites with photographs of their own
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others

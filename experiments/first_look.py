@@ -23,7 +23,7 @@ DEFAULTS = _STUDY.defaults.replace(progress=True, figures=True, eval_every=1)
 
 # tests/experiments/test_first_look.py checks each statement against the records of the study.
 FINDINGS = """\
-For the agents' own models ("local mean"), this holds with each of five seeds on two instruction sets:
+For the agents' own models ("local mean"), with each of five seeds and two CPU instruction sets:
   - Training alone is far worse than any communication, because an agent sees only a few classes.
   - QG-DSGDm-N is more accurate than DSGDm-N, and than exact averages, which take only 15 steps here.
   - CCL is within half a point of QG-DSGDm-N, and needs twice the rounds.

@@ -3,7 +3,7 @@
     python -m experiments.paper --tables                     # the finished runs; trains nothing
     python -m experiments.paper --row=cifar10 --recompute    # repeats one run and compares the result
     python -m experiments.paper --results=DIR                # trains everything again, for a CPU
-    python -m experiments.paper --size=full --row=cifar10    # the authors' settings, for accelerators
+    python -m experiments.paper --size=full --row=cifar10    # the paper's size, for accelerators
 
 The command first estimates its time from a few training steps on this device. Finished runs are reused,
 including those that a checkout contains, so the same command resumes after an interruption.
@@ -19,9 +19,11 @@ PACS/<domain>/<class>/.
 """
 
 import dataclasses
+import multiprocessing
 import sys
 import tempfile
 from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from absl import flags
@@ -74,11 +76,21 @@ def requested(values: flags.FlagValues) -> list[Study]:
     changes = {"progress": values.workers == 1 and sys.stderr.isatty()}
     if values.devices is not None:
         changes["devices"] = values.devices
-    studies = []
+    studies, skipped = [], []
     for row in rows:
         look_up("row", row, dict.fromkeys(catalogue.datasets(plan)))
         study = catalogue.load(plan, row, tuple(map(literal, values.seeds)), **changes)
-        studies.append(_with_data_dir(study, values.data_dir).part(values.only))
+        try:
+            studies.append(_with_data_dir(study, values.data_dir).part(values.only))
+        except ValueError as error:
+            if values.row:
+                raise
+            skipped.append((row, error))
+    if not studies:
+        raise skipped[0][1]
+    if skipped:
+        names = ", ".join(row for row, _ in skipped)
+        print(f"note: --only matches nothing in these rows: {names}", file=sys.stderr)
     return studies
 
 
@@ -92,7 +104,7 @@ def _with_data_dir(study: Study, data_dir: str | None) -> Study:
     return dataclasses.replace(study, defaults=study.defaults.replace(data_dir=data_dir))
 
 
-def estimate(studies: Sequence[Study], results: Path) -> None:
+def estimate(studies: Sequence[Study], results: Path, workers: int) -> None:
     """Prints the number of missing runs and their time, by row."""
     missing: dict[str, list[Job]] = {}
     counted: set[str] = set()
@@ -108,7 +120,12 @@ def estimate(studies: Sequence[Study], results: Path) -> None:
     seconds = {}
     for row, jobs in missing.items():
         print(f"Timing a few steps of {row}", file=sys.stderr, flush=True)
-        seconds[row] = _estimate.seconds(jobs)
+        if workers == 1:
+            seconds[row] = _estimate.seconds(jobs)
+        else:
+            # This process would otherwise keep the GPU memory that the workers need.
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+                seconds[row] = process.submit(_estimate.seconds, jobs).result()
     rows = [[row, str(len(missing[row])), command.duration(seconds[row])] for row in missing]
     rows.append(["total", str(len(counted)), command.duration(sum(seconds.values()))])
     print(text_table(["row", "missing runs", "estimated time"], rows))
@@ -126,15 +143,23 @@ def _check_data(missing: dict[str, list[Job]], rows: Sequence[str]) -> None:
             raise ValueError(f"Row {row}: {str(error).rstrip('.')}.{remedy}") from error
 
 
-def show(studies: Sequence[Study], results: Path) -> list[Outcome]:
-    """Prints and writes the table of each row that has runs, and then the effect of CCL."""
+def show(studies: Sequence[Study], results: Path, update_reports: bool) -> list[Outcome]:
+    """Prints and writes the table of each row that has runs, and then the effect of CCL.
+
+    Without `update_reports`, existing reports and figures, which a checkout tracks, are left unchanged.
+    """
     outcomes = [Outcome(study, command.collect(study, results)) for study in studies]
     for outcome in outcomes:
         study, finished = outcome.study, len(outcome.records)
         print(f"{study.title}\n")
         if finished:
             print(table_formats.terminal(grid.of(outcome, outcome.metric)))
-            folder = report.write(outcome, results, study.total)
+            folder = report.folder_of(study, results)
+            is_partial = folder != command.folder(study, results)
+            if update_reports or is_partial or not (folder / report.PAGE).exists():
+                report.write(outcome, results, study.total)
+            else:
+                table_formats.write(outcome, folder)
             print(f"LaTeX, Markdown and CSV: {folder / 'table.*'}")
         if finished < study.total:
             print(f"Unfinished: {finished} of {study.total} results are available.")
@@ -186,14 +211,15 @@ def main(argv: Sequence[str] | None = None) -> int:
                 "--estimate cannot be combined with --tables or --recompute. Pass one."
             )
         if values.estimate:
-            estimate(studies, results)
+            estimate(studies, results, values.workers)
             return
-        if not (values.tables or values.recompute):
+        trains = not (values.tables or values.recompute)
+        if trains:
             with command.time_limit(values.hours):
-                estimate(studies, results)
+                estimate(studies, results, values.workers)
                 for study in studies:
                     command.run(study, results, values.workers)
-        outcomes = show(studies, results)
+        outcomes = show(studies, results, update_reports=trains)
         if values.recompute:
             recompute(outcomes)
 

@@ -54,8 +54,7 @@ _COMMAND = "python -m experiments.report"
 # Notes below tables.
 _MEANS = (
     "Differences are paired by seed. In a mean over grid points, those that share a run count as one. "
-    f"If a study has more than {MOST_SHORT_ROWS} comparisons, the table shows the "
-    f"{MOST_SHORT_ROWS} most significant."
+    f"Beyond {MOST_SHORT_ROWS} comparisons, the table shows means by method, or the most significant."
 )
 _READING = (
     "Mean ± standard deviation over the seeds that did not diverge. Differences refer to the first "
@@ -78,7 +77,7 @@ _MEGABYTES = (
 
 def write(outcome: Outcome, results: Path, total: int) -> Path:
     """Writes the page of a study of so many runs, its tables and figures; returns their folder."""
-    where = _folder(outcome.study, results)
+    where = folder_of(outcome.study, results)
     where.mkdir(parents=True, exist_ok=True)
     drawings = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
     (where / PAGE).write_text(page(outcome, drawings, results, total), encoding="utf-8")
@@ -94,11 +93,11 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     return where
 
 
-def _folder(study: Study, results: Path) -> Path:
+def folder_of(study: Study, results: Path) -> Path:
     """Returns the folder of a report.
 
     A report with added methods has its own, because the study's finding does not cover it. A report of
-    some grid points, methods or seeds replaces only a report of the same selection.
+    some grid points, methods or seeds goes to `partial` if a different report exists.
     """
     folder = command.folder(study, results)
     if study.added:
@@ -114,7 +113,7 @@ def _folder(study: Study, results: Path) -> Path:
 def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, total: int) -> str:
     """The page as Markdown: what was found, and folded below it all that it rests on."""
     study, count, elsewhere = outcome.study, len(outcome.records), command.results_flag(results)
-    verdict, found = _finding(outcome, _folder(study, results) / "finding.md")
+    verdict, found = _finding(outcome, folder_of(study, results) / "finding.md")
     known = records.known(results) if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())

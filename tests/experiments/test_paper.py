@@ -76,6 +76,7 @@ def test_a_missing_dataset_stops_it_before_any_run(run, tmp_path):
     [
         (["--row=digit"], "did you mean"),
         (["--row=digits,digits"], "--row"),
+        (["--only=ring 99"], "matches no label"),
         (["--recompute"], "No selected run is finished"),
         (["--tables", "--estimate"], "cannot be combined"),
     ],
@@ -125,14 +126,20 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     main["torus 32, alpha 0.1"] = {123: 30}
     rings = {"ring 16": shared, "ring 8": {123: 2, 124: 2, 125: 0}}
     outcomes = [outcome_with_effects("cifar10", main), outcome_with_effects("cifar10-rings", rings)]
-    difference, included, omitted = _verdict.effect(outcomes, "consensus_accuracy")
+    difference, *counts = _verdict.effect(outcomes, "consensus_accuracy")
     # The diverged run counts as 10%, which is 40 points below its baseline.
     by_seed = np.array([1 + 0 + 2, 2 - 40 + 2, 6 + 3 + 0]) / 3 / 100
     interval = stats.ttest_1samp(by_seed, 0).confidence_interval()
     assert difference == pytest.approx((3, by_seed.mean(), *interval))
     # The two tables have 8 and 5 grid points, of which they share the rings of 16 and 32.
-    assert (included, omitted) == (3, 8)
-    assert f"consensus accuracy: {difference.text()}, cannot tell" in _verdict.text(outcomes)
+    assert counts == [3, 8, 1]
+    one_seed = outcome_with_effects("cifar100", {"alpha 0.1": {123: 30}}, seeds=[123])
+    assert _verdict.text([*outcomes, one_seed]).splitlines()[2:] == [
+        f"  mean local accuracy: {difference.text()}, cannot tell",
+        "Diverged runs, which count as chance accuracy: 1.",
+        "Unfinished grid points, which are omitted: 8.",
+        "Rows with fewer seeds, which are omitted: cifar100.",
+    ]
     assert _verdict.text([outcome_with_effects("cifar10", {})]) == ""
 
 
@@ -160,3 +167,12 @@ def test_made_up_records_fill_the_table_of_every_method(tmp_path, monkeypatch, c
     out = capsys.readouterr().out
     assert out.count("\nRelaySGD (chain) ") == 2 and "torus 32, alpha 0.01" in out
     assert "(grid points: 8; seeds: 3)" in out and "Unfinished" not in out
+
+    # Printing the tables changes no report, and a filter skips the rows that it does not match.
+    page = tmp_path / "paper-cifar10/results.md"
+    page.write_text("mine")
+    assert paper.main(["paper", *flags]) == 0
+    assert paper.main(["paper", flags[0], *flags[2:], "--only=Dyck 32"]) == 0
+    assert "nothing in these rows: fmnist, cifar100," in capsys.readouterr().err
+    assert page.read_text() == "mine" and "torus" in page.with_name("table.tex").read_text()
+    assert "torus" not in (page.parent / "partial/table.tex").read_text()

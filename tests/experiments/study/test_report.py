@@ -62,7 +62,7 @@ Runs that diverged are excluded.
 | alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.56 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
 
 Differences are paired by seed. In a mean over grid points, those that share a run count as one. \
-If a study has more than 8 comparisons, the table shows the 8 most significant.
+Beyond 8 comparisons, the table shows means by method, or the most significant.
 
 - It does.
 
