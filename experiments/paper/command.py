@@ -25,6 +25,7 @@ import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from absl import flags
 
@@ -73,7 +74,7 @@ def requested(values: flags.FlagValues) -> list[Study]:
     plan = PLANS[values.size]
     rows = values.row or catalogue.datasets(plan)
     check_distinct("--row", rows)
-    changes = {"progress": values.workers == 1 and sys.stderr.isatty()}
+    changes: dict[str, Any] = {"progress": values.workers == 1 and sys.stderr.isatty()}
     if values.devices is not None:
         changes["devices"] = values.devices
     studies, skipped = [], []
