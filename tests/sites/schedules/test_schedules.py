@@ -11,6 +11,7 @@ from tests.sites.schedules import machine, plan, schedule, verdict
 # These have every kind of fault, and most of them share their compiled steps.
 BY_DEFAULT = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
 BY_DEFAULT += (505, 519, 526, 535, 547, 555, 572, 583, 591, 608)
+BY_DEFAULT += (850, 851)
 
 SEEDS = [
     seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
