@@ -104,7 +104,8 @@ def folder_of(study: Study, results: Path) -> Path:
         folder /= "added"
     is_partial = study.only or not set(study.own_seeds) <= set(study.seeds)
     if is_partial and (folder / PAGE).exists():
-        same_command = rf"experiments\.study {re.escape(study.options)}( --results=.*)?$"
+        other_flags = "|".join([*Link._fields, "results"])
+        same_command = re.escape(f"{_COMMAND} {study.options}") + f"( --({other_flags})=.*)?$"
         if not re.search(same_command, (folder / PAGE).read_text(encoding="utf-8"), re.MULTILINE):
             folder /= "partial"
     return folder
