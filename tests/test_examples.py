@@ -154,17 +154,23 @@ def test_three_sites_print_the_result_of_the_simulation(tmp_path):
     command = [sys.executable, str(ROOT / "examples/three_sites.py")]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert result.returncode == 0, result.stderr
-    losses = {
-        name: float(x) for name, x in re.findall(r"(\w+) +test .*? loss ([\d.]+)", result.stdout)
-    }
-    assert losses["berlin"] == losses["lyon"] == losses["oslo"] < 3
-    assert losses["berlin"] == pytest.approx(losses["simulation"], abs=0.005)
+    check_three_sites(result.stdout)
     assert list(tmp_path.iterdir()) == []
 
 
+def check_three_sites(printed):
+    losses = {name: float(x) for name, x in re.findall(r"(\w+) +test .*? loss ([\d.]+)", printed)}
+    assert losses["berlin"] == losses["lyon"] == losses["oslo"] < 3
+    assert losses["berlin"] == pytest.approx(losses["simulation"], abs=0.005)
+
+
 def test_the_page_of_sites_shows_lines_of_the_example():
-    source = "".join(code_of("three_sites").split())
-    for code, _ in BLOCK.findall((ROOT / "docs/sites.md").read_text()):
+    check_excerpts(ROOT / "docs/sites.md", code_of("three_sites"))
+
+
+def check_excerpts(page, program):
+    source = "".join(program.split())
+    for code, _ in BLOCK.findall(page.read_text()):
         assert all("".join(line.split()) in source for line in code.splitlines())
 
 

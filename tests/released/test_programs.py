@@ -52,6 +52,14 @@ def stored(pattern: str) -> list[Path]:
 
 SESSIONS = [page for page in stored("*/*.md") if "```pycon" in page.read_text()]
 
+# These pages quote examples/three_sites.py of their release, which is run as a whole.
+EXCERPTS = stored("*/sites.md")
+
+
+@pytest.mark.parametrize("page", EXCERPTS, ids=named)
+def test_excerpts_are_lines_of_a_stored_example(page):
+    test_examples.check_excerpts(page, (page.parent / "examples/three_sites.py").read_text())
+
 
 @pytest.mark.frequent
 @pytest.mark.parametrize("page", SESSIONS, ids=named)
@@ -75,7 +83,9 @@ def test_example_programs_learn(file):
     result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
-    if file.stem in DOCUMENTED_PERCENTAGES:
+    if file.stem == "three_sites":
+        test_examples.check_three_sites(result.stdout)
+    elif file.stem in DOCUMENTED_PERCENTAGES:
         assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem], abs=3)
     else:
         assert min(printed) > 90
@@ -83,7 +93,7 @@ def test_example_programs_learn(file):
 
 @pytest.mark.frequent
 @pytest.mark.parametrize(
-    "page", [page for page in stored("*/*.md") if page not in SESSIONS], ids=named
+    "page", [page for page in stored("*/*.md") if page not in SESSIONS + EXCERPTS], ids=named
 )
 @pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_examples_of_a_page_run_and_print_what_it_shows(
