@@ -121,6 +121,8 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
         assert not shown or accuracy.sub("", said) == accuracy.sub("", shown)
 
 
+# In later releases, the ten-minute notebook has the same variables as today's, and uses its checks.
+FIRST_RELEASES = ("2e3e69d", "66217f7", "26427b1", "a927f09")
 # What makes a notebook small, written below its settings, and what holds at its end.
 NOTEBOOKS = {
     "ccl_in_ten_minutes": (
@@ -182,6 +184,8 @@ def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     if cells[1:] == [cell.source for cell in today if cell.cell_type == "code"][1:]:
         pytest.skip("today's notebook is the same")
     settings, checks = NOTEBOOKS[file.stem]
+    if file.stem == "ccl_in_ten_minutes" and file.parent.name not in FIRST_RELEASES:
+        settings, checks, _ = test_notebooks.NOTEBOOKS[file.stem]
     cells[1:2] = [cells[1], settings]
     code = re.sub(r"^( *)%pip .*$", r"\1pass", "\n".join([*cells, checks]), flags=re.MULTILINE)
     (tmp_path / "notebook.py").write_text(code)
