@@ -29,7 +29,7 @@ authors' code, as follows:
 import functools
 import math
 import os
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -48,7 +48,10 @@ _FIRST_STEPS = 20
 _RELATIVE_EPS = 1e-5
 # A parameter with this many entries is reported if it gets Adam. Biases are rarely as large.
 _LARGE = 100_000
-_BLOCK_SIZES = ranges.Range("a whole number > 0", lambda x: isinstance(x, int) and x > 0)
+_BLOCK_SIZES = ranges.Range(
+    "a whole number > 0, or auto", lambda x: x == "auto" or (isinstance(x, int) and x > 0)
+)
+_AUTO_BLOCK_SIZE = 256
 
 # The default precision of TPUs and GPUs would hide the small eigenvalues.
 _matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
@@ -93,7 +96,7 @@ def soap(
     weight_decay: float = 1e-4,
     precondition_frequency: int = 1,
     max_precond_dim: int = 1024,
-    block_size: int | None = None,
+    block_size: int | Literal["auto"] | None = None,
     relative_step: bool = False,
 ) -> optax.GradientTransformation:
     """Builds the SOAP optimizer (arXiv:2409.11321) as an Optax transformation.
@@ -115,7 +118,8 @@ def soap(
       max_precond_dim: The largest size of a factor. A longer side of a matrix or block, such as a
         vocabulary, is not preconditioned.
       block_size: Divides each matrix into blocks whose sides have at most this length, and preconditions
-        each block separately. The cost per weight then does not grow with the width of a layer. By
+        each block separately. The cost per weight then does not grow with the width of a layer.
+        "auto" uses blocks of 256, and only for matrices whose sides both exceed `max_precond_dim`. By
         default, matrices stay whole.
       relative_step: Whether to multiply the step of each matrix by the root mean square of its weights
         at the first step, or by `0.25 / sqrt(inputs)` if that is larger. The steps of other parameters
@@ -147,9 +151,15 @@ def soap(
         roles = axes_of(tree)
         return [(roles[trees.name_of(path)], x) for path, x in jax.tree.leaves_with_path(tree)]
 
+    def as_blocks(role: Role, x: jax.Array) -> jax.Array:
+        if block_size != "auto":
+            return _as_matrices(role, x, block_size)
+        is_wide = role.axes and min(role.axes.sides(x.shape)) > max_precond_dim
+        return _as_matrices(role, x, min(_AUTO_BLOCK_SIZE, max_precond_dim) if is_wide else None)
+
     def init(params: PyTree) -> SoapState:
         moments = [
-            _initial_moments(role, _as_matrices(role, x, block_size), max_precond_dim)
+            _initial_moments(role, as_blocks(role, x), max_precond_dim)
             for role, x in with_roles(params)
         ]
         _report_adam(axes_of(params), params, moments)
@@ -158,7 +168,7 @@ def soap(
     def update_leaf(
         role: Role, grad: jax.Array, moments: Moments, step: jax.Array
     ) -> tuple[jax.Array, Moments]:
-        g = _as_matrices(role, grad, block_size)
+        g = as_blocks(role, grad)
         if jax.tree.leaves(moments.factors):
             moments = _accumulate_factors(moments, g, shampoo_beta)
             is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)

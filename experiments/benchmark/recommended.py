@@ -37,13 +37,16 @@ _SOAP = {
     "optimizer": "soap",
     "momentum": 0.8,
 }
-_RELATIVE = _SOAP | {"relative_step": True, "block_size": 256}
+_RELATIVE = _SOAP | {"relative_step": True, "block_size": "auto"}
+_BLOCKS = _RELATIVE | {"block_size": 256}
 
 CANDIDATES: dict[str, dict[str, Any]] = {
-    "relative 0.1": _RELATIVE | {"lr": 0.1},
-    "relative 0.3": _RELATIVE | {"lr": 0.3},
-    "relative 0.3, every 10": _RELATIVE | {"lr": 0.3, "precondition_frequency": 10},
-    "relative 0.5, every 10": _RELATIVE | {"lr": 0.5, "precondition_frequency": 10},
+    "0.2": _RELATIVE | {"lr": 0.2},
+    "0.3": _RELATIVE | {"lr": 0.3},
+    "0.1, blocks": _BLOCKS | {"lr": 0.1},
+    "0.3, blocks": _BLOCKS | {"lr": 0.3},
+    "0.3, blocks, every 10": _BLOCKS | {"lr": 0.3, "precondition_frequency": 10},
+    "0.5, blocks, every 10": _BLOCKS | {"lr": 0.5, "precondition_frequency": 10},
     "absolute 0.03": _SOAP | {"lr": 0.03},
     "qg-dsgdm-n": {"algorithm": "qg-dsgdm-n"},
 }
