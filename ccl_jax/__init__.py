@@ -52,6 +52,7 @@ from ccl_jax._library.functions import (
     replicate,
 )
 from ccl_jax._library.matrices import matrix_axes
+from ccl_jax._library.recipe import recommended
 from ccl_jax._library.sharding import shard_step
 from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
@@ -114,6 +115,7 @@ __all__ = [
     "prepare",
     "privacy",
     "private_batches",
+    "recommended",
     "replicate",
     "runs",
     "shard_step",

@@ -1,7 +1,7 @@
 """The language models on which `recommended` compares methods: a small GPT, and DistilGPT2 with LoRA.
 
-Three agents hold source code, licences and a manual. The model and the texts come from examples/, so this
-module needs a checkout.
+Three agents hold source code, licences and a manual. The model and the texts come from examples/, so
+this module needs a checkout.
 """
 
 import functools

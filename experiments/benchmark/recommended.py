@@ -3,8 +3,8 @@
     python -m experiments.benchmark.recommended PACS_FOLDER RECORDS.jsonl --data_dir=CIFAR10_FOLDER
     python -m experiments.benchmark.recommended PACS_FOLDER TUNING.jsonl --data_dir=CIFAR10_FOLDER --tune
 
-All methods get the same samples, schedule and communication rounds. The command trains the runs that have
-no record yet, and prints the table of results. It needs a checkout.
+All methods get the same samples, schedule and communication rounds. The command trains the runs that
+have no record yet, and prints the table of results. It needs a checkout.
 """
 
 import argparse
@@ -43,6 +43,8 @@ _BLOCKS = _RELATIVE | {"block_size": 256}
 CANDIDATES: dict[str, dict[str, Any]] = {
     "0.2": _RELATIVE | {"lr": 0.2},
     "0.3": _RELATIVE | {"lr": 0.3},
+    "0.3, sides to 640": _RELATIVE | {"lr": 0.3, "max_precond_dim": 640},
+    "0.3, decay 0.03": _RELATIVE | {"lr": 0.3, "weight_decay": 0.03},
     "0.1, blocks": _BLOCKS | {"lr": 0.1},
     "0.3, blocks": _BLOCKS | {"lr": 0.3},
     "0.3, blocks, every 10": _BLOCKS | {"lr": 0.3, "precondition_frequency": 10},
@@ -52,6 +54,7 @@ CANDIDATES: dict[str, dict[str, Any]] = {
 }
 
 METHODS: dict[str, dict[str, Any]] = {
+    "recommended": CANDIDATES["0.3, sides to 640"],
     "absolute 0.03": _SOAP | {"lr": 0.03},
     # With the default learning rate of the command for the model.
     "qg-dsgdm-n": {"algorithm": "qg-dsgdm-n"},

@@ -1,0 +1,63 @@
+"""The settings of --preset=recommended, for `make_train_step`.
+
+experiments/results/recommended/README.md shows how they were chosen and tested.
+"""
+
+from typing import Any
+
+from ccl_jax import ranges
+from ccl_jax.training import schedules
+
+LEARNING_RATE = 0.3
+HYPERPARAMETERS = {
+    "optimizer": "soap",
+    "momentum": 0.8,
+    "relative_step": True,
+    # A linear classifier on 768 pretrained features was less accurate if they were preconditioned. The
+    # limit still covers 3 x 3 convolutions of 64 channels, which have 576 inputs.
+    "max_precond_dim": 640,
+    "block_size": "auto",
+}
+
+
+def recommended(
+    steps: int,
+    *,
+    warmup_steps: int | None = None,
+    learning_rate: float = LEARNING_RATE,
+    **hyperparameters: Any,
+) -> dict[str, Any]:
+    """Returns the settings of `--preset=recommended` as arguments of `make_train_step`.
+
+    They select exact averages with SOAP, whose steps are relative to the size of each weight matrix. The
+    learning rate warms up, stays constant until the middle of the run, and then decays linearly to 0.
+
+    Args:
+      steps: The number of steps of the whole run.
+      warmup_steps: The length of the warm-up; by default a tenth of the run. The preset uses one epoch.
+      learning_rate: The peak rate, as a fraction of the size of the weights.
+      **hyperparameters: Further or changed hyperparameters of "tree-all-reduce" and SOAP, such as
+        `weighting="agents"`.
+
+    Returns:
+      A dictionary with the entries "algorithm", "learning_rate" and "hyperparameters".
+
+    Raises:
+      ValueError: If `steps` is below 1, the warm-up is longer than the run, or the rate is not positive.
+
+    Example:
+      >>> def apply_fn(w, x):
+      ...     return x, x @ w
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> init, step = ccl_jax.make_train_step(apply_fn, ring, **ccl_jax.recommended(steps=1000))
+      >>> ccl_jax.recommended(steps=1000)["algorithm"]
+      'tree-all-reduce'
+    """
+    ranges.check_range("steps", steps, ranges.COUNT)
+    if warmup_steps is None:
+        warmup_steps = steps // 10
+    return {
+        "algorithm": "tree-all-reduce",
+        "learning_rate": schedules.make("late-decay", learning_rate, steps, warmup_steps),
+        "hyperparameters": HYPERPARAMETERS | hyperparameters,
+    }
