@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ccl_jax.kernels import winograd
 
@@ -151,10 +152,7 @@ def by_kernel(
         gradient: By the result, [batch, H', W', features].
     """
     if window.groups == images.shape[-1] == gradient.shape[-1]:
-        shifted = _shifted(window, size, images)
-        return jnp.stack([(x * gradient).sum(axis=(0, 1, 2)) for x in shifted]).reshape(
-            *size, 1, -1
-        )
+        return _depthwise_kernel_gradient(window, size, images, gradient)
     if window.groups > 1:
         by_group = lambda window, *given: by_kernel(window, size, *given)
         return _by_group(by_group, window, images, gradient)
@@ -170,6 +168,32 @@ def by_kernel(
         _by_kernel(window, size, *part)
         for part in zip(jnp.split(images, parts), jnp.split(gradient, parts), strict=True)
     )
+
+
+def _depthwise_kernel_gradient(
+    window: Window, size: tuple[int, int], images: jax.Array, gradient: jax.Array
+) -> jax.Array:
+    """Adds up the product of each output pixel's gradient with its input patch.
+
+    One reduction per kernel position would copy the images, and compile a kernel, for each position.
+    """
+    batch, height, width, channels = gradient.shape
+    padded = _pad(images, window.padding)
+    dtype = jnp.promote_types(images.dtype, jnp.float32)
+
+    def patch(x: jax.Array, corner: jax.Array, sides: tuple[int, int]) -> jax.Array:
+        zero = jnp.zeros_like(corner[0])
+        start, shape = (zero, corner[0], corner[1], zero), (batch, *sides, channels)
+        return jax.lax.dynamic_slice(x, start, shape, allow_negative_indices=False).astype(dtype)
+
+    def add_pixel(total: jax.Array, pixel: jax.Array) -> tuple[jax.Array, None]:
+        inputs = patch(padded, pixel * np.array(window.strides, np.int32), size)
+        return total + inputs * patch(gradient, pixel, (1, 1)), None
+
+    pixels = np.indices((height, width), np.int32).reshape(2, -1).T
+    zeros = jnp.zeros_like(gradient, dtype, shape=(batch, *size, channels))
+    total, _ = jax.lax.scan(add_pixel, zeros, pixels)
+    return total.sum(axis=0)[:, :, None].astype(images.dtype)
 
 
 def _by_kernel(
