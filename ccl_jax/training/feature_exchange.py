@@ -12,6 +12,7 @@ from ccl_jax.network import Message, Round
 from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.training import custom_loss, example_weights
 from ccl_jax.training._model import FunctionalModel
+from ccl_jax.training.gradient import microbatched_forward
 from ccl_jax.training.objective import Objective
 
 PyTree = Any
@@ -77,7 +78,7 @@ class KnownModels:
 def forward_for_losses(model: FunctionalModel, objective: Objective) -> Callable[..., Any]:
     """Returns `forward(variables, inputs) -> (features [rows, F], logits [rows, classes])`."""
     if objective.loss_fn is None:
-        return model.forward
+        return microbatched_forward(model)
 
     def forward(variables: tuple[PyTree, PyTree], inputs: PyTree) -> tuple[jax.Array, jax.Array]:
         outputs = model.forward(variables, inputs)

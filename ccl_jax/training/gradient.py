@@ -175,6 +175,22 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
     return accumulated
 
 
+def microbatched_forward(model: FunctionalModel) -> Callable[..., Any]:
+    """Returns `model.forward`, which on a CPU computes a few samples at a time if that is faster."""
+
+    def forward(variables: tuple[PyTree, PyTree], inputs: PyTree) -> PyTree:
+        count = 1
+        if model.per_sample and lowering.uses_cpu_kernels():
+            count = _microbatches(model, variables[0], inputs, variables[1])
+        if count == 1 or len(jax.tree.leaves(inputs)[0]) % count:
+            return model.forward(variables, inputs)
+        parts = jax.tree.map(lambda x: x.reshape(count, -1, *x.shape[1:]), inputs)
+        outputs = jax.lax.map(lambda part: model.forward(variables, part), parts)
+        return jax.tree.map(lambda x: jax.lax.collapse(x, 0, 2), outputs)
+
+    return forward
+
+
 def _split(batch: needs.Batch, count: int) -> needs.Batch:
     """Splits a batch into equal parts, and pads the last ones with masked copies of a sample."""
     if padding := -len(batch.mask) % count:
@@ -189,7 +205,7 @@ def _split(batch: needs.Batch, count: int) -> needs.Batch:
 def _microbatches(
     model: Model | FunctionalModel, params: PyTree, inputs: PyTree, model_state: PyTree = None
 ) -> int:
-    """Returns the number of parts in which to compute a batch; `model_state` has no leaves."""
+    """Returns the number of parts in which to compute a batch."""
     batch_size = jax.tree.leaves(inputs)[0].shape[0]
     fewest = math.ceil(batch_size / _MOST_SAMPLES)
     most = batch_size // _FEWEST_IMAGES if lowering.platform() == "cpu" else 1

@@ -1,5 +1,7 @@
 """The gradient of one agent's loss, of whole batches and of microbatches."""
 
+import dataclasses
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +10,7 @@ import pytest
 
 from ccl_jax import lowering, models, training
 from ccl_jax.training import Objective, gradient
+from ccl_jax.training.feature_exchange import forward_for_losses
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch
 
 
@@ -58,6 +61,20 @@ def test_microbatches_give_the_gradient_of_the_whole_batch(samples, start, gradi
 def test_a_large_batch_is_divided_but_for_feature_losses(objective, images, start):
     _, seen = jax.eval_shape(gradient.make_gradient_fn(MODEL, objective), *start, {})
     assert SHOWN[-1] == images and seen.losses.keys() == objective.weights.keys()
+
+
+@pytest.mark.parametrize(
+    "platform, per_sample, images", [("cpu", True, 8), ("cpu", False, 32), ("gpu", True, 32)]
+)
+def test_cross_features_are_computed_in_microbatches(platform, per_sample, images, start):
+    params, state, own = start
+    model = dataclasses.replace(training.as_functional(MODEL), per_sample=per_sample)
+    with lowering.compiled_for(platform):
+        outputs = jax.jit(forward_for_losses(model, PLAIN))((params, state), own.images)
+    assert SHOWN[-1] == images
+    # `Large` rounds its inputs in a mean over 16,384 copies.
+    expected = TinyModel().apply({"params": params}, own.images)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-4), outputs, expected)
 
 
 @pytest.mark.parametrize("platform", ["cpu", "gpu"])
