@@ -18,12 +18,18 @@ def nested(equation: core.JaxprEqn) -> list[Program]:
     return [value for value in values if isinstance(value, Program)]
 
 
-def walk(*programs: Program) -> Iterator[core.JaxprEqn]:
+def has_custom_rule(equation: core.JaxprEqn) -> bool:
+    """Whether an equation calls a function with its own derivative or batching rule."""
+    return equation.primitive.name.startswith(("custom_", "ruled"))
+
+
+def walk(*programs: Program, enter_custom_rules: bool = True) -> Iterator[core.JaxprEqn]:
     """Yields the equations of the programs at every depth, each before those nested in it."""
     for program in programs:
         for equation in program.eqns:
             yield equation
-            yield from walk(*nested(equation))
+            if enter_custom_rules or not has_custom_rule(equation):
+                yield from walk(*nested(equation), enter_custom_rules=enter_custom_rules)
 
 
 def result_bytes(equation: core.JaxprEqn) -> int:
@@ -56,7 +62,7 @@ def _contains_layers(equation: core.JaxprEqn) -> bool:
     A function with its own derivative or batching rule is a single operation. So is a function without
     products, such as `jnp.where`, because XLA fuses it.
     """
-    if equation.primitive.name.startswith(("custom_", "ruled")):
+    if has_custom_rule(equation):
         return False
     return any(inner.primitive.name in _PRODUCTS for inner in walk(*nested(equation)))
 

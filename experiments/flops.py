@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
-from ccl_jax import lowering, models
+from ccl_jax import _jaxprs, lowering, models
 from ccl_jax.kernels.convolution import as_defined
 from ccl_jax.models.finetuning import FineTuned
 
@@ -60,7 +60,7 @@ def forward_by_xla(
         return float(jax.jit(apply).lower(*shapes).cost_analysis()["flops"])
 
 
-def count(jaxpr: core.Jaxpr) -> int:
+def count(jaxpr: _jaxprs.Program) -> int:
     """Twice the multiply-adds of all convolutions and matrix products in a traced function."""
     return sum(map(_count, jaxpr.eqns))
 
@@ -74,10 +74,7 @@ def _count(eqn: core.JaxprEqn) -> int:
         kernel, spec = eqn.invars[1].aval.shape, eqn.params["dimension_numbers"].rhs_spec
         depth = math.prod(kernel) // kernel[spec[0]]
     else:
-        # Programs inside of an operation, as of a loop or a jitted function.
-        kinds = (core.Jaxpr, core.ClosedJaxpr)
-        inside = jax.tree.leaves(eqn.params, is_leaf=lambda x: isinstance(x, kinds))
-        return sum(count(getattr(x, "jaxpr", x)) for x in inside if isinstance(x, kinds))
+        return sum(map(count, _jaxprs.nested(eqn)))
     return 2 * depth * math.prod(eqn.outvars[0].aval.shape)
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from ccl_jax import lowering
+from ccl_jax import _jaxprs, lowering
 from ccl_jax.kernels import with_own_convolutions
 
 
@@ -75,13 +75,5 @@ def _has_plain_convolution(program: Any) -> bool:
 
     The built-in models have none, and reevaluating their jaxprs would undo their optimizations.
     """
-    for equation in program.eqns:
-        name = equation.primitive.name
-        if name == "conv_general_dilated":
-            return True
-        if name.startswith(("custom_", "ruled")):
-            continue
-        nested = [x for x in jax.tree.leaves(equation.params) if hasattr(x, "eqns")]
-        if any(map(_has_plain_convolution, nested)):
-            return True
-    return False
+    equations = _jaxprs.walk(program, enter_custom_rules=False)
+    return any(equation.primitive.name == "conv_general_dilated" for equation in equations)

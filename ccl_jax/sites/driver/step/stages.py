@@ -19,6 +19,8 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
+from ccl_jax import _jaxprs
+
 _RECYCLED_VALUES = 1 << 16
 
 PyTree = Any
@@ -205,12 +207,7 @@ def _is_call(equation: core.JaxprEqn) -> bool:
 
 def _has_nested_call(equation: core.JaxprEqn) -> bool:
     """Whether an equation, such as that of `jax.jit`, has a call to the host in its body."""
-    for value in jax.tree.leaves(list(equation.params.values())):
-        if isinstance(value, core.Jaxpr | core.ClosedJaxpr) and any(
-            _is_call(inner) or _has_nested_call(inner) for inner in value.eqns
-        ):
-            return True
-    return False
+    return any(map(_is_call, _jaxprs.walk(*_jaxprs.nested(equation))))
 
 
 def _compile(
