@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from ccl_jax import _messages
+from ccl_jax import _messages, lowering
 from ccl_jax._library import model_checks
 from ccl_jax._library.parameters import Layout
 from ccl_jax.algorithms import Algorithm
@@ -46,6 +46,7 @@ def of_model(
     trained = jax.eval_shape(layout.trained, variables[0])
     problems = list(model_checks.state_problems(variables[0]))
     problems += model_checks.evaluation_mode_problems(model.module, layout.is_frozen)
+    problems += known_problems.slow_dtype(getattr(model.module, "dtype", None), lowering.platform())
     if statistics := batch_statistics.batch_statistics(layout.freeze(model), *variables, inputs):
         problems += model_checks.frozen_statistics_problems(statistics, layout.is_frozen)
         problems += known_problems.batch_statistics(choices, agents)

@@ -160,6 +160,12 @@ def _idle_faults(choices: Choices) -> Iterator[str]:
         )
 
 
+def slow_dtype(dtype: Any, platform: str) -> Iterator[str]:
+    """Yields a warning if a compute type is slower than float32; see docs/benchmark.md."""
+    if platform == "cpu" and dtype in ("bfloat16", jnp.bfloat16):
+        yield "On a CPU, training in bfloat16 is usually slower than in float32. Set dtype to float32."
+
+
 def _large_decay(choices: Choices) -> Iterator[str]:
     lr, weight_decay = choices.learning_rate, choices.settings.get("weight_decay")
     if lr and isinstance(weight_decay, (int, float)) and lr * weight_decay >= 1:

@@ -4,12 +4,13 @@ import inspect
 import warnings
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
 import ccl_jax
-from ccl_jax import _messages, graphs, models
+from ccl_jax import _messages, graphs, lowering, models
 from ccl_jax.runs import trainer
 from ccl_jax.training import known_problems
 from experiments import cli, digits
@@ -144,3 +145,17 @@ def test_an_error_of_the_users_code_is_not_rewritten():
     init, _ = ccl_jax.make_train_step(model, graphs.make("ring", 4), optax.sgd(0.1))
     with pytest.raises(ValueError, match="Set --my_flag"):
         init(np.ones(1, np.float32), np.ones((1, 1), np.float32))
+
+
+def test_bfloat16_is_reported_as_slow_only_on_a_cpu():
+    model = ccl_jax.models.make("digits-cnn", 10, dtype=jnp.bfloat16)
+    images = jnp.zeros((1, 8, 8, 1))
+    params = jax.eval_shape(model.init, jax.random.key(0), images)
+    init, _ = ccl_jax.make_train_step(model.apply, np.eye(2), optax.sgd(0.1))
+    with pytest.warns(UserWarning, match="slower than in float32"):
+        jax.eval_shape(init, params, images)
+    with lowering.compiled_for("gpu"), warnings.catch_warnings(action="error"):
+        jax.eval_shape(lambda params: init(params, images), params)
+
+    run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", model="digits-cnn", dtype="bfloat16"))
+    assert any("slower than in float32" in note for note in trainer.notes(run))

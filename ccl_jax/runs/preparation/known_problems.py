@@ -40,6 +40,11 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
     return known_problems.of_graph(_choices(config).following(algorithm), algorithm, topology)
 
 
+def of_devices(run: Run) -> Iterator[str]:
+    """Yields the warnings that depend on the platform."""
+    return known_problems.slow_dtype(run.config.dtype, run.plan.platform)
+
+
 def of_agents(run: Run) -> Iterator[str]:
     """Yields the warnings that follow from the differences between the agents' data."""
     config, data = run.config, run.data
