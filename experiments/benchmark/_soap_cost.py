@@ -99,6 +99,7 @@ def measure(size: Size, rounds: int) -> dict[str, list[float]]:
     contenders = {
         "AdamW": _Training(size, params, {"optimizer": "adamw"}).run,
         "SOAP, defaults": _Training(size, params, {"optimizer": "soap"}).run,
+        "SOAP, recommended": _Training(size, params, ccl_jax.recommended(1)["hyperparameters"]).run,
         "blocks, with decomposition": blocks.run_after(_BEFORE_DECOMPOSITION),
         "blocks, without": blocks.run_after(_AFTER_DECOMPOSITION),
     }

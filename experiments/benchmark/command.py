@@ -45,9 +45,17 @@ from experiments.commands import FlagValues
 
 FIRST_SCALE = 8
 
+# The largest difference from PyTorch's update, relative to its norm. bfloat16 rounds every activation
+# by up to 0.4%, and the two libraries round at different places.
+_TOLERANCES = {"float32": 1e-4, "bfloat16": 0.2}
+
 # Tables of docs/benchmark.md that take several measurements, by the flags of each.
 TABLES = {
-    "steps": ("--model=lenet5 --repeats=15", "--model=resnet20 --repeats=15 --steps=1"),
+    "steps": (
+        "--model=lenet5 --repeats=15",
+        "--model=resnet20 --repeats=15 --steps=1",
+        "--model=mobilenetv2 --agents=4 --repeats=7 --steps=1",
+    ),
     "scaling": (
         "--scaling --repeats=9",
         "--scaling --batch_size=8 --max_agents=1024 --repeats=3 --steps=1",
@@ -135,7 +143,9 @@ def compare(values: flags.FlagValues, config: Config) -> None:
             "torch_threads": values.torch_threads,
         }
         for method in ("qg-dsgdm-n", "ccl"):
-            loops[f"torch {method}"] = fastest_loop(programs[method], method, values.steps)
+            loops[f"torch {method}"] = fastest_loop(
+                programs[method], method, values.steps, dtype=config.dtype
+            )
     contenders = {name: each.run for name, each in (programs | loops).items()}
     times = workload.alternate(contenders, values.repeats, values.steps)
 
@@ -182,12 +192,12 @@ def why_not_torch(run: Run) -> str | None:
     from experiments.benchmark import torch_loop
 
     config, topology = run.config, run.network.topology
-    same = config.model in torch_loop.MODELS and config.norm is None and config.dtype == "float32"
+    same = config.model in torch_loop.MODELS and config.norm is None
     if same and run.plan.platform == "cpu" and topology.rounds == 1 and not topology.directed:
         return None
     return (
-        f"the loop supports only {', '.join(torch_loop.MODELS)} with the published normalisation, in "
-        "float32, on a CPU and on static undirected graphs"
+        f"the loop supports only {', '.join(torch_loop.MODELS)} with the published normalisation, "
+        "on a CPU and on static undirected graphs"
     )
 
 
@@ -207,7 +217,9 @@ class FastestLoop(NamedTuple):
     forms: dict[str, float]
 
 
-def fastest_loop(program: Program, method: str, steps: int, repeats: int = 3) -> FastestLoop:
+def fastest_loop(
+    program: Program, method: str, steps: int, repeats: int = 3, dtype: str = "float32"
+) -> FastestLoop:
     """Compares each form of the PyTorch loop with our parameters after two steps, then times them."""
     from experiments.benchmark import torch_loop  # Needs PyTorch, an optional extra.
 
@@ -224,7 +236,7 @@ def fastest_loop(program: Program, method: str, steps: int, repeats: int = 3) ->
             reason = next(iter(str(error).splitlines()), type(error).__name__)
             print(f"{method}: skipping the PyTorch variant '{form}': {reason}")
             continue
-        errors[form] = difference(start, ours, loop.parameters())
+        errors[form] = difference(start, ours, loop.parameters(), dtype)
         runs[form] = loop.run
     times = workload.alternate(runs, repeats, steps)
     # The shortest: with few rounds, a slow moment of the machine must not decide.
@@ -233,14 +245,15 @@ def fastest_loop(program: Program, method: str, steps: int, repeats: int = 3) ->
     return FastestLoop(best, runs[best], errors[best], forms)
 
 
-def difference(start: dict, ours: dict, theirs: dict) -> float:
+def difference(start: dict, ours: dict, theirs: dict, dtype: str = "float32") -> float:
     """How far parameters are apart, relative to how far they moved; a mistake is a ValueError."""
     norm = lambda a, b: float(optax.tree.norm(jax.tree.map(np.subtract, a, b)))
     error = norm(ours, theirs) / norm(theirs, start)
-    if not error <= 1e-4:
+    if not error <= _TOLERANCES[dtype]:
         raise ValueError(
             f"After two steps, the parameters differ from PyTorch's by {error:.1e} of the update's "
-            "norm; the tolerance is 0.0001. Please report this bug. --notorch skips the comparison."
+            f"norm; the tolerance is {_TOLERANCES[dtype]}. Please report this bug. --notorch skips the "
+            "comparison."
         )
     return error
 

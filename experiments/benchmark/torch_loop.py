@@ -7,7 +7,7 @@ by the names of the published code (`ccl_jax.models.convert`). What is cheaper i
 a model visits its listeners' batches at once, gossip is one matrix product over flat parameters;
 EvoNorm's x * clamp(x / 6 + 1/2, 0, 1) is PyTorch's fused hardswish, and its variance is spelled out,
 as `torch.var` is slower on a CPU. The loop runs in several forms, FORMS; which one is fastest depends on
-the model and the machine.
+the model and the machine. With --dtype=bfloat16, the model runs under `torch.autocast`.
 
 Importing this module requires PyTorch: `pip install torch`.
 """
@@ -45,24 +45,26 @@ class Form(NamedTuple):
     compiled: bool = False
 
 
-# On a CPU the compiler chooses the memory format itself: a compiled form in channels-last is no other.
 FORMS: Mapping[str, Form] = {
     "eager": Form(),
     "channels-last": Form(channels_last=True),
     "compiled": Form(compiled=True),
+    "compiled channels-last": Form(channels_last=True, compiled=True),
 }
 
 
 def evonorm(x: Tensor, p: Params, name: str) -> Tensor:
     """EvoNorm-S0, eight groups: [batch, C, H, W] -> the same."""
-    channels = x.shape[1]
+    channels, dtype = x.shape[1], x.dtype
+    x = x.float()  # Like ours, the layer computes in float32.
     groups = math.gcd(8, channels)
     # Moments of channels, then of groups: one pass over x that the compiler fuses, and no copy of x in
     # channels-last, where a group is not contiguous.
     of_groups = lambda moment: moment.unflatten(1, (groups, -1)).mean(dim=2)
     mean, square = of_groups(x.mean(dim=(2, 3))), of_groups(x.square().mean(dim=(2, 3)))
     std = (square - mean.square() + 1e-5).sqrt().repeat_interleave(channels // groups, dim=1)
-    return F.hardswish(x) * (p[f"{name}.weight"] / std[:, :, None, None]) + p[f"{name}.bias"]
+    y = F.hardswish(x) * (p[f"{name}.weight"] / std[:, :, None, None]) + p[f"{name}.bias"]
+    return y.to(dtype)
 
 
 def lenet5(p: Params, x: Tensor) -> tuple[Tensor, Tensor]:
@@ -204,13 +206,18 @@ class Loop:
             for i, neighbors in enumerate(self._neighbors)
         ]
 
+    def _forward(self, flat: Tensor, images: Tensor) -> tuple[Tensor, Tensor]:
+        with torch.autocast("cpu", torch.bfloat16, enabled=self._config.dtype == "bfloat16"):
+            features, logits = self._model(self._named(flat), images)
+        return features.float(), logits.float()
+
     def _agent_features(self, flat: Tensor, images: Tensor) -> Tensor:
-        return self._model(self._named(flat), images)[0]
+        return self._forward(flat, images)[0]
 
     def _agent_loss(
         self, flat: Tensor, images: Tensor, labels: Tensor, cross: Cross | None
     ) -> Tensor:
-        features, logits = self._model(self._named(flat), images)
+        features, logits = self._forward(flat, images)
         loss = F.cross_entropy(logits, labels)
         if cross is not None:
             received, sums, counts = cross

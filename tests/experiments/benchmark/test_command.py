@@ -93,7 +93,7 @@ def test_a_profile_measures_nothing_else(capsys):
 
 
 def test_why_there_is_no_comparison(monkeypatch):
-    work = prepared("ccl", agents=3, dtype="bfloat16")
+    work = prepared("ccl", agents=3, norm="group")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     assert "not installed" in command.why_not_torch(work)
     monkeypatch.undo()
