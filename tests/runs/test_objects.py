@@ -97,6 +97,14 @@ def test_an_optax_optimizer_takes_its_own_steps():
         np.testing.assert_allclose(found[0], expected, atol=1e-5)
 
 
+@pytest.mark.parametrize("algorithm", ["tree-all-reduce", "diloco"])
+def test_an_optax_optimizer_accepts_a_weighting(algorithm):
+    config = CONFIG.replace(algorithm=algorithm, hparam=("weighting=agents",))
+    config, objects = python_objects.collect(config, None, optax.sgd(0.1), None, None)
+    assert python_objects.placeholders(config) == ["optimizer"]
+    assert objects.make_algorithm(config).hyperparameters["weighting"] == "agents"
+
+
 def test_an_nnx_module_is_trained_resumed_loaded_and_updated():
     module = NnxNet(2, nnx.Rngs(0))
     before = jax.device_get(nnx.to_pure_dict(nnx.state(module, nnx.Param)))

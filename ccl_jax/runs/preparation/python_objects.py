@@ -23,7 +23,7 @@ from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
 
 PLACEHOLDER = "object"
 _MODEL_PREFIX = f"{PLACEHOLDER}:"
-_OPTIMIZER_HPARAM = (f"optimizer={PLACEHOLDER}",)
+_OPTIMIZER_HPARAM = f"optimizer={PLACEHOLDER}"
 _WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco")
 
 
@@ -62,7 +62,7 @@ def placeholders(config: Config) -> list[str]:
     """Returns the arguments of `train` for which the settings hold a placeholder."""
     is_placeholder = {
         "model": config.model.startswith(_MODEL_PREFIX),
-        "optimizer": config.algorithm in _WITH_OPTIMIZER and config.hparam == _OPTIMIZER_HPARAM,
+        "optimizer": config.algorithm in _WITH_OPTIMIZER and _OPTIMIZER_HPARAM in config.hparam,
         "schedule": config.schedule == PLACEHOLDER,
         "topology": config.topology == PLACEHOLDER,
     }
@@ -156,10 +156,13 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
             "would replace. Remove either the algorithm or the optimizer."
         )
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
-    _check_unset(config, "optimizer", ignored, "Set it in the optimizer")
+    # The weighting belongs to the average, not to the optimizer.
+    is_exact = config.algorithm in (tree_all_reduce.NAME, "diloco")
+    others = tuple(x for x in config.hparam if not (is_exact and x.startswith("weighting=")))
+    _check_unset(config.replace(hparam=others), "optimizer", ignored, "Set it in the optimizer")
     algorithm = config.algorithm if config.algorithm in _WITH_OPTIMIZER else "optax"
     return config.replace(
-        algorithm=algorithm, hparam=_OPTIMIZER_HPARAM, lr=1.0, schedule="constant"
+        algorithm=algorithm, hparam=(_OPTIMIZER_HPARAM, *config.hparam), lr=1.0, schedule="constant"
     )
 
 
