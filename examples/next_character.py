@@ -78,14 +78,10 @@ def main() -> None:
     # A step of tree-all-reduce takes four rounds on this ring, so its batches are four times as large.
     for name, batch_size in (("alone", 8), ("gossip", 8), ("tree-all-reduce", 32)):
         epoch_steps = TRAIN_ROWS // batch_size
-        if name == "tree-all-reduce":  # The settings of --preset=recommended.
+        if name == "tree-all-reduce":
+            recipe = ccl_jax.recommended(EPOCHS * epoch_steps, warmup_steps=epoch_steps)
             init, step = ccl_jax.make_train_step(
-                model.apply,
-                ring,
-                name,
-                learning_rate=schedules.make("late-decay", 0.03, EPOCHS * epoch_steps, epoch_steps),
-                hyperparameters={"optimizer": "soap", "momentum": 0.8},
-                loss_fn=next_character_loss,
+                model.apply, ring, loss_fn=next_character_loss, **recipe
             )
         else:
             graph = ring if name == "gossip" else np.eye(AGENTS)

@@ -1,14 +1,16 @@
 """Flags of the commands for sites, whose defaults depend on the model and the images."""
 
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any
 
 from absl import flags
 
+from ccl_jax.runs.storage import saved_settings
 from ccl_jax.settings import listed
 from ccl_jax.sites.images import site_runs
 from ccl_jax.training import schedules
-from experiments import cli, presets
+from experiments import _connection_flags, _recommended_preset, _saved_flags, cli, presets
 
 # The help of the settings that `site_runs` chooses.
 _HELP = {
@@ -50,4 +52,16 @@ def given_settings(values: flags.FlagValues, names: Collection[str]) -> dict[str
     given = cli.given_settings(values, names)
     if values.preset is None:
         return given
-    return presets.override(presets.load(values.preset, "sites"), given)
+    preset = presets.load(values.preset, "sites")
+    if values.preset == _recommended_preset.NAME:
+        preset = _recommended_preset.for_command(given, _saved_settings(values, given))
+    return presets.override(preset, given)
+
+
+def _saved_settings(values: flags.FlagValues, given: dict[str, Any]) -> dict[str, Any]:
+    """Returns the settings in the command's run directory; {} for a new run."""
+    connecting = _connection_flags.given(values) if "sites" in values else {}
+    workdir = _connection_flags.run_directory(given, connecting).get("workdir")
+    if workdir is None:
+        return {}
+    return _saved_flags.load(Path(workdir)) or saved_settings.stored_settings(Path(workdir))

@@ -16,7 +16,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
-from experiments import slurm
+from experiments import _recommended_preset, slurm
 from experiments.commands import FlagValues, define_common, flag_list, guard, parse
 
 __getattr__ = compat.names(__name__)
@@ -46,15 +46,17 @@ def run_main(
         names = [field.name for field in dataclasses.fields(defaults)]
         found = given_settings(values, names)
         asked = given = frozenset(found)
+        stored = _stored_settings(found.get("workdir"), defaults) if found.get("resume") else {}
         if values.preset is not None:
             from experiments import presets  # Only who asks for one pays for loading it.
 
             preset = presets.load(values.preset, defaults.dataset)
             if values.preset == "quick":
                 preset = presets._adapt_quick(preset, found)
+            elif values.preset == _recommended_preset.NAME:
+                preset = _recommended_preset.for_command(found, stored)
             found, given = presets.override(preset, found), given | preset.keys()
-        if found.get("resume"):
-            stored = _stored_settings(found.get("workdir"), defaults)
+        if stored:
             # The saved settings also win over a preset, whose values may have changed since.
             found |= {name: value for name, value in stored.items() if name not in asked}
             asked, given = asked | stored.keys(), given | stored.keys()

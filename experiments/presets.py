@@ -1,7 +1,7 @@
 """Lists the presets: a quick one, tuned ones, and published settings.
 
     python -m experiments.cifar10 --preset=quick                   # with and without CCL, in minutes
-    python -m experiments.digits --preset=recommended              # our advice, for any data
+    python -m experiments.digits --preset=recommended              # exact averages with SOAP
     python -m experiments.cifar10 --preset=small/tree-all-reduce   # one method on a small task
     python -m experiments.cifar10 --preset=record/ring16/0.01      # our most accurate ResNet-20
     python -m experiments.presets                                  # all names
@@ -25,7 +25,7 @@ import jax
 from ccl_jax import algorithms, graphs, models, signatures
 from ccl_jax.names import look_up
 from ccl_jax.runs.reporting import console
-from experiments import _tuned_presets, commands, flops, published
+from experiments import _recommended_preset, _tuned_presets, commands, flops, published
 from experiments.commands import FlagValues
 
 EPOCHS, BATCH_SIZE = 200, 32
@@ -117,7 +117,7 @@ def load(name: str, main: str) -> dict[str, Any]:
     if name == "quick" and main in console.HAVE_QUICK:
         available = next(setting.train_images for setting in SETTINGS if setting.main == main)
         return QUICK | ({"train_samples": None} if available < QUICK["train_samples"] else {})
-    if name == _tuned_presets.RECOMMENDED:
+    if name == _recommended_preset.NAME:
         return _tuned_presets.get(name)
     if name.startswith(published.PAPERS):
         run = published.get(name)

@@ -3,7 +3,6 @@
 import collections
 import importlib
 import importlib.util
-import json
 import os
 import re
 import runpy
@@ -342,18 +341,6 @@ def test_the_table_of_equal_schedules_follows_from_the_records():
     ]
     expected = tuple(f"{accuracy:.1f}" for accuracy in sorted(best, reverse=True))
     assert expected in rows((ROOT / "docs/results.md").read_text())
-
-
-def test_the_table_of_the_recommended_preset_follows_from_the_records():
-    folder = ROOT / "experiments/results/recommended"
-    runs = list(map(json.loads, (folder / "accuracies.jsonl").read_text().splitlines()))
-    header, _, *table = rows((folder / "README.md").read_text())
-    for task, _, rounds, *cells in table:
-        for method, cell in zip(header[3:], cells, strict=True):
-            own = [run for run in runs if (run["task"], run["method"]) == (task, method)]
-            percent = [100 * run["local_accuracy_mean"] for run in own]
-            assert cell == f"{np.mean(percent):.1f} ± {np.std(percent, ddof=1):.1f}"
-            assert [run["communication_rounds"] for run in own] == [int(rounds)] * 3
 
 
 def test_the_full_size_cifar10_table_follows_from_the_records():

@@ -154,7 +154,7 @@ def soap(
     def as_blocks(role: Role, x: jax.Array) -> jax.Array:
         if block_size != "auto":
             return _as_matrices(role, x, block_size)
-        is_wide = role.axes and min(role.axes.sides(x.shape)) > max_precond_dim
+        is_wide = role.axes and min(role.axes.sides(jnp.shape(x))) > max_precond_dim
         return _as_matrices(role, x, min(_AUTO_BLOCK_SIZE, max_precond_dim) if is_wide else None)
 
     def init(params: PyTree) -> SoapState:

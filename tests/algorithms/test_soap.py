@@ -163,6 +163,14 @@ def test_a_matrix_that_is_too_wide_is_reported_and_blocks_help(shape):
     assert moments.bases[0].shape[1:] == (256, 256)
 
 
+@pytest.mark.parametrize(
+    "shape, blocks", [((1280, 1280), (25, 256, 256)), ((512, 2048), (1, 512, 2048))]
+)
+def test_automatic_blocks_divide_only_matrices_that_would_get_adam(shape, blocks):
+    (moments,) = optax.tree.get(init_for(shape, block_size="auto"), "moments")
+    assert moments.first.shape == blocks
+
+
 def test_a_large_parameter_without_axes_is_reported_unless_adam_is_chosen():
     params = {"w": jax.ShapeDtypeStruct((400, 400), jnp.float32)}
     axes = ccl_jax.matrix_axes(lambda p, x: x * p["w"], params, params["w"])

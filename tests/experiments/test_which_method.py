@@ -30,11 +30,6 @@ def test_the_default_methods_are_the_presets():
         assert config == preset.replace(eval_every=1)
 
 
-def test_the_recommended_preset_has_the_settings_of_the_benchmark():
-    benchmark = _tuned_presets.get("small/tree-all-reduce-soap")
-    assert _tuned_presets.get("recommended").items() <= benchmark.items()
-
-
 @pytest.mark.frequent
 def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys, monkeypatch):
     assert run(f"--workdir={tmp_path}") == 0

@@ -1,0 +1,68 @@
+"""--preset=recommended, and how it adapts to the other settings of a command.
+
+The preset's learning rate is relative to the size of the weights, and ten times as large as a usual one.
+A user's own rate, weight decay or optimizer must not silently be combined with that scale, so the preset
+then takes absolute steps.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from ccl_jax._library import recipe
+from ccl_jax.devices import hosts
+from ccl_jax.settings import literal
+
+NAME = "recommended"
+
+# The method of small/tree-all-reduce-soap.
+ABSOLUTE: dict[str, Any] = {
+    "algorithm": "tree-all-reduce",
+    "hparam": ("optimizer=soap",),
+    "lr": 0.03,
+    "momentum": 0.8,
+    "schedule": "late-decay",
+    "warmup_epochs": 1,
+}
+RELATIVE: dict[str, Any] = ABSOLUTE | {
+    "lr": recipe.LEARNING_RATE,
+    "hparam": tuple(
+        f"{name}={value}".lower()
+        for name, value in recipe.HYPERPARAMETERS.items()
+        if name not in ABSOLUTE
+    ),
+}
+
+
+def suited_to(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings of the preset for a run that also has the given settings."""
+    chosen = _with_hyperparameters(given)
+    is_relative = _keeps_method(chosen) and chosen.get("relative_step", not _sets_scale(chosen))
+    return dict(RELATIVE if is_relative else ABSOLUTE)
+
+
+def for_command(given: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `suited_to`, but a run with `saved` settings keeps its kind of step. May print a note."""
+    if saved:
+        return dict(RELATIVE if _with_hyperparameters(saved).get("relative_step") else ABSOLUTE)
+    chosen = _with_hyperparameters(given)
+    if _keeps_method(chosen) and _sets_scale(chosen) and "relative_step" not in chosen:
+        hosts.note(
+            "note: With --lr or --weight_decay, --preset=recommended uses an absolute learning rate "
+            f"(default {ABSOLUTE['lr']}). For a rate relative to the weights (default "
+            f"{RELATIVE['lr']}), add --hparam=relative_step=true."
+        )
+    return suited_to(given)
+
+
+def _with_hyperparameters(settings: Mapping[str, Any]) -> dict[str, Any]:
+    entries = (text.partition("=") for text in settings.get("hparam", ()))
+    return {**settings, **{name: literal(value) for name, _, value in entries}}
+
+
+def _keeps_method(chosen: Mapping[str, Any]) -> bool:
+    method = {"algorithm": "tree-all-reduce", "optimizer": "soap"}
+    return all(chosen.get(name, value) == value for name, value in method.items())
+
+
+def _sets_scale(chosen: Mapping[str, Any]) -> bool:
+    return "lr" in chosen or "weight_decay" in chosen
