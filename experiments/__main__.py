@@ -4,7 +4,7 @@ import ast
 import sys
 
 from ccl_jax import launcher
-from experiments.commands import listing
+from experiments._support.commands import listing
 
 
 def commands() -> dict[str, str]:

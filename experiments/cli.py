@@ -16,8 +16,8 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
-from experiments import _recommended_preset, slurm
-from experiments.commands import FlagValues, define_common, flag_list, guard, parse
+from experiments._support import recommended_preset, slurm
+from experiments._support.commands import FlagValues, define_common, flag_list, guard, parse
 
 __getattr__ = compat.names(__name__)
 
@@ -53,8 +53,8 @@ def run_main(
             preset = presets.load(values.preset, defaults.dataset)
             if values.preset == "quick":
                 preset = presets._adapt_quick(preset, found)
-            elif values.preset == _recommended_preset.NAME:
-                preset = _recommended_preset.for_command(found, stored)
+            elif values.preset == recommended_preset.NAME:
+                preset = recommended_preset.for_command(found, stored)
             found, given = presets.override(preset, found), given | preset.keys()
         if stored:
             # The saved settings also win over a preset, whose values may have changed since.

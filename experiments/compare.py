@@ -35,8 +35,8 @@ from ccl_jax.runs.reporting import curves
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
-from experiments import commands, csv_files
-from experiments.commands import FlagValues
+from experiments._support import commands, csv_files
+from experiments._support.commands import FlagValues
 
 # Settings that say where a run's files are and what it shows, and not what it computes or how fast.
 _FIELDS = dataclasses.fields(Config)

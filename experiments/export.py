@@ -41,7 +41,8 @@ from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun
-from experiments import _onnx_export, commands, extensions, site_models, trained
+from experiments import extensions, trained
+from experiments._support import commands, onnx_export, site_models
 
 Arrays = dict[str, np.ndarray]
 
@@ -238,7 +239,7 @@ def _library(run: LoadedRun) -> str:
 
 
 def _write_onnx(path: Path, arrays: Arrays, run: LoadedRun) -> None:
-    _onnx_export.write(path, run, _unflatten(arrays))
+    onnx_export.write(path, run, _unflatten(arrays))
 
 
 _write_safetensors = lambda path, arrays, _: path.write_bytes(safetensors.numpy.save(arrays))
@@ -328,7 +329,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise ValueError(f"--format is required. Choose one of {names}.")
         format_, everybody = check(form), values.agent == trained.ALL
         if form == "onnx":
-            _onnx_export.check_installed()
+            onnx_export.check_installed()
         selection = site_models.select(values, allow_all=True)
         run, agent = selection.run, trained.ALL if everybody else selection.agent
         path = export(run, form, agent, values.output and Path(values.output))
@@ -345,7 +346,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(
                 "predict: save the following as classify.py and run `python classify.py IMAGE ...`"
             )
-            print(_onnx_export.example(run, path))
+            print(onnx_export.example(run, path))
             return
         load = (everybody and format_.load_first) or format_.load
         if form == "pretrained":

@@ -16,8 +16,8 @@ from matplotlib.patches import FancyBboxPatch
 
 from ccl_jax.plots import COLORS
 from ccl_jax.runs.preparation import run_data
-from experiments import commands
-from experiments.commands import FlagValues
+from experiments._support import commands
+from experiments._support.commands import FlagValues
 from experiments.digits import DEFAULTS
 
 # The two agents whose features are told, by their place on the ring.

@@ -22,7 +22,7 @@ from ccl_jax.data import images
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import folders
 from ccl_jax.runs.summary import text_table
-from experiments import _contact_sheet, commands
+from experiments._support import commands, contact_sheet
 
 Classes = Mapping[tuple[str, str], Sequence[folders.Row]]
 """The images by site and class."""
@@ -67,23 +67,23 @@ def _draw_contact_sheet(root: Path, classes: Classes, file: Path) -> list[str]:
     """Decodes and draws evenly spaced images of each class and site; returns notes about them."""
     notes = []
     sheet = {}
-    for (site, label), rows in itertools.islice(classes.items(), _contact_sheet.MOST_ROWS):
+    for (site, label), rows in itertools.islice(classes.items(), contact_sheet.MOST_ROWS):
         decoded = []
         for index in np.linspace(
-            0, len(rows) - 1, min(len(rows), _contact_sheet.COLUMNS), dtype=int
+            0, len(rows) - 1, min(len(rows), contact_sheet.COLUMNS), dtype=int
         ):
             name = str(rows[index].file)
             try:
-                pixels = images.decode((root / name).read_bytes(), _contact_sheet.SIDE)
+                pixels = images.decode((root / name).read_bytes(), contact_sheet.SIDE)
                 decoded.append((_printable(name), pixels))
             except (OSError, ValueError) as error:
                 notes.append(f"{name}: {error}. Repair it, or mark it as skipped in the manifest")
         sheet[_printable(f"{site}: {label}" if site else label)] = decoded
     notes += images.constant_notes(itertools.chain(*sheet.values()), "sampled images")
-    if len(classes) > _contact_sheet.MOST_ROWS:
+    if len(classes) > contact_sheet.MOST_ROWS:
         notes.append(f"the contact sheet shows the first {len(sheet)} of {len(classes):,} rows")
     with plots.attempt(file):
-        _contact_sheet.draw(sheet, file)
+        contact_sheet.draw(sheet, file)
     return notes
 
 

@@ -25,8 +25,9 @@ from ccl_jax.losses import NEEDS, FeatureLoss, needs
 from ccl_jax.network import Network, Traffic
 from ccl_jax.runs.summary import text_table
 from ccl_jax.training import Objective
-from experiments import commands, settings
-from experiments.commands import FlagValues
+from experiments import settings
+from experiments._support import commands
+from experiments._support.commands import FlagValues
 
 # Small graphs to measure on; a method is measured on the first that it accepts. A ring of 5 has no
 # eigenvalue of -1/3, so that D2 runs on it.

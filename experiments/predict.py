@@ -28,7 +28,8 @@ from ccl_jax.runs.loading import LoadedRun
 from ccl_jax.runs.preparation import in_memory, run_data
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.summary import describe_test_images, text_table
-from experiments import commands, csv_files, shown, site_models, trained
+from experiments import shown, trained
+from experiments._support import commands, csv_files, site_models
 from experiments.shown import Shown
 
 MISTAKES = 12

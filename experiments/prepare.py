@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 from ccl_jax.data.sets.tfds import FORMAT, sources
 from ccl_jax.names import look_up
-from experiments import commands
-from experiments.commands import FlagValues
+from experiments._support import commands
+from experiments._support.commands import FlagValues
 
 
 def prepare(dataset: str, data_dir: str) -> str:

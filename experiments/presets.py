@@ -25,8 +25,9 @@ import jax
 from ccl_jax import algorithms, graphs, models, signatures
 from ccl_jax.names import look_up
 from ccl_jax.runs.reporting import console
-from experiments import _recommended_preset, _tuned_presets, commands, flops, published
-from experiments.commands import FlagValues
+from experiments import flops
+from experiments._support import commands, published, recommended_preset, tuned_presets
+from experiments._support.commands import FlagValues
 
 EPOCHS, BATCH_SIZE = 200, 32
 
@@ -117,13 +118,13 @@ def load(name: str, main: str) -> dict[str, Any]:
     if name == "quick" and main in console.HAVE_QUICK:
         available = next(setting.train_images for setting in SETTINGS if setting.main == main)
         return QUICK | ({"train_samples": None} if available < QUICK["train_samples"] else {})
-    if name == _recommended_preset.NAME:
-        return _tuned_presets.get(name)
+    if name == recommended_preset.NAME:
+        return tuned_presets.get(name)
     if name.startswith(published.PAPERS):
         run = published.get(name)
         of_preset, settings = run.dataset, run.settings | {"method_name": run.method}
-    elif _tuned_presets.is_tuned(name):
-        of_preset, settings = _tuned_presets.DATASET, _tuned_presets.get(name)
+    elif tuned_presets.is_tuned(name):
+        of_preset, settings = tuned_presets.DATASET, tuned_presets.get(name)
     elif main not in [setting.main for setting in SETTINGS]:
         raise ValueError(f"There is no preset {name!r} for {main}. Pass --preset=recommended.")
     else:
@@ -176,8 +177,8 @@ def describe(name: str) -> str:
         return f"A short run with and without CCL, for {mains}: {published.as_flags(QUICK)}"
     if name.startswith(published.PAPERS):
         return published.describe(name)
-    if _tuned_presets.is_tuned(name):
-        return _tuned_presets.describe(name)
+    if tuned_presets.is_tuned(name):
+        return tuned_presets.describe(name)
     preset = look_up("preset", name, PRESETS)
     main, _, short = name.partition("/")
     setting = next(setting for setting in SETTINGS if setting.main == main)
@@ -221,7 +222,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if values.preset is not None:
             print(describe(values.preset))
         else:
-            print("\n".join(["quick", *_tuned_presets.names(), *PRESETS, *published.lines()]))
+            print("\n".join(["quick", *tuned_presets.names(), *PRESETS, *published.lines()]))
 
     return commands.run(body, values, argv, __doc__)
 

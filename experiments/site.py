@@ -45,7 +45,7 @@ from ccl_jax.sites import authority, identity
 from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
-from experiments import _connection_flags, _saved_flags, _site_flags, commands
+from experiments._support import commands, connection_flags, saved_flags, site_flags
 
 # Settings where no flag is given.
 USUAL = site_runs.DEFAULTS
@@ -69,13 +69,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         simulate="folder with one subfolder per site; trains all sites in this process",
         flagfile="read flags from this file",
     )
-    _connection_flags.define(values)
-    _site_flags.define_settings(values, SETTINGS)
-    _connection_flags.explain_coordinator(values)
+    connection_flags.define(values)
+    site_flags.define_settings(values, SETTINGS)
+    connection_flags.explain_coordinator(values)
 
     def body() -> None:
-        given = _site_flags.given_settings(values, SETTINGS)
-        _run(given, _connection_flags.given(values), values.simulate)
+        given = site_flags.given_settings(values, SETTINGS)
+        _run(given, connection_flags.given(values), values.simulate)
 
     return commands.run(body, values, argv, __doc__)
 
@@ -92,13 +92,13 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     if is_simulation:
         given["data_dir"] = simulate
     elif "sites" in connecting:
-        given |= _connection_flags.run_directory(given, connecting)
+        given |= connection_flags.run_directory(given, connecting)
     if given.get("resume") and given.get("workdir"):
         workdir = Path(given["workdir"])
         saved, was_simulation = _saved_settings(workdir)
         is_simulation |= was_simulation and "coordinator" not in given and "sites" not in connecting
-        given, connecting = _connection_flags.with_saved(workdir, saved | given, connecting)
-    file = _connection_flags.read_site_file(given, connecting)
+        given, connecting = connection_flags.with_saved(workdir, saved | given, connecting)
+    file = connection_flags.read_site_file(given, connecting)
     if file is not None and file.topology is not None:
         given["topology"] = file.topology
     config = dataclasses.replace(USUAL, **given)
@@ -110,7 +110,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
             "--workdir."
         )
     elif file is not None:
-        connection = _connection_flags.connection(file, config, connecting)
+        connection = connection_flags.connection(file, config, connecting)
         if connecting.get("serve"):
             _serve(config, given.keys(), connection)
             return
@@ -120,7 +120,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         config = _with_defaults(config, given.keys(), may_fall_back=False)
         action(config, connection, "epochs" not in given)
     else:
-        _connection_flags.require_coordinator(config)
+        connection_flags.require_coordinator(config)
         if not connecting.get("unencrypted") and not connecting.get("certificates"):
             check_private(config.coordinator or "")
         folder = connecting.get("certificates")
@@ -133,7 +133,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
 
 def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     """Returns the settings with which to resume, as flags, and whether they are of a simulation."""
-    if saved := _saved_flags.load(workdir):
+    if saved := saved_flags.load(workdir):
         return saved, True
     directory = RunDirectory(workdir)
     if not (workdir / "config.json").exists():
@@ -177,7 +177,7 @@ def _simulate(config: Config, given: Collection[str], names: Sequence[str] | Non
     workdir = Path(config.workdir or preparation.new_workdir(config))
     if not config.resume:
         RunDirectory(workdir).check_free()
-    _saved_flags.save(workdir, {name: getattr(config, name) for name in given})
+    saved_flags.save(workdir, {name: getattr(config, name) for name in given})
     summaries = []
     with signals.resumable(console.resume_command(workdir)):
         for place, run in sweep.by_seed(config).items():
@@ -351,7 +351,7 @@ def _join(
             "warning: The connections are encrypted, but the other sites have not proved their "
             "identity. Use --sites unless you trust everyone on this network."
         )
-    connection = _connection_flags.with_options(connection, config, connecting)
+    connection = connection_flags.with_options(connection, config, connecting)
     _train_connected(config, dataset, connection, "epochs" in free)
 
 

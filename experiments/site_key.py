@@ -16,7 +16,7 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax.sites import identity, site_file
-from experiments import commands
+from experiments._support import commands
 
 
 def main(argv: Sequence[str] | None = None) -> int:

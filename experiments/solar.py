@@ -22,7 +22,8 @@ from ccl_jax.runs import sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import new_workdir
-from experiments import cli, commands
+from experiments import cli
+from experiments._support import commands
 from experiments.site_report import command as site_report
 
 DEFAULTS = Config(

@@ -22,8 +22,8 @@ from ccl_jax import graphs, plots
 from ccl_jax.graphs import static
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.runs.summary import text_table
-from experiments import commands
-from experiments.commands import FlagValues
+from experiments._support import commands
+from experiments._support.commands import FlagValues
 
 AGENTS = 16
 FORMATS = (".png", ".pdf", ".svg")

@@ -5,7 +5,7 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax.runs.loading import LoadedRun, load_run
-from experiments.commands import FlagValues
+from experiments._support.commands import FlagValues
 
 CONSENSUS, ALL = "consensus", "all"
 

@@ -21,9 +21,10 @@ from ccl_jax.runs import preparation, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import run_data
-from experiments import _tuned_presets, cifar10, cli
+from experiments import cifar10, cli
+from experiments._support import tuned_presets
 
-_TASK = _tuned_presets.get("small")
+_TASK = tuned_presets.get("small")
 # The preset of each method, by the name of its directory.
 _METHODS = {"qg-dsgdm-n": "qg-dsgdm-n", "ccl": "ccl", "tree-all-reduce": "tree-all-reduce-soap"}
 # The settings that each method takes from its preset: always, or unless the user sets them for all.
@@ -51,7 +52,7 @@ def contestants(
     names = _FIXED | unset.difference(given)
     methods = {}
     for method, preset in _METHODS.items():
-        settings = _stored_settings(config, method) or _tuned_presets.get(f"small/{preset}")
+        settings = _stored_settings(config, method) or tuned_presets.get(f"small/{preset}")
         methods[method] = config.replace(
             **{name: settings[name] for name in names & settings.keys()}
         )

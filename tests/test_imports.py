@@ -99,7 +99,7 @@ def test_the_page_lists_every_package():
     listed = set(re.findall(r"`([\w/]+)/`", (ROOT / "docs/code.md").read_text()))
     package = ROOT / "ccl_jax"
     found = {str(file.parent.relative_to(package)) for file in package.glob("*/**/__init__.py")}
-    assert listed - {"ccl_jax", "experiments", "tests"} == found
+    assert listed - {"ccl_jax", "experiments", "experiments/_support", "tests"} == found
 
 
 def test_none_goes_in_a_circle():

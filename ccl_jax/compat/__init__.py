@@ -154,10 +154,14 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ccl_jax.training.hearing": ("ccl_jax.training.feature_exchange",),
     "ccl_jax.training.ledger": ("ccl_jax.training.divergence",),
     "ccl_jax.training.pack": (),
+    **{
+        f"experiments.{name}": (f"experiments._support.{name}",)
+        for name in ("commands", "csv_files", "published", "site_models", "slurm")
+    },
     "experiments.cautions": ("ccl_jax.runs.preparation.known_problems",),
     "experiments.config": ("ccl_jax.runs.config",),
     "experiments.data": ("ccl_jax.runs.preparation.run_data",),
-    "experiments.flag_values": ("experiments.commands",),
+    "experiments.flag_values": ("experiments._support.commands",),
     "experiments.make_presets": ("experiments.presets",),
     "experiments.outcome": ("experiments.study.outcome",),
     "experiments.parity.decentbench": ("experiments.parity.variants",),
@@ -318,7 +322,9 @@ NAMES: dict[str, str] = {
     "ccl_jax.training.pack.PyTree": "ccl_jax.trees.PyTree",
     **_moved("ccl_jax.training", "ccl_jax.trees", "PyTree stack where_agent"),
     **_moved("ccl_jax.training", "ccl_jax.compat.functions", "with_network_memory clip_per_agent"),
-    **_moved("experiments.cli", "experiments.commands", "page output whole refusal lacking"),
+    **_moved(
+        "experiments.cli", "experiments._support.commands", "page output whole refusal lacking"
+    ),
     **_moved("experiments.data", "ccl_jax.runs.preparation.run_data", "throughput describe"),
     **_moved(
         "experiments.config",

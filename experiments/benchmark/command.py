@@ -38,10 +38,11 @@ from absl import flags
 from ccl_jax import launcher
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
-from experiments import cli, commands
+from experiments import cli
+from experiments._support import commands
+from experiments._support.commands import FlagValues
 from experiments.benchmark import compiled, profile, record, whole, workload
 from experiments.benchmark.workload import CCL, METHODS, STEP, Program
-from experiments.commands import FlagValues
 
 FIRST_SCALE = 8
 

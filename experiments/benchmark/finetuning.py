@@ -18,7 +18,7 @@ import torch
 import transformers
 from torch.nn import functional as F
 
-from experiments import commands
+from experiments._support import commands
 from experiments.benchmark import record, workload
 from experiments.benchmark.torch_loop import Loop, Model
 from experiments.benchmark.workload import STEP, Program

@@ -17,7 +17,7 @@ from ccl_jax.runs.directory import plain
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.preparation.provenance import made_with
 from ccl_jax.runs.summary import text_table
-from experiments import commands
+from experiments._support import commands
 
 Log = Callable[..., dict[str, Any]]
 

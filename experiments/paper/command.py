@@ -32,7 +32,7 @@ from absl import flags
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
-from experiments import commands
+from experiments._support import commands
 from experiments.paper import _estimate, _verdict
 from experiments.study import catalogue, command, grid, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale

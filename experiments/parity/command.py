@@ -18,7 +18,7 @@ import json
 from absl import flags
 
 from ccl_jax.runs.directory import plain
-from experiments import commands
+from experiments._support import commands
 from experiments.parity import functions, matrices, quadratics, traces, trained
 from experiments.parity.traces import Replayer
 from experiments.parity.trained import LOSS_TOLERANCE, NORM_TOLERANCE, replay

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from absl import flags
 
-from experiments import commands
+from experiments._support import commands
 from experiments.privacy_checks import _audit, _fmnist, _speed, _study
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from experiments import commands, csv_files
+from experiments._support import commands, csv_files
 from experiments.site_report import _results
 from experiments.site_report._leakage import Copies
 from experiments.site_report._predictions import NO_PREDICTION, Predictions, Repetition

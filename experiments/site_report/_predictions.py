@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from flax import traverse_util
 
-from experiments import commands
+from experiments._support import commands
 from experiments.site_report import final_models
 from experiments.site_report._images import Images
 from experiments.site_report._training import SubsetTrainer, Variables

@@ -36,7 +36,7 @@ from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
 from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images, site_runs
-from experiments import _saved_flags, _site_flags, commands, site_models
+from experiments._support import commands, saved_flags, site_flags, site_models
 from experiments.site_report import (
     _csv,
     _figure,
@@ -83,7 +83,7 @@ _SAME_FOLDS = 0
 def main(argv: Sequence[str] | None = None) -> int:
     """Parses the flags and writes the report; returns the exit code."""
     values = commands.FlagValues()
-    _site_flags.define_settings(values, SETTINGS)
+    site_flags.define_settings(values, SETTINGS)
     values["data_dir"].help = "folder with the images of all sites"
     values["seeds"].help = "number of seeds to average over"
     text = (
@@ -98,7 +98,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     flags.DEFINE_integer("draws", None, text, flag_values=values)
 
     def body() -> None:
-        settings = _site_flags.given_settings(values, SETTINGS)
+        settings = site_flags.given_settings(values, SETTINGS)
         report(settings, values.cross_validate, values.draws)
 
     return commands.run(body, values, argv, __doc__)
@@ -117,7 +117,7 @@ def report(
     if draws is not None and draws < 1:
         raise ValueError(f"--draws must be at least 1, got {draws}.")
     config = _DEFAULTS.replace(**settings)
-    saved = _saved_flags.load(Path(config.workdir)) if config.resume and config.workdir else {}
+    saved = saved_flags.load(Path(config.workdir)) if config.resume and config.workdir else {}
     saved_choice = saved.pop("cross_validate", None)
     cross_validate = saved_choice if cross_validate is None else cross_validate
     draws = _draws_to_resume(saved, draws)
@@ -141,7 +141,7 @@ def report(
     draws = _default_draws(run.config, images) if draws is None else draws
     repetitions = _repeat(images, range(config.seed, config.seed + config.seeds), draws)
     _tell_inputs(run, images, workdir.path)
-    _saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate, "draws": draws})
+    saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate, "draws": draws})
     with signals.resumable(console.resume_command(workdir.path)), jax.enable_x64(False):
         try:
             subsets = SubsetTrainer(run, images, settings.keys())

@@ -7,8 +7,8 @@ import numpy as np
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL, FEWEST_SEEDS, WIDEST_POINTS, Spread
-from experiments import published
-from experiments.published import Accuracy
+from experiments._support import published
+from experiments._support.published import Accuracy
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Study
 

@@ -41,8 +41,9 @@ from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.signals import stop_signals
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
-from experiments import commands, extensions, slurm
-from experiments.commands import FlagValues
+from experiments import extensions
+from experiments._support import commands, slurm
+from experiments._support.commands import FlagValues
 from experiments.study import (
     catalogue,
     claims,

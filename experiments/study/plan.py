@@ -14,7 +14,8 @@ from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.settings import AUTO
 from ccl_jax.training import metrics
-from experiments import _recommended_preset, presets
+from experiments import presets
+from experiments._support import recommended_preset
 from experiments.study.search import Space, Trial
 
 METRICS = ("consensus_accuracy", "local_accuracy_mean", "local_accuracy_min")
@@ -265,8 +266,8 @@ class Study:
         changed = {k: v for part in parts for k, v in part.items() if k != "preset"}
         if name := self.preset(method, cell):
             preset = presets.load(name, self.defaults.dataset)
-            if name == _recommended_preset.NAME:
-                preset = _recommended_preset.suited_to(changed)
+            if name == recommended_preset.NAME:
+                preset = recommended_preset.suited_to(changed)
             if self.epochs is not None:
                 preset["epochs"] = self.epochs
             changed = presets.override(preset, changed)

@@ -29,7 +29,7 @@ from ccl_jax.runs.reporting.statistics import (
     NO_DIFFERENCE,
     WIDEST_POINTS,
 )
-from experiments import commands, csv_files
+from experiments._support import commands, csv_files
 from experiments.study import (
     _ranking_figures,
     beside_published,

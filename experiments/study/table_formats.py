@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ccl_jax.runs.summary import text_table
-from experiments import csv_files
+from experiments._support import csv_files
 from experiments.study import grid
 from experiments.study.grid import Grid
 from experiments.study.outcome import Outcome, Table, heading, scale

@@ -20,7 +20,8 @@ from ccl_jax.models import hub, pretrained
 from ccl_jax.models.vit import ViT
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
-from experiments import commands, export, extensions
+from experiments import export, extensions
+from experiments._support import commands
 from tests.support import saved_run
 from tests.support.messages import assert_mentions
 from tests.support.tiny import drawn

@@ -17,7 +17,8 @@ from ccl_jax import models
 from ccl_jax.models import hub
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT
-from experiments import _onnx_export, export, shown
+from experiments import export, shown
+from experiments._support import onnx_export
 from tests.support import saved_run
 from tests.support.tiny import drawn, drawn_variables
 
@@ -152,12 +153,12 @@ def test_a_model_of_flax_layers(tmp_path):
 
 @pytest.mark.slow
 def test_a_wrong_conversion_is_not_written(tmp_path, monkeypatch):
-    convert = _onnx_export._convert
+    convert = onnx_export._convert
 
     def convert_wrongly(forward, run):
         return convert(lambda pixels: forward(255 - pixels), run)
 
-    monkeypatch.setattr(_onnx_export, "_convert", convert_wrongly)
+    monkeypatch.setattr(onnx_export, "_convert", convert_wrongly)
     with pytest.raises(ValueError, match="logits of the converted model differ"):
         export.export(loaded(tmp_path, "digits-cnn"), "onnx")
     assert not list((tmp_path / "export").iterdir())

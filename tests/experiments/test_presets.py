@@ -6,19 +6,8 @@ import pytest
 
 from ccl_jax.runs import preparation
 from ccl_jax.runs.reporting import console
-from experiments import (
-    _tuned_presets,
-    cifar10,
-    cifar100,
-    cli,
-    digits,
-    flops,
-    fmnist,
-    imagenet,
-    imagenette,
-    presets,
-    published,
-)
+from experiments import cifar10, cifar100, cli, digits, flops, fmnist, imagenet, imagenette, presets
+from experiments._support import published, tuned_presets
 from experiments.benchmark.workload import CCL, STEP, prepare, step_gflop
 from experiments.study import records
 
@@ -177,7 +166,7 @@ def test_a_main_without_presets_says_so(capsys):
 def test_the_main_lists_and_describes(capsys):
     assert presets.main(["presets"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    expected = ["quick", *_tuned_presets.names(), *presets.PRESETS, *published.names()]
+    expected = ["quick", *tuned_presets.names(), *presets.PRESETS, *published.names()]
     assert [line.split()[0] for line in lines] == expected
     assert [line for line in lines if "fmnist-ring16-0.1/qg-dsgdm" in line] == [
         "dpa2026/fmnist-ring16-0.1/qg-dsgdm                     89.72 ± 0.23"

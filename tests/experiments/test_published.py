@@ -5,7 +5,8 @@ import pytest
 from ccl_jax import algorithms, graphs
 from ccl_jax.runs import sweep
 from ccl_jax.runs.config import Config
-from experiments import cifar10, cifar100, cli, fmnist, presets, published
+from experiments import cifar10, cifar100, cli, fmnist, presets
+from experiments._support import published
 
 # arXiv:2611.16871, every experiment: model, graph, agents, alpha and epochs; learning rates of DSGD, GT,
 # QG-DSGDm, MT and QG-GUTm; the tracking scale of QG-GUTm; learning rate, beta_1 and beta_2 of DPA.

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 import ccl_jax
-from experiments import _recommended_preset, _tuned_presets, cli, digits, site
+from experiments import cli, digits, site
+from experiments._support import recommended_preset, tuned_presets
 from experiments.benchmark import _text_tasks, recommended
 
 RESULTS = Path(recommended.__file__).parents[1] / "results/recommended"
@@ -34,8 +35,8 @@ def test_the_preset_and_the_library_have_the_settings_that_were_tested():
 
 
 def test_absolute_steps_have_the_settings_of_the_benchmark():
-    benchmark = _tuned_presets.get("small/tree-all-reduce-soap")
-    assert _recommended_preset.ABSOLUTE.items() <= benchmark.items()
+    benchmark = tuned_presets.get("small/tree-all-reduce-soap")
+    assert recommended_preset.ABSOLUTE.items() <= benchmark.items()
 
 
 @pytest.mark.parametrize(
@@ -76,7 +77,7 @@ def test_a_run_of_the_absolute_preset_resumes_with_its_command(command, tmp_path
         return cli.run_main(digits.main, digits.DEFAULTS, None, argv)
 
     with monkeypatch.context() as patch:
-        patch.setattr(_recommended_preset, "RELATIVE", _recommended_preset.ABSOLUTE)
+        patch.setattr(recommended_preset, "RELATIVE", recommended_preset.ABSOLUTE)
         assert run("--epochs=1") == 0
     assert run("--epochs=2", "--resume") == 0
     config = ccl_jax.load_run(workdir).config

@@ -21,7 +21,8 @@ from ccl_jax.runs.preparation import run_data
 from ccl_jax.runs.reporting import console
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.training import ridge
-from experiments import cli, export, predict, site, site_models, solar, trained
+from experiments import cli, export, predict, site, solar, trained
+from experiments._support import site_models
 from experiments.privacy_checks import _study
 from experiments.site_report import _images, _leakage, _results, _training, command
 from tests.data import dicom_files

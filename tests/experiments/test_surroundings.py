@@ -7,7 +7,7 @@ import resource
 import pytest
 
 from ccl_jax.runs import directory, trainer
-from experiments import commands
+from experiments._support import commands
 from tests.support import tiny_main
 from tests.support.messages import assert_each_mentions, assert_mentions
 

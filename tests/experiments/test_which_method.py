@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from experiments import _tuned_presets, cifar10, cli, which_method
+from experiments import cifar10, cli, which_method
+from experiments._support import tuned_presets
 from experiments.study import catalogue, command, records, tuning
 
 RESULTS = Path(__file__).parents[2] / "experiments/results"
@@ -26,7 +27,7 @@ def test_the_default_methods_are_the_presets():
     assert list(methods) == ["qg-dsgdm-n", "ccl", "tree-all-reduce"]
     presets = ("qg-dsgdm-n", "ccl", "tree-all-reduce-soap")
     for name, config in zip(presets, methods.values(), strict=True):
-        preset = cifar10.DEFAULTS.replace(**_tuned_presets.get(f"small/{name}"))
+        preset = cifar10.DEFAULTS.replace(**tuned_presets.get(f"small/{name}"))
         assert config == preset.replace(eval_every=1)
 
 
@@ -76,5 +77,5 @@ def test_the_presets_have_the_best_learning_rates_on_validation_data():
         }
         if len(scores) >= 3:  # Otherwise, the first grid is not complete.
             best[method] = max(scores, key=scores.get)
-            presets[method] = _tuned_presets.get(f"small/{study.methods[method]['preset']}")["lr"]
+            presets[method] = tuned_presets.get(f"small/{study.methods[method]['preset']}")["lr"]
     assert len(best) >= 3 and presets == best

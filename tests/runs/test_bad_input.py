@@ -15,7 +15,8 @@ from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation, sweep, trainer
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.training import loop
-from experiments import cli, commands, digits, fmnist
+from experiments import cli, digits, fmnist
+from experiments._support import commands
 from tests.support import tiny_main
 
 ROOT = pathlib.Path(__file__).parents[2]

@@ -8,7 +8,7 @@ from absl import flags
 from ccl_jax.runs import checkpoints, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.settings import local_path
-from experiments import commands
+from experiments._support import commands
 from tests.support import tiny_main
 
 

@@ -18,7 +18,8 @@ import pytest
 
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.reporting import console
-from experiments import cli, commands
+from experiments import cli
+from experiments._support import commands
 from tests.support import tiny_main
 
 ROOT = Path(__file__).parents[2]

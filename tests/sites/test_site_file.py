@@ -10,7 +10,8 @@ import pytest
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import identity, site_file
 from ccl_jax.sites.driver import absences
-from experiments import _connection_flags, site, site_key
+from experiments import site, site_key
+from experiments._support import connection_flags
 from tests.support import real_sites
 
 
@@ -131,7 +132,7 @@ def test_the_check_passes_if_all_sites_run_it(text, capsys):
 
 def test_infinite_patience_is_saved(tmp_path):
     RunDirectory(tmp_path).write_json("site.json", {"flags": {"sites": "x", "patience": math.inf}})
-    assert _connection_flags.with_saved(tmp_path, {}, {})[1]["patience"] == math.inf
+    assert connection_flags.with_saved(tmp_path, {}, {})[1]["patience"] == math.inf
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import shlex
 import pytest
 from PIL import Image
 
-from experiments import commands
+from experiments._support import commands
 from experiments.study import catalogue, command, plan, records
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL

@@ -3,7 +3,8 @@
 import pytest
 
 from ccl_jax.runs.reporting.statistics import Spread
-from experiments import cifar10, cifar100, fmnist, presets, published
+from experiments import cifar10, cifar100, fmnist, presets
+from experiments._support import published
 from experiments.study import beside_published, catalogue, command
 from experiments.study.outcome import Outcome
 from experiments.study.plan import identity, settings_of

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from experiments import slurm
+from experiments._support import slurm
 from experiments.study import command
 from tests.support import tiny_main
 from tests.support.messages import assert_mentions

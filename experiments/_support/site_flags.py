@@ -10,7 +10,8 @@ from ccl_jax.runs.storage import saved_settings
 from ccl_jax.settings import listed
 from ccl_jax.sites.images import site_runs
 from ccl_jax.training import schedules
-from experiments import _connection_flags, _recommended_preset, _saved_flags, cli, presets
+from experiments import cli, presets
+from experiments._support import connection_flags, recommended_preset, saved_flags
 
 # The help of the settings that `site_runs` chooses.
 _HELP = {
@@ -53,15 +54,15 @@ def given_settings(values: flags.FlagValues, names: Collection[str]) -> dict[str
     if values.preset is None:
         return given
     preset = presets.load(values.preset, "sites")
-    if values.preset == _recommended_preset.NAME:
-        preset = _recommended_preset.for_command(given, _saved_settings(values, given))
+    if values.preset == recommended_preset.NAME:
+        preset = recommended_preset.for_command(given, _saved_settings(values, given))
     return presets.override(preset, given)
 
 
 def _saved_settings(values: flags.FlagValues, given: dict[str, Any]) -> dict[str, Any]:
     """Returns the settings in the command's run directory; {} for a new run."""
-    connecting = _connection_flags.given(values) if "sites" in values else {}
-    workdir = _connection_flags.run_directory(given, connecting).get("workdir")
+    connecting = connection_flags.given(values) if "sites" in values else {}
+    workdir = connection_flags.run_directory(given, connecting).get("workdir")
     if workdir is None:
         return {}
-    return _saved_flags.load(Path(workdir)) or saved_settings.stored_settings(Path(workdir))
+    return saved_flags.load(Path(workdir)) or saved_settings.stored_settings(Path(workdir))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import LoadedRun
 from experiments import trained
-from experiments.commands import FlagValues
+from experiments._support.commands import FlagValues
 from experiments.site_report import final_models
 
 ALONE = "alone:"

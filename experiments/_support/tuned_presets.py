@@ -7,12 +7,12 @@ from typing import Any
 
 from ccl_jax.names import look_up
 from ccl_jax.settings import as_given
-from experiments import _recommended_preset, published
+from experiments._support import published, recommended_preset
 
 DATASET = "cifar10"
 
 _DESCRIPTIONS = {
-    _recommended_preset.NAME: "Exact averages with SOAP, for every training command and for sites",
+    recommended_preset.NAME: "Exact averages with SOAP, for every training command and for sites",
     "small": "The small CIFAR-10 task of the study which_method",
     "fast": "The CCL paper's CIFAR-10 problem, solved with exact averages and Muon",
     "record": "The CCL paper's CIFAR-10 problem, solved with exact averages and SOAP",
@@ -48,7 +48,7 @@ def describe(name: str) -> str:
 def _read() -> dict[str, dict[str, Any]]:
     file = tomllib.loads((resources.files("experiments") / "tuned_presets.toml").read_text("utf-8"))
     task = file["small"]["task"]
-    presets = {_recommended_preset.NAME: _recommended_preset.RELATIVE}
+    presets = {recommended_preset.NAME: recommended_preset.RELATIVE}
     for family in ("record", "fast"):
         presets |= {f"{family}/{name}": settings for name, settings in file[family].items()}
     presets["small"] = task
