@@ -333,14 +333,14 @@ def make_step(
         statistics = batch_statistics.select(
             model_state, batch_statistics.updated_leaves(model, *shapes)
         )
-        comm.statistics = statistics
+        comm.statistics = dict(statistics)
 
         # 5. Apply the local update, for example Nesterov momentum.
         params, algorithm_state = phases.update(
             algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
         )
-        if comm.statistics is not statistics:  # The algorithm has averaged them.
-            model_state = batch_statistics.insert(model_state, comm.statistics)
+        changed = {k: x for k, x in comm.statistics.items() if x is not statistics.get(k)}
+        model_state = batch_statistics.insert(model_state, changed)
 
         metrics = _report(grads, aux, samples, comm, lr)
         new_state = TrainState(

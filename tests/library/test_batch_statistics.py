@@ -46,6 +46,21 @@ def test_exact_averages_share_the_statistics_without_further_rounds(algorithm, w
     assert metrics.traffic.rounds[0] == rounds
 
 
+@pytest.mark.filterwarnings("ignore:Batch norm")
+def test_an_algorithm_can_update_the_statistics_in_place():
+    def update(grads, params, state, comm, lr):
+        for key, value in comm.statistics.items():
+            comm.statistics[key] = 2 * value
+        return params, state
+
+    algorithm = ccl_jax.algorithms.Algorithm(
+        lambda *_: (), lambda params, state, *_: (params, state, None), update
+    )
+    converted = ccl_jax.from_nnx(nnx.BatchNorm(2, momentum=0.0, rngs=nnx.Rngs(0)))
+    _, state, _ = one_step(converted, algorithm)
+    np.testing.assert_allclose(state.model_state["mean"][0], 2 * INPUTS[0].mean(axis=0), rtol=1e-6)
+
+
 def test_large_counters_and_random_keys_stay_exact():
     def train(w, state, x, key):
         return w * x, jax.tree.map(lambda count: count + 1, state)
