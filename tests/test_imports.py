@@ -19,10 +19,8 @@ FILES = {
 DOORS = {"ccl_jax", "ccl_jax.__main__"}
 
 
-def imports(node: ast.AST, with_types: bool) -> Iterator[str]:
-    """The modules of ours that are imported, optionally including those for type annotations."""
-    if not with_types and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-        return
+def imports(node: ast.AST) -> Iterator[str]:
+    """The modules of ours that are imported, including those for type annotations."""
     if isinstance(node, ast.Import):
         yield from (each.name for each in node.names if each.name in FILES)
     elif isinstance(node, ast.ImportFrom):
@@ -30,12 +28,12 @@ def imports(node: ast.AST, with_types: bool) -> Iterator[str]:
         found = {f"{node.module}.{each.name}" for each in node.names}
         yield from found & FILES.keys() or {node.module} & FILES.keys()
     for child in ast.iter_child_nodes(node):
-        yield from imports(child, with_types)
+        yield from imports(child)
 
 
 @functools.cache
-def imports_of(module: str, with_types: bool = True) -> set[str]:
-    return set(imports(ast.parse(FILES[module].read_text()), with_types))
+def imports_of(module: str) -> set[str]:
+    return set(imports(ast.parse(FILES[module].read_text())))
 
 
 def room(module: str) -> str:
@@ -103,5 +101,4 @@ def test_the_page_lists_every_package():
 
 
 def test_none_goes_in_a_circle():
-    at_run_time = {module: imports_of(module, with_types=False) for module in FILES}
-    graphlib.TopologicalSorter(at_run_time).prepare()
+    graphlib.TopologicalSorter({module: imports_of(module) for module in FILES}).prepare()

@@ -1,7 +1,7 @@
 """Evaluates each model at its own site, so that test images never leave a site."""
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -15,9 +15,6 @@ from ccl_jax.models.finetuning import Model
 from ccl_jax.runs.directory import plain
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.training import evaluation, metrics
-
-if TYPE_CHECKING:
-    from ccl_jax.sites.images.description import Sites
 
 PyTree = Any
 
@@ -35,6 +32,24 @@ class LocalEvaluation(evaluation.Evaluation):
         return {name: value for name, value in scalars.items() if not name.startswith("consensus")}
 
 
+class _Sites(Protocol):
+    """The part of `description.Sites` that evaluation needs."""
+
+    @property
+    def all(self) -> Sequence[Any]: ...
+
+    @property
+    def here(self) -> Sequence[int]: ...
+
+    @property
+    def exchange(self) -> Exchange | None: ...
+
+    @property
+    def keeps_scores(self) -> bool: ...
+
+    def by_site(self, tree: PyTree) -> dict[int, PyTree]: ...
+
+
 class Evaluator:
     """Evaluates the models of sites; it is called like `evaluation.Evaluator`.
 
@@ -48,7 +63,7 @@ class Evaluator:
       consensus: The variables of the consensus model that was evaluated last, or None.
     """
 
-    def __init__(self, model: Model, dataset: Dataset, sites: "Sites", plan: Plan) -> None:
+    def __init__(self, model: Model, dataset: Dataset, sites: _Sites, plan: Plan) -> None:
         evaluation.forget_own(model)
         self._model, self._dataset, self._sites = model, dataset, sites
         self.consensus: PyTree | None = None
