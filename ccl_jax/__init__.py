@@ -52,13 +52,13 @@ from ccl_jax._library.functions import (
     replicate,
 )
 from ccl_jax._library.matrices import matrix_axes
-from ccl_jax._library.recipe import recommended
 from ccl_jax._library.sharding import shard_step
 from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
 from ccl_jax.graphs import Topology
 from ccl_jax.network import Faults
 from ccl_jax.training import FunctionalModel
+from ccl_jax.training.recipe import recommended
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
 

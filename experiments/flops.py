@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
-from ccl_jax import _jaxprs, lowering, models
+from ccl_jax import jaxprs, lowering, models
 from ccl_jax.kernels.convolution import as_defined
 from ccl_jax.models.finetuning import FineTuned
 
@@ -60,7 +60,7 @@ def forward_by_xla(
         return float(jax.jit(apply).lower(*shapes).cost_analysis()["flops"])
 
 
-def count(jaxpr: _jaxprs.Program) -> int:
+def count(jaxpr: jaxprs.Program) -> int:
     """Twice the multiply-adds of all convolutions and matrix products in a traced function."""
     return sum(map(_count, jaxpr.eqns))
 
@@ -74,7 +74,7 @@ def _count(eqn: core.JaxprEqn) -> int:
         kernel, spec = eqn.invars[1].aval.shape, eqn.params["dimension_numbers"].rhs_spec
         depth = math.prod(kernel) // kernel[spec[0]]
     else:
-        return sum(map(count, _jaxprs.nested(eqn)))
+        return sum(map(count, jaxprs.nested(eqn)))
     return 2 * depth * math.prod(eqn.outvars[0].aval.shape)
 
 

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from ccl_jax import _jaxprs, models
+from ccl_jax import jaxprs, models
 from ccl_jax.privacy import _factors
 from ccl_jax.training import as_functional, gradient
 
@@ -37,7 +37,7 @@ def with_custom_derivative(fn):
     ids=["plain", "nested", "scan", "cond", "custom derivative", "elementwise"],
 )
 def test_the_arrays_that_count_as_activations(fn, arrays):
-    assert _jaxprs.activation_bytes(jax.make_jaxpr(fn)(X)) == arrays * ARRAY_BYTES
+    assert jaxprs.activation_bytes(jax.make_jaxpr(fn)(X)) == arrays * ARRAY_BYTES
 
 
 def test_a_jitted_model_keeps_its_microbatches():

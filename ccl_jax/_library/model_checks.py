@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen as nn
 
-from ccl_jax import _jaxprs, models, trees
+from ccl_jax import jaxprs, models, trees
 from ccl_jax._library import arguments, equinox_models
 from ccl_jax._library.speed import with_fast_convolutions
 from ccl_jax.models import modes, nnx_models
@@ -145,7 +145,7 @@ def reach_outputs(forward: Callable[..., PyTree], params: PyTree, *args: PyTree)
 
     # JAX writes a gradient that is known to be zero as a constant, which depends on no input.
     program = jax.make_jaxpr(jax.grad(energy))(params, *args).jaxpr
-    return _jaxprs.results_depend_on(program, [*program.invars, *program.constvars])
+    return jaxprs.results_depend_on(program, [*program.invars, *program.constvars])
 
 
 def _is_module_of(package: str, model: Any) -> bool:

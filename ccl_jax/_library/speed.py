@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from ccl_jax import _jaxprs, lowering
+from ccl_jax import jaxprs, lowering
 from ccl_jax.kernels import with_own_convolutions
 
 
@@ -75,5 +75,5 @@ def _has_plain_convolution(program: Any) -> bool:
 
     The built-in models have none, and reevaluating their jaxprs would undo their optimizations.
     """
-    equations = _jaxprs.walk(program, enter_custom_rules=False)
+    equations = jaxprs.walk(program, enter_custom_rules=False)
     return any(equation.primitive.name == "conv_general_dilated" for equation in equations)

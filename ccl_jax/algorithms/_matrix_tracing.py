@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-from ccl_jax import _jaxprs, _plain_layers, trees
+from ccl_jax import _plain_layers, jaxprs, trees
 from ccl_jax.algorithms._matrix_axes import Axes, MatrixAxes, Role
 
 PyTree = Any
@@ -107,7 +107,7 @@ class _Uses:
         if name == "cond":
             branches = [self.follow(branch, operands[1:]) for branch in options["branches"]]
             return [_merge(results) for results in zip(*branches, strict=True)]
-        if inner := _jaxprs.called_by(equation):
+        if inner := jaxprs.called_by(equation):
             return self.follow(inner, operands)
         return [_rearranged(equation, operands, result.aval) for result in equation.outvars]
 

@@ -21,7 +21,7 @@ import numpy as np
 from flax import linen as nn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ccl_jax import _jaxprs, models
+from ccl_jax import jaxprs, models
 from ccl_jax.devices import environment, hosts
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.pretrained import Checkpoint
@@ -136,7 +136,7 @@ def _constants(program: Any) -> Iterator[Any]:
         yield jax.random.key_data(constant) if is_key else constant
     for equation in program.eqns:
         yield from (operand.val for operand in equation.invars if hasattr(operand, "val"))
-        for inner in _jaxprs.nested(equation):
+        for inner in jaxprs.nested(equation):
             yield from _constants(inner)
 
 

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 from flax import errors
 from flax import linen as nn
 
-from ccl_jax import _jaxprs, _messages, _plain_layers, trees
+from ccl_jax import _messages, _plain_layers, jaxprs, trees
 from ccl_jax._plain_layers import plain_layers
 from ccl_jax.kernels import with_own_convolutions
 from ccl_jax.lowering import compiled_for, uses_cpu_kernels
@@ -291,9 +291,9 @@ def activation_bytes(model: Model, variables: tuple[Any, Any], images: Any) -> i
     _check_outputs(model, outputs, len(images))
 
     def size(equation: Any) -> int:
-        return 0 if equation.primitive is _plain_layers.marker else _jaxprs.result_bytes(equation)
+        return 0 if equation.primitive is _plain_layers.marker else jaxprs.result_bytes(equation)
 
-    return _jaxprs.activation_bytes(program, size)
+    return jaxprs.activation_bytes(program, size)
 
 
 def _check_outputs(model: Model, outputs: Any, batch_size: int) -> None:

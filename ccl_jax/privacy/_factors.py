@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-from ccl_jax import _jaxprs
+from ccl_jax import jaxprs
 
 PyTree = Any
 
@@ -52,7 +52,7 @@ def factor(gradient_fn: Callable[..., tuple[PyTree, PyTree]], *args: PyTree) -> 
         values = [leaf if len(leaf) == 1 else tuple(x.ravel() for x in leaf) for leaf in values]
         return values, jax.tree.unflatten(jax.tree.structure(aux), results)
 
-    return Factored(fn, _jaxprs.activation_bytes(changed, _float32_bytes))
+    return Factored(fn, jaxprs.activation_bytes(changed, _float32_bytes))
 
 
 def _float32_bytes(equation: core.JaxprEqn) -> int:

@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import _jaxprs, trees
+from ccl_jax import jaxprs, trees
 from ccl_jax.training._model import FunctionalModel
 
 PyTree = Any
@@ -21,7 +21,7 @@ def updated_leaves(
     if not jax.tree.leaves(model_state):
         return []
     program = _state_program(model, params, model_state, inputs)
-    return [source is None for source in _jaxprs.forwarded_arguments(program)]
+    return [source is None for source in jaxprs.forwarded_arguments(program)]
 
 
 def batch_statistics(
@@ -34,8 +34,8 @@ def batch_statistics(
     batch = program.invars[-len(jax.tree.leaves(inputs)) :]
     leaves = zip(
         jax.tree.leaves_with_path(model_state),
-        _jaxprs.results_depend_on(program, batch),
-        _jaxprs.forwarded_arguments(program),
+        jaxprs.results_depend_on(program, batch),
+        jaxprs.forwarded_arguments(program),
         strict=False,
     )
     return [

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import _jaxprs, losses, lowering, trees
+from ccl_jax import jaxprs, losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
@@ -226,4 +226,4 @@ def _activation_bytes(
 ) -> int:
     """The total size of all intermediate results of one forward pass."""
     program = jax.make_jaxpr(model.forward)(*jax.eval_shape(lambda: (variables, inputs)))
-    return _jaxprs.activation_bytes(program)
+    return jaxprs.activation_bytes(program)

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import ccl_jax
-from ccl_jax import _jaxprs
+from ccl_jax import jaxprs
 from ccl_jax.algorithms import _blocks, _matrix_axes, soap
 
 
@@ -241,5 +241,5 @@ def test_a_cpu_decomposes_one_matrix_at_a_time():
     init, update = map(jax.vmap, soap(1.0, block_size=4))
     params = jnp.ones((3, 8, 8))
     program = jax.make_jaxpr(update)(params, jax.eval_shape(init, params), params)
-    solves = [x for x in _jaxprs.walk(program) if x.primitive.name == "eigh"]
+    solves = [x for x in jaxprs.walk(program) if x.primitive.name == "eigh"]
     assert [x.invars[0].aval.shape for x in solves] == [(4, 4), (4, 4)]

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
-from ccl_jax import _jaxprs
+from ccl_jax import jaxprs
 
 _RECYCLED_VALUES = 1 << 16
 
@@ -207,7 +207,7 @@ def _is_call(equation: core.JaxprEqn) -> bool:
 
 def _has_nested_call(equation: core.JaxprEqn) -> bool:
     """Whether an equation, such as that of `jax.jit`, has a call to the host in its body."""
-    return any(map(_is_call, _jaxprs.walk(*_jaxprs.nested(equation))))
+    return any(map(_is_call, jaxprs.walk(*jaxprs.nested(equation))))
 
 
 def _compile(
