@@ -3,7 +3,7 @@
     python -m experiments.cifar10 --preset=quick                   # with and without CCL, in minutes
     python -m experiments.digits --preset=recommended              # exact averages with SOAP
     python -m experiments.cifar10 --preset=small/tree-all-reduce   # one method on a small task
-    python -m experiments.cifar10 --preset=record/ring16/0.01      # our most accurate ResNet-20
+    python -m experiments.cifar10 --preset=record/ring16/0.01/long # our most accurate ResNet-20
     python -m experiments.presets                                  # all names
     python -m experiments.presets --preset=cifar10/ring16/0.1      # its settings and its cost
     python -m experiments.cifar10 --preset=ring16/0.1 --data_dir=DIR

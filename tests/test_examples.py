@@ -361,7 +361,12 @@ def test_the_best_cifar10_result_follows_from_the_records():
     page = (ROOT / "docs/results.md").read_text()
     table = rows(page.partition("## The best result on CIFAR-10\n")[2].partition("\n## ")[0])[2:]
     gossip = committed("main_table-cifar10")
-    methods = [committed("record-cifar10"), committed("fast-cifar10"), gossip[0::2], gossip[1::2]]
+    methods = [
+        committed("record-cifar10-long"),
+        committed("fast-cifar10"),
+        gossip[0::2],
+        gossip[1::2],
+    ]
     for row, runs in zip(table, methods, strict=True):
         assert row[1:-1] == (
             str(len(runs)),

@@ -5,6 +5,7 @@ custom_loss, example_weights                  a user's `loss_fn`, and weighted e
 private_step, batch_statistics, sam           variants of the gradient and the model state
 loop, programs, progress, schedules           epochs of compiled steps, and learning rates
 evaluation, metrics, merge, final_gossip      the accuracy of the agents' models
+recipe                                        the recommended optimizer and schedule
 divergence, known_problems                    explanations of failures, and warnings
 """
 
