@@ -9,6 +9,7 @@ from ccl_jax import ranges
 from ccl_jax.training import schedules
 
 LEARNING_RATE = 0.3
+ABSOLUTE_LEARNING_RATE = 0.03
 HYPERPARAMETERS = {
     "optimizer": "soap",
     "momentum": 0.8,
@@ -24,7 +25,7 @@ def recommended(
     steps: int,
     *,
     warmup_steps: int | None = None,
-    learning_rate: float = LEARNING_RATE,
+    learning_rate: float | None = None,
     **hyperparameters: Any,
 ) -> dict[str, Any]:
     """Returns the settings of `--preset=recommended` as arguments of `make_train_step`.
@@ -35,7 +36,8 @@ def recommended(
     Args:
       steps: The number of steps of the whole run.
       warmup_steps: The length of the warm-up; by default a tenth of the run. The preset uses one epoch.
-      learning_rate: The peak rate, as a fraction of the size of the weights.
+      learning_rate: The peak rate, as a fraction of the size of the weights; by default 0.3. With
+        `relative_step=False`, the rate is absolute and its default is 0.03.
       **hyperparameters: Further or changed hyperparameters of "tree-all-reduce" and SOAP, such as
         `weighting="agents"`.
 
@@ -54,10 +56,13 @@ def recommended(
       'tree-all-reduce'
     """
     ranges.check_range("steps", steps, ranges.COUNT)
+    options = HYPERPARAMETERS | hyperparameters
+    if learning_rate is None:
+        learning_rate = LEARNING_RATE if options["relative_step"] else ABSOLUTE_LEARNING_RATE
     if warmup_steps is None:
         warmup_steps = steps // 10
     return {
         "algorithm": "tree-all-reduce",
         "learning_rate": schedules.make("late-decay", learning_rate, steps, warmup_steps),
-        "hyperparameters": HYPERPARAMETERS | hyperparameters,
+        "hyperparameters": options,
     }

@@ -18,7 +18,7 @@ NAME = "recommended"
 ABSOLUTE: dict[str, Any] = {
     "algorithm": "tree-all-reduce",
     "hparam": ("optimizer=soap",),
-    "lr": 0.03,
+    "lr": recipe.ABSOLUTE_LEARNING_RATE,
     "momentum": 0.8,
     "schedule": "late-decay",
     "warmup_epochs": 1,

@@ -37,6 +37,8 @@ def test_the_preset_and_the_library_have_the_settings_that_were_tested():
 def test_absolute_steps_have_the_settings_of_the_benchmark():
     benchmark = tuned_presets.get("small/tree-all-reduce-soap")
     assert recommended_preset.ABSOLUTE.items() <= benchmark.items()
+    schedule = ccl_jax.recommended(100, relative_step=False)["learning_rate"]
+    assert float(schedule(20)) == pytest.approx(benchmark["lr"])
 
 
 @pytest.mark.parametrize(
