@@ -396,7 +396,17 @@ def test_the_page_of_algorithms_lists_all_of_them():
 def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
     benchmark = rows((ROOT / "docs/benchmark.md").read_text())
     ratios = [float(cell) for row in benchmark if "/ PyTorch" in row[0] for cell in row[1:]]
-    assert len(ratios) == 4 and max(ratios) < 1
+    lines = (ROOT / "experiments/results/benchmark/cpu-2core-avx2.jsonl").read_text().splitlines()
+    seconds = {
+        (line["kind"], line.get("method"), line["model"]): line.get("seconds")
+        for line in map(json.loads, lines)
+    }
+    measured = [
+        np.median(np.divide(seconds["step", method, model], seconds["torch", method, model]))
+        for method in ("qg-dsgdm-n", "ccl")
+        for model in ("lenet5", "resnet20", "mobilenetv2")
+    ]
+    assert ratios == np.round(measured, 2).tolist() and max(ratios) < 1
     results = rows((ROOT / "docs/results.md").read_text())
     errors = [float(row[1]) for row in results if re.fullmatch(r"`(ring|full)\d_\w+`", row[0])]
     assert len(errors) == 4 and max(errors) < LOSS_TOLERANCE
