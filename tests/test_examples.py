@@ -3,6 +3,7 @@
 import collections
 import importlib
 import importlib.util
+import json
 import os
 import re
 import runpy

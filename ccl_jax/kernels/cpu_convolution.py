@@ -192,7 +192,7 @@ def _depthwise_kernel_gradient(
 
     pixels = np.indices((height, width), np.int32).reshape(2, -1).T
     zeros = jnp.zeros_like(gradient, dtype, shape=(batch, *size, channels))
-    total, _ = jax.lax.scan(add_pixel, zeros, pixels)
+    total, _ = jax.lax.scan(add_pixel, zeros, jnp.asarray(pixels))
     return total.sum(axis=0)[:, :, None].astype(images.dtype)
 
 

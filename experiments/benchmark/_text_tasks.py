@@ -109,7 +109,7 @@ def split(task: Task, seed: int, validation: bool) -> tuple[np.ndarray, np.ndarr
     return np.stack(train, axis=1), np.concatenate(held_out)
 
 
-def _next_token_loss(logits: jax.Array, targets: jax.Array) -> jax.Array:
+def _next_token_loss(logits: jax.Array, targets: jax.typing.ArrayLike) -> jax.Array:
     return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean(axis=-1)
 
 
