@@ -48,7 +48,7 @@ FIRST_SCALE = 8
 
 # The largest difference from PyTorch's update, relative to its norm. bfloat16 rounds every activation
 # by up to 0.4%, and the two libraries round at different places.
-_TOLERANCES = {"float32": 1e-4, "bfloat16": 0.2}
+_TOLERANCES = {"float32": 1e-4, "bfloat16": 0.01}
 
 # Tables of docs/benchmark.md that take several measurements, by the flags of each.
 TABLES = {
