@@ -49,8 +49,8 @@ def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", **optio
 
 def test_the_table_has_every_known_problem():
     functions = inspect.getmembers(known_problems, inspect.isgeneratorfunction)
-    # The warning about batch statistics needs the model's state, and has tests of its own.
-    assert {name for name, _ in functions} == {*PROBLEMS, "batch_statistics"}
+    # The warnings about batch statistics and bfloat16 need the model, and have tests of their own.
+    assert {name for name, _ in functions} == {*PROBLEMS, "batch_statistics", "slow_dtype"}
 
 
 @pytest.mark.parametrize(("text", "settings", "arguments"), PROBLEMS.values(), ids=PROBLEMS)
