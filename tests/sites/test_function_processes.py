@@ -18,16 +18,15 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.directory import RunDirectory
 from experiments.benchmark import _site_worker
-from tests.sites.test_separate_hosts import HOSTS, Ring
+from tests.sites.test_separate_hosts import Ring, needs_hosts
 from tests.support import example_at_site, real_sites
 from tests.support.real_sites import ROOT, Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
-needs_hosts = pytest.mark.skipif(not HOSTS, reason="CCL_HOSTS is not set")
 
 
 def start(sites, folder, name, task, xla_flags="", **arguments):
-    host = [HOSTS, "run", str(sites.names.index(name) + 1)] if isinstance(sites, Ring) else []
+    host = sites.hosts[name].prefix if isinstance(sites, Ring) else []
     python = os.environ.get("CCL_SITE_PYTHON", sys.executable)
     settings = ["env", f"XLA_FLAGS={xla_flags}", "JAX_DISABLE_MOST_OPTIMIZATIONS=0"]
     words = [ROOT / "examples", folder, name, task, *(f"{k}={x!r}" for k, x in arguments.items())]
@@ -47,7 +46,7 @@ def model_of(folder, name):
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="SSE4_2 is an instruction set of x86")
-@pytest.mark.parametrize("task", ["regression", pytest.param("transformer", marks=needs_hosts)])
+@pytest.mark.parametrize("task", ["regression", "transformer"])
 def test_a_site_with_another_processor_ends_with_the_same_model(task, tmp_path):
     real_sites.write_site_file(tmp_path, "abc")
     with Processes(tmp_path) as sites:

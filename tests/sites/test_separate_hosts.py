@@ -1,18 +1,15 @@
 """Sites on separate hosts with delay, firewalls and cut cables.
 
-The tables in experiments/results/sites/README.md are from here.
-
-These tests need root and a program that creates hosts as network namespaces, with the addresses
-10.77.0.1, 10.77.0.2 and so on. Set CCL_HOSTS to its path, and run `pytest -m slow -n 0 -s` on this file.
-It is called with `up COUNT`, `down`, `run HOST COMMAND...`, `delay HOST MS`, `rate HOST MBITS`,
-`only HOST PORT PEER...`, `cut HOST`, `mend HOST` and `bytes HOST`.
+The tables in experiments/results/sites/README.md come from these tests. To print their values, run
+`pytest -m "" -n 0 -s` on this file. tests/support/separate_hosts.py creates the hosts.
 """
 
 import contextlib
-import os
+import math
 import random
 import string
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -22,22 +19,20 @@ from sklearn.datasets import load_digits
 
 from ccl_jax.data import datasets, partition
 from ccl_jax.runs.directory import RunDirectory
-from tests.support import real_sites
+from tests.support import real_sites, separate_hosts
 from tests.support.digits_of_sites import assert_same_run
 from tests.support.real_sites import Processes, flags_of
 
-HOSTS = os.environ.get("CCL_HOSTS")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HOSTS, reason="CCL_HOSTS is not set")]
+needs_hosts = pytest.mark.skipif(
+    not separate_hosts.is_supported(),
+    reason="needs Linux user namespaces, iproute2 and /dev/net/tun",
+)
+pytestmark = [pytest.mark.slow, needs_hosts]
 
 PORT = 9911
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 DIGITS = ("--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
-
-
-def hosts(*words):
-    command = [HOSTS, *map(str, words)]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 def write_sites(folder, names, images, labels, train_share=0.8):
@@ -60,24 +55,21 @@ def write_sites(folder, names, images, labels, train_share=0.8):
 class Ring(Processes):
     """Sites on a ring, each behind a firewall that opens one port to its two neighbours."""
 
-    def __init__(self, folder, count, round_trip_ms=0, megabits=None, dials_out=""):
+    def __init__(self, folder, count, round_trip_ms=0, megabits=math.inf, dials_out=""):
         super().__init__(folder)
         self.folder, self.names = folder, string.ascii_lowercase[:count]
-        hosts("up", count)
-        addresses = []
-        for host, name in enumerate(self.names, 1):
-            neighbors = [(host - 2) % count + 1, host % count + 1]
-            hosts("only", host, *([] if name in dials_out else [PORT, *neighbors]))
-            addresses.append(None if name in dials_out else f"10.77.0.{host}:{PORT}")
-            if round_trip_ms:
-                hosts("delay", host, round_trip_ms / 4)
-            if megabits:
-                hosts("rate", host, megabits)
+        self._network = separate_hosts.Network(count, round_trip_ms, megabits)
+        hosts = self._network.hosts
+        self.hosts = dict(zip(self.names, hosts, strict=True))
+        for k, name in enumerate(self.names):
+            if name not in dials_out:
+                hosts[k].allowed = {(hosts[j % count].address, PORT) for j in (k - 1, k + 1)}
+        addresses = [f"{host.address}:{PORT}" if host.allowed else None for host in hosts]
         real_sites.write_site_file(folder, self.names, addresses)
 
     def __exit__(self, *_):
         super().__exit__()
-        hosts("down")
+        self._network.__exit__()
 
     def use_digits(self):
         digits = load_digits()
@@ -87,7 +79,7 @@ class Ring(Processes):
     def start_sites(self, names, flags):
         for name in names:
             own = flags_of(name, self.folder / "data", self.folder)
-            self.start(name, [*flags, *own], [HOSTS, "run", str(self.names.index(name) + 1)])
+            self.start(name, [*flags, *own], self.hosts[name].prefix)
 
     def simulate(self, flags):
         where = [f"--simulate={self.folder / 'data'}", f"--workdir={self.folder / 'simulated'}"]
@@ -109,11 +101,13 @@ class Ring(Processes):
             "import socket, time\n"
             "def once():\n"
             "    start = time.perf_counter()\n"
-            f"    socket.socket().connect_ex(('10.77.0.2', {PORT}))\n"
+            f"    socket.socket().connect_ex(('{self.hosts['b'].address}', {PORT}))\n"
             "    return time.perf_counter() - start\n"
             "print(min(once() for _ in range(10)))"
         )
-        return float(hosts("run", 1, "python3", "-c", program))
+        return float(
+            subprocess.check_output([*self.hosts["a"].prefix, sys.executable, "-c", program])
+        )
 
 
 TRAFFIC = {
@@ -133,7 +127,7 @@ def test_bytes_and_round_trips(name, tmp_path):
         round_trip = ring.round_trip_seconds()
         ring.start_sites(ring.names, flags)
         ring.wait(400)
-        on_cable = np.mean([int(hosts("bytes", host).split()[0]) for host in range(1, 5)])
+        on_cable = np.mean([host.bytes_sent for host in ring.hosts.values()])
         summary, rows = ring.summary("a"), RunDirectory(tmp_path / "a").read_metrics()
         ring.assert_equal_to_simulation(flags)
     steps = summary["steps"]
@@ -218,9 +212,9 @@ def test_each_site_is_killed_in_turn(method, tmp_path):
 
 @contextlib.contextmanager
 def cut(host):
-    hosts("cut", host)
+    host.is_cut = True
     yield
-    hosts("mend", host)
+    host.is_cut = False
 
 
 @pytest.mark.parametrize("seconds", [20, 50])
@@ -230,7 +224,7 @@ def test_a_short_cut_changes_nothing(seconds, tmp_path):
         ring.use_digits()
         ring.start_sites(ring.names, flags)
         ring.wait_until(lambda: ring.step("b"), 300)
-        with cut(2):
+        with cut(ring.hosts["b"]):
             time.sleep(seconds)
         ring.wait(300)
         ring.assert_equal_to_simulation(flags)
@@ -244,7 +238,7 @@ def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path):
         ring.start_sites(ring.names, [*settings, f"--slow_while={slow}"])
         ring.wait_until(lambda: ring.step("b"), 300)
         slow.write_text("0.5")  # Otherwise the others would finish during the cut.
-        with cut(2):
+        with cut(ring.hosts["b"]):
             time.sleep(600)
         slow.unlink()
         ring.wait(600)
