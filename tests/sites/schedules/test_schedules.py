@@ -48,3 +48,16 @@ def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_
     verdict.check(running)
     assert running.versions["a"] == 2 and not running.errors
     assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
+
+
+@pytest.mark.parametrize(
+    "rejoined_at, next_message, is_lost",
+    [({6}, 6, False), ({8}, 8, False), ({8}, 6, True), ({5}, 8, True), (set(), 8, True)],
+)
+def test_a_missed_message_counts_unless_its_receiver_rejoins_before_it_sends_again(
+    rejoined_at, next_message, is_lost
+):
+    # In step 5, site 0 hears from site 1, but site 1 does not hear from site 0.
+    heard = {(0, 1, 5), (0, 1, next_message)}
+    truth = schedule.Truth(heard=heard, rejoined_at={1: rejoined_at})
+    assert verdict.has_lost_a_message(truth, 0, 1, 5) == is_lost

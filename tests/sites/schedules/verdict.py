@@ -126,12 +126,25 @@ def _check_report(schedule: Schedule, summary: dict, truth: Truth) -> None:
         for key in ("broken_links", "unrecorded_links"):
             ranges += summary[key].get(" - ".join(ends), [])
         for step in range(summary["steps"]):
-            deaf = [a for a, b in ((one, other), (other, one)) if (a, b, step) not in truth.heard]
-            # A site may deliver its message, crash, and rejoin after that step without any loss.
-            if deaf and not (len(deaf) == 1 and step + 1 in truth.rejoined_at[deaf[0]]):
+            if has_lost_a_message(truth, one, other, step):
                 is_listed = any(first <= step + 1 <= last for first, last in ranges)
                 assert is_listed or set(ends) & set(summary["sites_without_result"]), (ends, step)
                 assert not summary["complete"]
+
+
+def has_lost_a_message(truth: Truth, one: int, other: int, step: int) -> bool:
+    """Whether a message that was missing on a link can have affected any model.
+
+    A site may deliver its message, crash before it receives, and later rejoin with a neighbour's model.
+    If it sent nothing in between, nobody has used its result of that step.
+    """
+    deaf = [a for a, b in ((one, other), (other, one)) if (a, b, step) not in truth.heard]
+    if len(deaf) != 1:
+        return bool(deaf)
+    (receiver,) = deaf
+    later_messages = [t for _, sender, t in truth.heard if sender == receiver and t > step]
+    next_message = min(later_messages, default=STEPS)
+    return not any(step < t <= next_message for t in truth.rejoined_at[receiver])
 
 
 def _check_consensus(schedule: Schedule, summary: dict, consensus: list, truth: Truth) -> None:
