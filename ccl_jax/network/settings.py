@@ -21,7 +21,7 @@ class NetworkSettings:
     compression: str = setting(
         "none",
         f"message compression: {listed(compressions.NAMES)}:FRACTION; top-k needs a small "
-        "--gossip_rate: start at the fraction with qg-dsgdm and qg-dsgdm-n, otherwise at 3 times it",
+        "--gossip_rate: start at the fraction, or at 3 times it with choco-sgd and dsgd",
     )
     drop: float = setting(0.0, "probability that a link drops its messages in a step")
     drop_burst: float | None = setting(
