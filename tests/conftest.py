@@ -126,6 +126,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
     )
     parser.addoption(
+        "--seeds", type=int, help="the number of seeds for fault schedules and pooled training"
+    )
+    parser.addoption(
         "--share",
         metavar="K/N",
         help="run share K of N (1 to N); a test marked as frequent is in every sixth share",

@@ -344,10 +344,10 @@ def test_a_graph_over_time_compiles_once_or_is_refused(name):
 
 
 @pytest.mark.sweep
-@every_kind()
+@pytest.mark.parametrize(
+    "name", [name for name in EXPECTED if "gossip_rate" in algorithms.get(name).hyperparameters]
+)
 def test_the_gossip_rate_may_be_a_schedule(name):
-    if "gossip_rate" not in algorithms.get(name).hyperparameters:
-        pytest.skip("it has no gossip rate")
     a, c, x0 = problem()
     run = lambda rate: Runner(name, gossip_rate=rate).run(a, c, x0, 8)[0]
     constant, halved = run(0.04), run(lambda step: jnp.where(step < 4, 0.04, 0.02))
@@ -386,11 +386,11 @@ def test_one_agent_is_centralized(name):
 
 
 @pytest.mark.sweep
-@with_centralized
+@pytest.mark.parametrize(
+    "name", [name for name, x in EXPECTED.items() if x.centralized and x.full_graph]
+)
 def test_equal_data_on_a_full_graph_is_all_reduce(name):
     expected = EXPECTED[name]
-    if not expected.full_graph:
-        pytest.skip("it weighs its neighbours otherwise")
     a, c, x0 = problem(1)
     runner = Runner(name, "full" if expected.graph == "ring" else None, 3)
     path, _ = runner.run(*(np.repeat(value, 3, axis=0) for value in (a, c, x0)), 12)

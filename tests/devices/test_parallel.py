@@ -17,7 +17,7 @@ from ccl_jax.devices import parallel
 from ccl_jax.graphs import topology
 from ccl_jax.network import Network, compression, device_blocks, mixing
 from ccl_jax.network.faults import Faults
-from ccl_jax.training import Objective, evaluation
+from ccl_jax.training import Objective, evaluation, recipe
 from experiments.benchmark.hlo import Hlo
 from tests.support.messages import assert_mentions
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch, spread
@@ -54,20 +54,22 @@ def run(
     batch_devices=1,
     size=8,
     precision=jnp.float32,
+    hyperparameters=None,
     **options,
 ):
     """Parameters, metrics and algorithm state after some steps."""
     method = algorithms.get(name)
     graph = graph or SUITABLE.get(name, "ring")
     made = graphs.make(graph, AGENTS, stochastic=method.stochastic)
-    algorithm = algorithms.make(name)
+    algorithm = algorithms.make(name, **(hyperparameters or {}))
     network = Network(made, devices=devices, **options)
     plan = parallel.Plan(devices * batch_devices, form, batch_devices)
     step = plan.wrap(
         training.make_step(model, algorithm, network, objective, lambda t: jnp.float32(0.02))
     )
     state = training.init_state(model, algorithm, network, objective, IMAGE, KEY)
-    if not options:  # Compression starts from models that are alike.
+    # Compression and exact averages need equal models.
+    if not options and name != "tree-all-reduce":
         state = state._replace(params=spread(state.params, 0.1))
     precise = lambda tree: jax.tree.map(
         lambda x: x.astype(precision) if x.dtype == jnp.float32 else x, tree
@@ -101,16 +103,26 @@ def assert_equal(a, b, tolerance=1e-5):
     jax.tree.map(close, a, b)
 
 
-# One of every way of talking; the others are marked as slow.
-KINDS = ("qg-dsgdm-n", "relaysgd", "sgp", "ngc")
-NAMES = [
-    pytest.param(name, marks=() if name in KINDS else pytest.mark.slow)
-    for name in sorted(algorithms.REGISTRY)
-]
+@pytest.mark.parametrize(
+    "name, objective, hyperparameters",
+    [
+        pytest.param("qg-dsgdm-n", Objective(CLASSES), {}, id="default"),
+        pytest.param("qg-dsgdm-n", CCL, {}, id="ccl"),
+        pytest.param(
+            "tree-all-reduce", Objective(CLASSES), recipe.HYPERPARAMETERS, id="recommended"
+        ),
+    ],
+)
+def test_the_main_methods_are_the_same_on_four_devices(name, objective, hyperparameters):
+    # SOAP's eigenvectors are ill-conditioned while its statistics have low rank, which amplifies
+    # rounding errors to thousands of ulps. In float64, a bound of 1e-9 still excludes any real error.
+    options = {"objective": objective, "hyperparameters": hyperparameters, "precision": jnp.float64}
+    one, four = (run(name, devices, **options)[0] for devices in (1, 4))
+    assert_equal(four.params, one.params, tolerance=1e-9)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_algorithm_is_the_same_on_four_devices(name):
     # CCL's own exchange is the same for all; it joins some.
     objective = CCL if name in ("relaysgd", "sgp", "dsgt") else Objective(CLASSES)

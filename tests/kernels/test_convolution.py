@@ -19,7 +19,7 @@ WINDOWS = [
     ((1, 1), ((1, 1), (1, 1)), 1, 16, 16, 3),
     ((2, 2), ((1, 1), (1, 1)), 4, 4, 8, 3),
     ((2, 1), ((1, 1), (0, 3)), 8, 8, 8, 3),  # depthwise
-    pytest.param((2, 1), ((0, 2), (1, 0)), 1, 2, 4, 5, marks=pytest.mark.slow),
+    ((2, 1), ((0, 2), (1, 0)), 1, 2, 4, 5),
     ((2, 2), ((0, 0), (0, 0)), 1, 3, 4, 1),  # a matrix product
 ]
 
@@ -38,11 +38,16 @@ def everything(convolve, images, kernels):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("lowering", ["in turn", "batched", "folded"])
-@pytest.mark.parametrize("strides, padding, groups, channels, features, size", WINDOWS)
+@pytest.mark.parametrize(
+    "lowering, strides, padding, groups, channels, features, size",
+    [
+        pytest.param(lowering, *window, id=f"{lowering}-{k}")
+        for k, window in enumerate(WINDOWS)
+        for lowering in ("in turn", "batched", "folded")
+        if lowering != "folded" or window[2] == 1  # Folding supports only one group.
+    ],
+)
 def test_equals_jax(lowering, strides, padding, groups, channels, features, size, monkeypatch):
-    if lowering == "folded" and groups > 1:
-        pytest.skip("folded is for one group")
     platform = "cpu" if lowering == "in turn" else "tpu"
     asked = []
     monkeypatch.setattr(

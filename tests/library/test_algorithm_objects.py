@@ -91,11 +91,15 @@ def test_a_wrapped_update_cannot_be_clipped_after_the_average():
 @pytest.mark.parametrize("name", sorted({*algorithms.REGISTRY} - {*known_problems.MOVED_BY_GOSSIP}))
 def test_algorithms_that_skip_the_trial_do_not_drift(name):
     method = algorithms.get(name)
-    for graph in ("torus", "one-peer-exponential"):
+    drifts = []
+    for graph in ("torus", "one-peer-exponential", "chain", "star", "full"):
         topology = graphs.make(graph, 16, stochastic=method.stochastic)
         try:
             method.check(topology)
         except ValueError:
             continue
         algorithm = method.make()._replace(combine=None)
-        assert not known_problems._drives_apart(algorithm, Network(topology))
+        drifts.append(known_problems._drives_apart(algorithm, Network(topology)))
+        if len(drifts) == 2:
+            break
+    assert drifts and not any(drifts)

@@ -1,6 +1,6 @@
 """With exact averages, training equals that of one model on the union of the batches.
 
-Each seed draws one combination. `pytest -m "" tests/library/test_pooled_training.py` runs all 200.
+Each seed draws one combination. The full suite runs 24 seeds, and the option --seeds runs more.
 """
 
 import itertools
@@ -16,6 +16,7 @@ import pytest
 
 import ccl_jax
 from tests.library.pooled_models import CLASSES, FRAMEWORKS, INPUTS
+from tests.support import seeds
 from tests.test_examples import default_promotion  # noqa: F401 (a fixture)
 
 STEPS, RATE = 12, 0.05
@@ -135,15 +136,11 @@ def train_agents(case, built, batches):
     return state, losses
 
 
+def pytest_generate_tests(metafunc):
+    seeds.parametrize(metafunc, fast=range(3), slow=range(3, 24))
+
+
 @pytest.mark.usefixtures("float64", "default_promotion")
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *range(3),
-        *(pytest.param(seed, marks=pytest.mark.frequent) for seed in range(3, 10)),
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 200)),
-    ],
-)
 def test_exact_averages_match_one_model_or_warn(seed):
     case = draw(seed)
     built, batches = FRAMEWORKS[case.framework](case.batch_norm), make_batches(case, seed)

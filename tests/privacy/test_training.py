@@ -92,21 +92,26 @@ def test_one_example_moves_only_its_agent_and_only_by_its_clipping_norm():
     assert np.isfinite(metrics.cross_entropy).all() and np.isfinite(metrics.gradient_norm).all()
 
 
-@pytest.mark.guarantee
-@pytest.mark.parametrize("name", algorithms.REGISTRY)
-def test_every_method_reads_the_data_only_through_the_private_gradient(name):
+METHODS = {name: {"algorithm": name} for name in algorithms.REGISTRY} | {
+    "ccl": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1},
+    "recommended": ccl_jax.recommended(steps=9),
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", METHODS)
+def test_every_method_reads_the_data_only_through_the_private_gradient(method):
     """With a negligible clipping norm, other data must give the same state and the same traffic."""
-    options = (
-        {"schedule_steps": 9} if "schedule_steps" in algorithms.get(name).hyperparameters else {}
-    )
+    options = {"learning_rate": 0.01} | METHODS[method]
+    name = options["algorithm"]
+    if "schedule_steps" in algorithms.get(name).hyperparameters:
+        options["hyperparameters"] = {"schedule_steps": 9}
     graph = ccl_jax.graphs.make(
         {"relaysgd": "chain", "fedavg": "star"}.get(name, "ring"), 4, weights="lazy"
     )
     private = mechanism(noise_multiplier=1e20, clip=1e-20)
     try:
-        init, step = ccl_jax.make_train_step(
-            apply_fn, graph, name, learning_rate=0.01, hyperparameters=options, privacy=private
-        )
+        init, step = ccl_jax.make_train_step(apply_fn, graph, privacy=private, **options)
     except ValueError as error:
         assert "cross-gradients" in str(error) and algorithms.get(name).make().combine
         return

@@ -73,12 +73,16 @@ def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, 
 DOCUMENTED_PERCENTAGES = {"regression": [18, 42, 41], "next_character": [16, 41, 34]}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("file", stored("*/examples/*.py"), ids=lambda path: path.stem)
-def test_example_programs_learn(file):
+def example_has_changed(file):
     today = test_examples.ROOT / "examples" / file.name
-    if today.exists() and today.read_text() == file.read_text():
-        pytest.skip("today's example is the same")
+    return not today.exists() or today.read_text() != file.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "file", [*filter(example_has_changed, stored("*/examples/*.py"))], ids=lambda path: path.stem
+)
+def test_example_programs_learn(file):
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
     result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
@@ -91,9 +95,16 @@ def test_example_programs_learn(file):
         assert min(printed) > 90
 
 
+def page_has_changed(page):
+    blocks = BLOCK.findall(page.read_text())
+    return not blocks or any(code not in TODAY for code, _ in blocks)
+
+
 @pytest.mark.frequent
 @pytest.mark.parametrize(
-    "page", [page for page in stored("*/*.md") if page not in SESSIONS + EXCERPTS], ids=named
+    "page",
+    [x for x in stored("*/*.md") if x not in SESSIONS + EXCERPTS and page_has_changed(x)],
+    ids=named,
 )
 @pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 def test_examples_of_a_page_run_and_print_what_it_shows(
@@ -106,8 +117,6 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
 ):
     blocks = BLOCK.findall(page.read_text())
     assert blocks
-    if all(code in TODAY for code, _ in blocks):
-        pytest.skip("today's pages show the same")
     monkeypatch.chdir(tmp_path)
     namespace = {"__name__": "example"}
     for number, (code, shown) in enumerate(blocks):
@@ -167,22 +176,20 @@ assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "file",
-    [
-        # The oldest notebooks are the most likely to break.
-        pytest.param(file, marks=pytest.mark.frequent if file.parent.name == "2e3e69d" else ())
-        for file in stored("*/*.py")
-    ],
-    ids=named,
-)
-def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
-    cells = file.read_text().rstrip("\n").split("\n\n# %%\n")
+def cells_of(file):
+    return file.read_text().rstrip("\n").split("\n\n# %%\n")
+
+
+def notebook_has_changed(file):
     today = test_notebooks.read(file.stem).cells
     # The first cell only installs the package.
-    if cells[1:] == [cell.source for cell in today if cell.cell_type == "code"][1:]:
-        pytest.skip("today's notebook is the same")
+    return cells_of(file)[1:] != [cell.source for cell in today if cell.cell_type == "code"][1:]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", [*filter(notebook_has_changed, stored("*/*.py"))], ids=named)
+def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
+    cells = cells_of(file)
     settings, checks = NOTEBOOKS[file.stem]
     if file.stem == "ccl_in_ten_minutes" and file.parent.name not in FIRST_RELEASES:
         settings, checks, _ = test_notebooks.NOTEBOOKS[file.stem]

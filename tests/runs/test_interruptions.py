@@ -18,6 +18,7 @@ from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from tests.support import forks, tiny_main
+from tests.support.main_methods import MAIN_METHODS
 from tests.support.small_run import same_rows, without_seconds
 
 
@@ -28,10 +29,11 @@ class Main:
       context: What `forks.context` returned.
       workdir: Its directory. What it says on stderr lies beside it.
       flags: Other flags.
+      method: A key of `MAIN_METHODS`.
     """
 
-    def __init__(self, context, workdir: Path, *flags: str) -> None:
-        argv = ["--algorithm=qg-dsgdm-n", "--checkpoint_minutes=1e-9", *flags]
+    def __init__(self, context, workdir: Path, *flags: str, method: str = "default") -> None:
+        argv = [*MAIN_METHODS[method], "--checkpoint_minutes=1e-9", *flags]
         self.workdir = workdir
         self._stderr = workdir.with_name(f"{workdir.name}-{id(self)}.txt")
         self._process = context.Process(
@@ -93,9 +95,11 @@ def check_equal(workdir, other) -> None:
     jax.tree.map(np.testing.assert_array_equal, *contents)
 
 
-@pytest.mark.guarantee
-def test_kill_9_and_resume_again_and_again(launch, whole, tmp_path):
-    workdir = tmp_path / "run"
+@pytest.mark.parametrize("method", MAIN_METHODS)
+def test_kill_9_and_resume_again_and_again(method, launch, tmp_path):
+    launch = functools.partial(launch, method=method)
+    whole, workdir = tmp_path / "whole", tmp_path / "run"
+    launch(whole).finish(0)
     for kills, step in enumerate((2, 40)):
         run = launch(workdir, *["--resume"] * (kills > 0))
         run.wait_for_step(step)

@@ -36,7 +36,6 @@ KINDS = ("relaysgd", "dsgt", "comp-ngc")
 NAMES = [pytest.param(name, marks=() if name in KINDS else pytest.mark.slow) for name in FAMILIES]
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", NAMES)
 def test_every_family_resumes_to_the_bit(tmp_path, name):
     # Four steps an epoch; any moment but the very end, another one for every family.

@@ -13,13 +13,14 @@ from ccl_jax.sites.driver.neighbors import Neighbors
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
+from tests.support.main_methods import MAIN_METHODS
 from tests.support.real_sites import Processes, flags_of
 
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 COMPRESSED = ("--algorithm=choco-sgd", "--compression=top-k:0.3", "--gossip_rate=0.3")
 FINE_TUNED = (*CCL, "--train=last:1", "--model=hub:NETWORK")
 RUNS = {
-    "ccl": CCL,
+    **MAIN_METHODS,
     "dpa": ("--algorithm=dpa", *CCL),
     "relaysgd": ("--algorithm=relaysgd", "--topology=chain", *CCL),
     "compressed": COMPRESSED,

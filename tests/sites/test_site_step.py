@@ -16,6 +16,7 @@ from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.images import site_runs
 from ccl_jax.sites.images.simulation import make_program
+from experiments._support import recommended_preset
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
@@ -23,6 +24,8 @@ TOP_K = {"algorithm": "choco-sgd", "compression": "top-k:0.1", "gossip_rate": 0.
 CASES = {
     "compression and local steps": {**CCL, **TOP_K, "local_steps": 2},
     "ccl": CCL,
+    # SOAP amplifies rounding errors in proportion to its rate. test_real_sites.py uses the full rate.
+    "recommended": recommended_preset.RELATIVE | {"lr": 0.003},
     "two agents per site": {**CCL, "agents": 2, "topology": "circulant:1,3"},
     "sign": {**TOP_K, "compression": "sign"},
     "int8 from zero": {**TOP_K, "compression": "int8", "compression_start": "zero"},
@@ -83,7 +86,7 @@ def prepare(data, **settings):
     if method in ("d2", "edm"):  # They diverge on a ring of four.
         settings["topology"] = "full"
     config = site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
-    config = config.replace(epochs=1, lr=0.01, **settings)
+    config = config.replace(epochs=1, lr=0.01).replace(**settings)
     own = sites.read(config, sites.places(config))
     known = sites.agree(config, own, list("abcd"))
     return site_runs.build_for(config, own, known, False, sites.make_plan(known))

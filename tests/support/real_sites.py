@@ -13,8 +13,8 @@ from unittest import mock
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import identity, site_file
-from experiments import cli, site
-from experiments._support import commands, connection_flags
+from experiments import site
+from experiments._support import commands, connection_flags, site_flags
 
 ROOT = Path(__file__).parents[2]
 
@@ -50,9 +50,11 @@ def run_in_threads(flags_by_site):
     def run(flags):
         values = commands.FlagValues()
         connection_flags.define(values)
-        cli.define_settings(values, site.USUAL, site.SETTINGS)
+        site_flags.define_settings(values, site.SETTINGS)
         values(["site", *flags])
-        site._run(cli.given_settings(values, site.SETTINGS), connection_flags.given(values), None)
+        site._run(
+            site_flags.given_settings(values, site.SETTINGS), connection_flags.given(values), None
+        )
 
     with concurrent.futures.ThreadPoolExecutor(len(flags_by_site)) as pool:
         list(pool.map(run, flags_by_site))

@@ -20,7 +20,7 @@ from ccl_jax.training.evaluation import Evaluation
 from tests.support.tiny import CLASSES, IMAGE, TinyModel
 
 MODEL = TinyModel()
-SIZES = (7, 4, 6)  # In batches of 3: 3 + 3 + 1, 3 + 1 + 0 and 3 + 3 + 0.
+SIZES = (7, 4, 6)
 BATCH = 3
 SEED = 5
 
@@ -121,7 +121,9 @@ def test_every_sample_counts_once_an_epoch(dataset, split):
 
 
 @pytest.mark.slow
-def test_class_losses_are_means_over_agents_that_have_samples(dataset, split):
+def test_class_losses_are_means_over_agents_that_have_samples(dataset):
+    # An epoch has three steps, so the agents with one and two samples have empty batches.
+    split = Partition("test", tuple(np.split(np.arange(10, dtype=np.int32), [7, 8])))
     objective = training.Objective(CLASSES, 0.1, 0.1)
     run = Experiment(dataset, split, objective=objective)
     run.fit()
@@ -133,7 +135,7 @@ def test_class_losses_are_means_over_agents_that_have_samples(dataset, split):
         busy = (indices >= 0).any(axis=1)
         model_variant += list(np.asarray(metrics.losses["model_variant"])[busy])
         data_variant += list(np.asarray(metrics.losses["data_variant"])[busy])
-    assert len(model_variant) == 3 + 2 + 2
+    assert len(model_variant) == 3 + 1 + 2
     assert run.rows[0]["model_variant_loss"] == pytest.approx(np.mean(model_variant), rel=1e-5)
     assert run.rows[0]["data_variant_loss"] == pytest.approx(np.mean(data_variant), rel=1e-5)
 

@@ -167,8 +167,15 @@ def test_killing_processes_at_any_time_changes_no_record(write, tmp_path, reques
     alone = start("one")
     alone.join()
     assert alone.exitcode == 0
-    processes = [start("many") for _ in range(4)]
     files = (tmp_path / "many").glob
+    # A random kill may hit an idle process, so the first one follows the first checkpoint of a run.
+    first = start("many")
+    while not any(files("runs/*/checkpoints/[0-9]*")):
+        assert first.is_alive()
+        time.sleep(0.005)
+    first.kill()
+    first.join()
+    processes = [start("many") for _ in range(4)]
     epochs = lambda: [len(file.read_bytes()) for file in sorted(files("runs/*/metrics.jsonl"))]
     kills = request.config.getoption("kills")
     for _ in range(kills):
@@ -187,6 +194,4 @@ def test_killing_processes_at_any_time_changes_no_record(write, tmp_path, reques
         what_was_computed(tmp_path / name / "mine-digits/runs.jsonl") for name in ("one", "many")
     )
     assert len(one) >= 8 and many == one
-    resumed = (tmp_path / "many" / "log").read_text().count("Resuming ")
-    print(f"{resumed} runs went on from a checkpoint after {kills} kills")
-    assert resumed > 0 or kills < 20
+    assert "Resuming " in (tmp_path / "many" / "log").read_text()

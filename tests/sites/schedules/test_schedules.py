@@ -1,22 +1,23 @@
 """Seeded schedules of faults over the whole life of a run.
 
 The seed fixes the faults and the events that trigger them, but not the timing of the threads.
-`pytest -m "" tests/sites/schedules` runs all 1,000.
+`pytest -m "" tests/sites/schedules` runs about 100 seeds, and `--seeds=1000` runs 1,000.
 """
 
 import pytest
 
 from tests.sites.schedules import machine, plan, schedule, verdict
+from tests.support import seeds
 
 # These have every kind of fault, and most of them share their compiled steps.
-BY_DEFAULT = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
-BY_DEFAULT += (505, 519, 526, 535, 547, 555, 572, 583, 591, 608)
-BY_DEFAULT += (850, 851)
+IN_CI = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
+IN_CI += (505, 519, 526, 535, 547, 555, 563, 572, 583, 591, 608)
+IN_CI += (850, 851)
 
-SEEDS = [
-    seed if seed in BY_DEFAULT else pytest.param(seed, marks=pytest.mark.slow)
-    for seed in range(1000)
-]
+
+def pytest_generate_tests(metafunc):
+    # The kind of schedule depends on the range of its seed, so the slow seeds cover all ranges.
+    seeds.parametrize(metafunc, fast=IN_CI, slow=range(0, 1000, 13))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -26,7 +27,6 @@ def faulty_machine():
         yield
 
 
-@pytest.mark.parametrize("seed", SEEDS)
 def test_every_site_ends_with_the_right_model_and_an_accurate_report(seed, tmp_path):
     drawn = plan.draw(seed)
     other_run = schedule.other_run(drawn, tmp_path / "other")
