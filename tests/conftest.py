@@ -125,8 +125,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
     )
+    parser.addoption("--seeds", type=int, help="the number of seeds in tests of seeded properties")
     parser.addoption(
-        "--seeds", type=int, help="the number of seeds for fault schedules and pooled training"
+        "--measure",
+        action="store_true",
+        help="run separate hosts at the published size, and check times; needs an idle machine",
     )
     parser.addoption(
         "--share",

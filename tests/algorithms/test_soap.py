@@ -13,6 +13,7 @@ import pytest
 import ccl_jax
 from ccl_jax import jaxprs
 from ccl_jax.algorithms import _blocks, _matrix_axes, soap
+from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 
 def updates_of(optimizer, params, grads):
@@ -104,6 +105,7 @@ def test_a_run_with_imperfect_links_resumes_exactly(tmp_path):
             "hparam": ("optimizer=soap",),
             "agents": 4,
             "devices": 2,
+            "model": "mlp",
         },
         **{
             "compression": "int8",

@@ -6,6 +6,7 @@ import pytest
 
 from ccl_jax import algorithms
 from experiments import cli, digits
+from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 WITHOUT_MOMENTUM = ["--lr=0.5"]
 # The published coefficients of DPA are for thousands of steps.
@@ -40,7 +41,7 @@ NEEDS = {
     "demuon": ["--lr=0.02"],
 }
 # IID data and few rounds: what is tested is that all of them learn, not how well.
-LEARN = ["--alpha=100", "--epochs=10", "--batch_size=16"]
+LEARN = ["--model=mlp", "--devices=1", "--alpha=100", "--epochs=10", "--batch_size=16"]
 QUIET = ["--eval_every=10", "--noprogress", "--nofigures"]
 
 

@@ -135,12 +135,31 @@ def test_cross_entropy_as_a_loss_fn_equals_the_built_in_loss(float64, options):
     assert_same_as_built_in(masked_batch(), **options)
 
 
+def scanned(step):
+    """Runs a step inside `jax.lax.scan`, which rejects a state whose structure or dtypes change."""
+
+    @jax.jit
+    def one_step(state, batch):
+        state, metrics = jax.lax.scan(lambda state, _: step(state, batch), state, length=1)
+        return state, jax.tree.map(lambda x: x[0], metrics)
+
+    return one_step
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", algorithms.REGISTRY)
-def test_every_algorithm_accepts_a_loss_fn(float64, name):
+def test_every_algorithm_accepts_a_loss_fn_and_can_be_scanned(float64, name):
     graph = graphs.make(GRAPH_OF.get(name, "ring"), AGENTS)
     options = {"schedule_steps": 3} if name.startswith("dpa") else {}
-    assert_same_as_built_in(masked_batch(), graph=graph, algorithm=name, hyperparameters=options)
+    assert_same_as_built_in(
+        masked_batch(),
+        graph=graph,
+        algorithm=name,
+        hyperparameters=options,
+        wrap=scanned,
+        lambda_m=0.1,
+        lambda_d=0.1,
+    )
 
 
 def private_batch(inputs, targets):

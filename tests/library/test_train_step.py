@@ -3,7 +3,6 @@
 import chex
 import jax
 import jax.numpy as jnp
-import networkx as nx
 import numpy as np
 import optax
 import pytest
@@ -84,18 +83,6 @@ def test_one_agent_with_an_optax_optimizer_is_plain_optax():
             params, opt_state = plain_step(params, opt_state)
     chex.assert_trees_all_close(ccl_jax.consensus(state.params), params, atol=1e-5)
     assert metrics.lr is None
-
-
-@pytest.mark.sweep
-@pytest.mark.filterwarnings("ignore:.*(drives agents apart|schedules of its own)")
-@pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
-def test_every_registered_algorithm_can_be_scanned(name):
-    graph = nx.star_graph(3) if name in ("relaysgd", "fedavg") else graphs.make("full", 4)
-    init, step = ccl_jax.make_train_step(apply_fn, graph, name, learning_rate=0.01, **CCL)
-    steps = jax.tree.map(lambda x: np.stack([x] * 10), BATCH)
-    _, metrics = jax.jit(lambda p: jax.lax.scan(step, init(p, EXAMPLE), steps))(PARAMS)
-    losses = np.asarray(metrics.cross_entropy).mean(axis=1)
-    assert losses[-1] < losses[0]
 
 
 def test_a_step_can_be_differentiated_with_respect_to_the_learning_rate():

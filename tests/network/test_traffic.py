@@ -107,28 +107,6 @@ def test_every_method_sends_what_it_should(name, lambdas):
     np.testing.assert_array_equal(got, [np.array(degrees) * (per_edge + extra)] * 2)
 
 
-NAMES = [
-    pytest.param(name, None, marks=() if name in KINDS[:2] else pytest.mark.slow)
-    for name in algorithms.REGISTRY
-]
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize("name, compressor", [*NAMES, ("dsgd", compression.INT8)])
-def test_every_method_trains_with_ccl(name, compressor):
-    step, init, data = build(name, home(name)[0], 5, compressor=compressor)
-    state = init()
-    # Compiled for two steps: not worth optimising.
-    step = jax.jit(step).lower(state, data).compile({"xla_backend_optimization_level": 0})
-    first = state.params
-    for _ in range(2):
-        state, metrics = step(state, data)
-    values = (state.params, metrics.cross_entropy, metrics.losses)
-    assert all(np.isfinite(x).all() for x in jax.tree.leaves(values))
-    moved = jax.tree.map(lambda x, y: np.abs(x - y).max(), state.params, first)
-    assert all(distance > 0 for distance in jax.tree.leaves(moved))
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize("name, models", [("dsgdm-n", 1), ("dsgt", 2), ("cga", 2)])
 def test_on_a_star_the_hub_pays_for_all(name, models):

@@ -31,3 +31,9 @@ def folder(tmp_path, promotion_in_threads):
     """Has the site file and keys of `array_sites`."""
     real_sites.write_site_file(tmp_path, array_sites.NAMES)
     return tmp_path
+
+
+@pytest.fixture
+def measure(pytestconfig):
+    """Whether to repeat the published measurements, instead of running shorter versions."""
+    return pytestconfig.getoption("measure")

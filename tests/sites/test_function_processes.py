@@ -18,7 +18,7 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.directory import RunDirectory
 from experiments.benchmark import _site_worker
-from tests.sites.test_separate_hosts import Ring, needs_hosts
+from tests.sites.test_separate_hosts import Ring, measurement, needs_hosts
 from tests.support import example_at_site, real_sites
 from tests.support.real_sites import ROOT, Processes
 
@@ -123,6 +123,7 @@ def computation_seconds(task):
 
 
 @needs_hosts
+@measurement
 @pytest.mark.parametrize("task", ["regression", "transformer"])
 @pytest.mark.parametrize("count", [3, 4])
 def test_a_step_takes_little_more_than_its_computation_and_rounds(task, count, tmp_path, optimized):
@@ -144,6 +145,7 @@ def test_a_step_takes_little_more_than_its_computation_and_rounds(task, count, t
 
 
 @needs_hosts
+@measurement
 def test_memory_does_not_grow_with_the_steps(tmp_path):
     with Ring(tmp_path, 3) as ring:
         for name in ring.names:

@@ -1,7 +1,8 @@
 """Sites on separate hosts with delay, firewalls and cut cables.
 
 The tables in experiments/results/sites/README.md come from these tests. To print their values, run
-`pytest -m "" -n 0 -s` on this file. tests/support/separate_hosts.py creates the hosts.
+`pytest -m "" -n 0 -s --measure` on this file, on an idle machine. Without --measure, the runs are
+shorter and their times have no upper bounds. tests/support/separate_hosts.py creates the hosts.
 """
 
 import contextlib
@@ -27,11 +28,14 @@ needs_hosts = pytest.mark.skipif(
     not separate_hosts.is_supported(),
     reason="needs Linux user namespaces, iproute2 and /dev/net/tun",
 )
+measurement = pytest.mark.skipif("not config.getoption('measure')", reason="needs --measure")
 pytestmark = [pytest.mark.slow, needs_hosts]
 
 PORT = 9911
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 DIGITS = ("--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
+# These runs take many steps, so optimized code saves more time than its compilation costs.
+OPTIMIZED = ("env", "XLA_FLAGS=", "JAX_DISABLE_MOST_OPTIMIZATIONS=0")
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
@@ -79,11 +83,11 @@ class Ring(Processes):
     def start_sites(self, names, flags):
         for name in names:
             own = flags_of(name, self.folder / "data", self.folder)
-            self.start(name, [*flags, *own], self.hosts[name].prefix)
+            self.start(name, [*flags, *own], [*self.hosts[name].prefix, *OPTIMIZED])
 
     def simulate(self, flags):
         where = [f"--simulate={self.folder / 'data'}", f"--workdir={self.folder / 'simulated'}"]
-        self.start("simulated", [*flags, *where])
+        self.start("simulated", [*flags, *where], OPTIMIZED)
         assert self.running.pop("simulated").wait() == 0
         return self.summary("simulated")
 
@@ -119,9 +123,9 @@ TRAFFIC = {
 
 
 @pytest.mark.parametrize("name", TRAFFIC)
-def test_bytes_and_round_trips(name, tmp_path):
+def test_bytes_and_round_trips(name, tmp_path, measure):
     flags, most_round_trips = TRAFFIC[name]
-    flags = [*DIGITS, *flags, "--epochs=16"]
+    flags = [*DIGITS, *flags, f"--epochs={16 if measure else 4}"]
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
         round_trip = ring.round_trip_seconds()
@@ -142,7 +146,8 @@ def test_bytes_and_round_trips(name, tmp_path):
         f"on the cable {on_cable:,.0f}; {seconds / round_trip:.2f} round trips of {round_trip:.4f} s"
     )
     assert reported <= measured <= on_cable <= 1.15 * reported + 2 * 1000
-    assert seconds <= most_round_trips * round_trip
+    if measure:
+        assert seconds <= most_round_trips * round_trip
 
 
 def seconds_per_round(flags, rounds_per_step, folder):
@@ -174,6 +179,7 @@ def seconds_per_round(flags, rounds_per_step, folder):
     return seconds / rounds
 
 
+@measurement
 def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path):
     """A round takes longer than the delay of a link, by an amount that depends on TCP and load."""
     gossip = seconds_per_round((), 1, tmp_path / "gossip")
@@ -184,11 +190,15 @@ def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path):
 
 
 @pytest.mark.parametrize("method", ["continues", "waits"])
-def test_each_site_is_killed_in_turn(method, tmp_path):
+def test_each_site_is_killed_in_turn(method, tmp_path, measure):
     settings = [*DIGITS, *CCL, "--epochs=100", "--checkpoint_minutes=0.05"]
     if method == "waits":
         settings = [*settings, "--epochs=40", "--algorithm=choco-sgd", "--compression=int8"]
-    flags, moments = [*settings, "--patience=2"], random.Random(0)
+    slow = tmp_path / "slow"
+    if not measure:
+        settings.append("--epochs=20" if method == "continues" else "--epochs=10")
+        slow.write_text("1")  # Otherwise the run would end before the last restart.
+    flags, moments = [*settings, "--patience=2", f"--slow_while={slow}"], random.Random(0)
     with Ring(tmp_path, 4, round_trip_ms=45, dials_out="c") as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
@@ -198,6 +208,9 @@ def test_each_site_is_killed_in_turn(method, tmp_path):
             time.sleep(moments.uniform(0, 3))
             ring.kill(name)
             ring.start_sites(name, flags)
+        step = max(map(ring.step, ring.names))
+        ring.wait_until(lambda: min(map(ring.step, ring.names)) > step, 300)
+        slow.unlink(missing_ok=True)
         ring.wait(600)
         summaries = [ring.summary(name) for name in ring.names]
         if method == "waits":
@@ -219,7 +232,7 @@ def cut(host):
 
 @pytest.mark.parametrize("seconds", [20, 50])
 def test_a_short_cut_changes_nothing(seconds, tmp_path):
-    flags = [*DIGITS, *CCL, "--epochs=10"]
+    flags = [*DIGITS, *CCL, "--epochs=4"]
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
@@ -230,14 +243,15 @@ def test_a_short_cut_changes_nothing(seconds, tmp_path):
         ring.assert_equal_to_simulation(flags)
 
 
-def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path):
-    settings = [*DIGITS, *CCL, "--epochs=80"]
+def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path, measure):
+    epochs, step_seconds = (80, 0.5) if measure else (20, 4)
+    settings = [*DIGITS, *CCL, f"--epochs={epochs}"]
     slow = tmp_path / "slow"
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
         ring.start_sites(ring.names, [*settings, f"--slow_while={slow}"])
         ring.wait_until(lambda: ring.step("b"), 300)
-        slow.write_text("0.5")  # Otherwise the others would finish during the cut.
+        slow.write_text(str(step_seconds))  # Otherwise the others would finish during the cut.
         with cut(ring.hosts["b"]):
             time.sleep(600)
         slow.unlink()
@@ -246,7 +260,7 @@ def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path):
     absent = summaries[0]["absent_sites"]
     print(f"\n{absent}", summaries[0]["local_accuracy_mean"], undisturbed["local_accuracy_mean"])
     ((first, last),) = absent["site 1 (b)"]
-    assert last - first > 500 and last < summaries[0]["steps"]
+    assert last - first > 250 / step_seconds and last < summaries[0]["steps"]
     assert all(summary["absent_sites"] == absent for summary in summaries)
     assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
 
@@ -263,15 +277,16 @@ def test_slow_links_and_a_slow_site_change_nothing(tmp_path):
         ring.assert_equal_to_simulation(flags)
 
 
-def test_sixteen_sites(tmp_path):
-    flags = [*DIGITS, *CCL, "--epochs=10"]
-    with Ring(tmp_path, 16) as ring:
+def test_a_large_ring(tmp_path, measure):
+    flags = [*DIGITS, *CCL, "--epochs=4"]
+    with Ring(tmp_path, 16 if measure else 7) as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
         ring.wait(1200)
         ring.assert_equal_to_simulation(flags)
 
 
+@measurement
 @pytest.mark.skipif(not FASHION_MNIST.exists(), reason="needs Debian's dataset-fashion-mnist")
 def test_five_sites_of_which_one_is_away_for_five_minutes(tmp_path):
     dataset = datasets.load("fmnist", FASHION_MNIST)

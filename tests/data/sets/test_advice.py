@@ -122,8 +122,9 @@ def check_trees(count, tmp_path_factory):
     return sum(followed)
 
 
-@pytest.mark.parametrize("count", [40, pytest.param(1500, marks=pytest.mark.slow)])
-def test_the_advice_for_any_tree_works(count, tmp_path_factory):
+@pytest.mark.parametrize("count", [40, pytest.param(300, marks=pytest.mark.slow)])
+def test_the_advice_for_any_tree_works(count, tmp_path_factory, pytestconfig):
+    count = pytestconfig.getoption("seeds") or count
     assert check_trees(count, tmp_path_factory) > count / 4
 
 

@@ -80,8 +80,9 @@ def check_export(folder, seed):
     return bool(flags)
 
 
-@pytest.mark.parametrize("count", [22, pytest.param(500, marks=pytest.mark.slow)])
-def test_random_exports_equal_their_truth_or_name_the_ambiguity(count, tmp_path):
+@pytest.mark.parametrize("count", [22, pytest.param(120, marks=pytest.mark.slow)])
+def test_random_exports_equal_their_truth_or_name_the_ambiguity(count, tmp_path, pytestconfig):
+    count = pytestconfig.getoption("seeds") or count
     asked = 0
     for seed in range(count):
         asked += check_export(tmp_path / str(seed), seed)

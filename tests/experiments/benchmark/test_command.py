@@ -115,17 +115,17 @@ def test_scaling(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["eager", "channels-last"])
 @pytest.mark.parametrize("model", ["resnet8", "mobilenetv2"])
-def test_pytorch_computes_the_same(model, form):
+def test_pytorch_computes_the_same(model):
     """Two steps of CCL on a ring of three, where everyone hears everyone."""
     torch_loop = pytest.importorskip("experiments.benchmark.torch_loop", exc_type=ImportError)
     program = workload.Program(prepared("ccl", model=model, agents=3))
     start = program.parameters()
-    loop = torch_loop.Loop(program, start, form)
+    loops = [torch_loop.Loop(program, start, form) for form in ("eager", "channels-last")]
     program.run(2)
-    loop.run(2)
-    assert command.difference(start, program.parameters(), loop.parameters()) < 2e-5
+    for loop in loops:
+        loop.run(2)
+        assert command.difference(start, program.parameters(), loop.parameters()) < 2e-5
 
 
 def test_the_fastest_form_that_runs_is_taken(monkeypatch, capsys):
