@@ -4,6 +4,7 @@
     python3 run.py                       compares five methods on handwritten digits
     python3 run.py digits --agents=4     compares three methods; with flags, "digits" is optional
     python3 run.py test                  runs the quick tests; further arguments go to pytest
+    python3 run.py test --all            runs all tests, in environments of their own under .ci
     python3 run.py solar                 trains a detector at eleven sites with photographs of their own
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others
 
@@ -136,6 +137,10 @@ def main() -> None:
     if name.startswith("-"):
         name, flags = "digits", [name, *flags]
     testing = name == "test"
+    if testing and "--all" in flags:
+        if flags != ["--all"]:
+            fail('--all takes no other arguments. To select among all tests, replace it with -m ""')
+        os.execvp("bash", ["bash", str(HERE / ".ci/all")])
     there = [HERE / "experiments" / path for path in (f"{name}.py", f"{name}/__main__.py")]
     if not testing and not any(path.exists() for path in there):
         fail(f"there is no experiments/{name}.py; `python3 run.py --help` has examples")

@@ -7,7 +7,6 @@ import gc
 import os
 import socket
 import sys
-import zlib
 from importlib import metadata
 
 os.environ["JAX_PLATFORMS"] = os.environ.get("CCL_TEST_PLATFORM", "cpu")
@@ -117,8 +116,6 @@ INTEGRATION = (
     *("tests/runs/", "tests/sites/", "tests/test_examples.py"),
 )
 QUICK_END_TO_END = ("tests/experiments/parity/", "tests/experiments/test_mains.py")
-# With --share, a test that is marked as frequent belongs to every sixth share.
-FREQUENT_SHARES = 6
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -131,47 +128,36 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="run separate hosts at the published size, and check times; needs an idle machine",
     )
-    parser.addoption(
-        "--share",
-        metavar="K/N",
-        help="run share K of N (1 to N); a test marked as frequent is in every sixth share",
-    )
 
 
-def is_in_share(item: pytest.Item, share: int, shares: int) -> bool:
-    """Depends only on the name and markers of the test, so adding tests does not move the others."""
-    if item.get_closest_marker("frequent"):
-        shares = min(shares, FREQUENT_SHARES)
-    return zlib.crc32(item.nodeid.encode()) % shares == (share - 1) % shares
-
-
-def keep_share(config: pytest.Config, items: list[pytest.Item], option: str) -> None:
-    share, _, shares = option.partition("/")
-    if not (share.isdigit() and shares.isdigit() and 1 <= int(share) <= int(shares)):
-        raise pytest.UsageError(f"--share={option} is not of the form K/N with 1 <= K <= N.")
-    others = [item for item in items if not is_in_share(item, int(share), int(shares))]
-    config.hook.pytest_deselected(items=others)
-    items[:] = [item for item in items if is_in_share(item, int(share), int(shares))]
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Applies `slow_except` to the cases of a test function, and checks the ids that it names."""
+    cases = yield
+    marker = isinstance(cases, list) and cases[0].get_closest_marker("slow_except")
+    if not marker:
+        return cases
+    fast = {case.callspec.id for case in cases if not case.get_closest_marker("slow")}
+    if wrong := set(marker.args) - fast:
+        pytest.fail(
+            f"{cases[0].originalname}: the cases {sorted(wrong)} do not exist or are marked as slow. "
+            f"In slow_except, choose from {sorted(fast)}.",
+            pytrace=False,
+        )
+    for case in cases:
+        if case.callspec.id not in marker.args:
+            case.add_marker(pytest.mark.slow)
+    return cases
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Orders the tests, adds the markers that follow from paths and markers, and applies --share."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Orders the tests, and marks integration tests by their paths."""
     # The folder with the longest files comes first. Otherwise one worker would finish it alone.
     items.sort(key=lambda item: item.path.parent.name != "training")
-    seen = set()
     for item in items:
         if item.nodeid.startswith(INTEGRATION) and not item.nodeid.startswith(QUICK_END_TO_END):
             item.add_marker(pytest.mark.integration)
-        if item.get_closest_marker("sweep"):
-            name = item.nodeid.partition("[")[0]
-            if name in seen:
-                item.add_marker(pytest.mark.slow)
-            seen.add(name)
-        if item.get_closest_marker("guarantee") or item.get_closest_marker("frequent"):
-            item.add_marker(pytest.mark.slow)
-    if option := config.getoption("share"):
-        keep_share(config, items, option)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -66,7 +66,7 @@ def test_the_readme_shows_the_linen_example_and_its_output():
     ]
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in EXAMPLES if name != "library"])
 def test_the_examples_of_a_page_print_what_it_shows(
     name, tmp_path, monkeypatch, capsys, registries
@@ -120,17 +120,11 @@ def default_promotion():
 
 
 # The README's example runs on every commit. The transformer takes minutes.
-MARKS = {"linen_digits": (), "next_character": pytest.mark.slow}
 
 
 # The library's page contains nnx_digits.py, and sharded.py needs a process of its own.
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=MARKS.get(name, pytest.mark.frequent))
-        for name in sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"})
-    ],
-)
+@pytest.mark.slow_except("linen_digits")
+@pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))
 def test_an_example_program_learns_and_writes_no_file(
     name, tmp_path, monkeypatch, capsys, default_promotion
 ):
@@ -140,7 +134,7 @@ def test_an_example_program_learns_and_writes_no_file(
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_sharded_example_learns_with_shard_map_and_pmap():
     command = [sys.executable, str(ROOT / "examples/sharded.py")]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
@@ -174,7 +168,7 @@ def check_excerpts(page, program):
         assert all("".join(line.split()) in source for line in code.splitlines())
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_library_page_prints_what_it_shows(capsys, default_promotion):
     blocks = BLOCK.findall((ROOT / "docs/library.md").read_text())
     assert blocks[0] == (code_of("nnx_digits"), PROGRAMS["nnx_digits"])

@@ -1,5 +1,6 @@
 """The command that sets up a checkout: what it asks for, and where it stops."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -21,6 +22,15 @@ def test_help_and_wrong_names_install_nothing():
         answer = ask(wrong)
         assert answer.returncode == 2
         assert answer.stderr.startswith(f"error: there is no experiments/{wrong}.py; ")
+
+
+def test_all_runs_the_script_of_the_full_suite_and_returns_its_exit_code(tmp_path):
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci/all").write_text("exit 7")
+    command = [sys.executable, shutil.copy(run.__file__, tmp_path), "test", "--all"]
+    assert subprocess.run(command, check=False).returncode == 7
+    refused = subprocess.run([*command, "-x"], capture_output=True, text=True, check=False)
+    assert refused.returncode == 2 and "--all takes no other arguments" in refused.stderr
 
 
 def test_only_allowed_versions_of_python_are_taken(tmp_path, monkeypatch, capsys):

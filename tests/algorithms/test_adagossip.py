@@ -38,7 +38,6 @@ def recursion(gamma, quasi_global, local_steps, b2=B2):
     return np.stack(path)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("local_steps", [1, 3])
 @pytest.mark.parametrize("quasi_global", [False, True])
 def test_it_is_the_published_recursion(quasi_global, local_steps, float64):

@@ -19,7 +19,6 @@ def gradients(quadratics, x):
     return np.stack([quadratics.gradient(i, x[i]) for i in range(AGENTS)])
 
 
-@pytest.mark.sweep
 def test_federated_averaging_is_the_published_one(quadratics, eps):
     # Rounds of 3 local steps; the average of a round opens the next.
     quadratics.network = Network(graphs.make("star", AGENTS), local_steps=3)

@@ -127,7 +127,8 @@ EXPECTED = {
 def every_kind():
     """All methods; names that share a builder with an earlier one are marked as slow."""
     names, seen = [], set()
-    for name, method in algorithms.REGISTRY.items():
+    for name in dict.fromkeys(["qg-dsgdm-n", *algorithms.REGISTRY]):
+        method = algorithms.get(name)
         names.append(pytest.param(name, marks=pytest.mark.slow if method.build in seen else ()))
         seen.add(method.build)
     return pytest.mark.parametrize("name", names)
@@ -226,7 +227,7 @@ def limit_of(runner, a, c):
     return fixed_point_of_dsgd(runner.topology.weights[0], a, c, limit * LR)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @with_limit
 def test_converges_to_where_it_should(name, float64):
     runner, (a, c, x0) = on_its_graph(name, double=True), problem()
@@ -242,7 +243,7 @@ def test_converges_to_where_it_should(name, float64):
         assert errors[-1] > 0.02
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @with_limit
 def test_float32_comes_as_near_as_it_resolves(name):
     runner, (a, c, x0) = on_its_graph(name), problem()
@@ -252,7 +253,7 @@ def test_float32_comes_as_near_as_it_resolves(name):
     np.testing.assert_allclose(path[-1], limit_of(runner, a, c), atol=3e-4)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("dpa")
 @pytest.mark.parametrize(
     "name", [name for name, expected in EXPECTED.items() if expected.limit == "near"]
 )
@@ -263,7 +264,7 @@ def test_comes_nearer_to_the_optimum(name):
     assert np.abs(path[-1].mean(axis=0) - best).max() < 0.4 * np.abs(path[0] - best).max()
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @every_kind()
 def test_a_warm_up_from_rate_zero_makes_no_gradient_of_roundoff(name):
     """In float32 thirds of equal models sum to others, by roundoff; in float64 to nearly the same."""
@@ -311,7 +312,7 @@ def test_the_state_saves_and_restores(name, float64):
     np.testing.assert_array_equal(on, again)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @every_kind()
 def test_dtypes_are_kept_and_nothing_recompiles(name):
     runner, (a, c, x0) = on_its_graph(name), problem()
@@ -330,7 +331,7 @@ def test_dtypes_are_kept_and_nothing_recompiles(name):
     runner.compilations = 1  # tracing for shapes is none
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @every_kind()
 def test_a_graph_over_time_compiles_once_or_is_refused(name):
     if not EXPECTED[name].over_time:
@@ -343,7 +344,7 @@ def test_a_graph_over_time_compiles_once_or_is_refused(name):
     assert np.isfinite(path).all()
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n")
 @pytest.mark.parametrize(
     "name", [name for name in EXPECTED if "gossip_rate" in algorithms.get(name).hyperparameters]
 )
@@ -377,7 +378,7 @@ with_centralized = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @with_centralized
 def test_one_agent_is_centralized(name):
     a, c, x0 = problem(1)
@@ -385,7 +386,7 @@ def test_one_agent_is_centralized(name):
     np.testing.assert_allclose(path[:, 0], centralized(name, a[0], c[0], x0[0], 12), atol=1e-5)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce")
 @pytest.mark.parametrize(
     "name", [name for name, x in EXPECTED.items() if x.centralized and x.full_graph]
 )

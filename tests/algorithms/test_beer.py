@@ -35,7 +35,6 @@ def published(rates, beta, zero_start):
     return np.stack(path)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("start", ["zero", "model"])
 @pytest.mark.parametrize("name, beta", [("beer", 0.0), ("motef", 0.7)])
 def test_it_is_the_published_recursion(name, beta, start, float64):
@@ -46,7 +45,7 @@ def test_it_is_the_published_recursion(name, beta, start, float64):
     np.testing.assert_allclose(ours, published(RATES, beta, start == "zero"), rtol=0, atol=1e-12)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("beer-zero")
 @pytest.mark.parametrize("start", ["zero", "model"])
 @pytest.mark.parametrize("name", ["beer", "motef"])
 def test_compressed_trackers_reach_the_optimum_where_compressed_dsgd_stalls(name, start, float64):

@@ -62,7 +62,7 @@ def test_methods_that_a_setting_would_change_are_refused(setting):
     assert refused == REFUSED[setting]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("dsgd")
 @pytest.mark.parametrize("name", ["dsgd", "relaysgd", "dsgt", "ed"])
 def test_noise_grows_with_the_steps_where_adding_up_is_declared(name):
     """Every loss is |x|^2 / 2, and all start at its optimum: what they move is noise."""

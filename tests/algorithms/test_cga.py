@@ -61,7 +61,7 @@ SHAPES = [
 ]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("random-2-6-0.0")
 @pytest.mark.parametrize("degree, size, margin", SHAPES)
 @pytest.mark.parametrize(
     "kind", ["random", "nearly parallel", "repeated", "near the optimum", "padded"]
@@ -71,7 +71,7 @@ def test_solver(kind, degree, size, margin):
     check(rows, r0, margin)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("3-3")
 @pytest.mark.parametrize("degree, size", [(3, 3), (4, 2), (7, 2), (7, 4), (7, 6), (15, 8)])
 def test_more_neighbours_than_coordinates(degree, size):
     """Singular programmes: v is not unique, the merged gradient is."""

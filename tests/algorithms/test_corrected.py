@@ -26,7 +26,6 @@ def optimum(quadratics):
     return np.linalg.solve(a.sum(axis=0), np.einsum("ixy,iy->x", a, c))
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 def test_edm_is_the_published_recursion(momentum, eps):
     quadratics, written = problem(momentum=momentum, weight_decay=0.01)
@@ -67,7 +66,6 @@ def test_those_that_end_a_step_with_the_mix_are_the_published_recursions(name, r
 WITH_LOCAL_STEPS = ["k-gt", "atc-gt", "aug-dgm", "led", "proxskip"]
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", WITH_LOCAL_STEPS)
 def test_five_local_steps_reach_the_exact_optimum_where_dsgd_stalls(name, float64):
     quadratics = Quadratics(agents=5, size=3, seed=0)
@@ -80,7 +78,6 @@ def test_five_local_steps_reach_the_exact_optimum_where_dsgd_stalls(name, float6
     assert np.abs(end("dsgd") - best).max() > 0.5
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "name", ["ed", "edm", "nids", "led", "proxskip", "extra", "k-gt", "atc-gt", "aug-dgm"]
 )
@@ -100,7 +97,7 @@ def test_the_published_form_is_disturbed(float64):
     assert np.abs(path[1510] - optimum(quadratics)).max() > 0.01
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("float64-led")
 @pytest.mark.parametrize("name", ["led", "edm", "nids", "extra"])
 def test_steps_at_rate_zero_change_nothing(name, eps):
     """A warm-up starts with them; roundoff over a rate of nearly 0 must not become a gradient."""
@@ -123,7 +120,7 @@ def test_edm_needs_what_d2_needs():
             algorithms.get(name).check(graphs.make("random-matching:4", 6))
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("ed")
 @pytest.mark.parametrize("name", ["ed", "nids", "led", "extra", "k-gt", "aug-dgm"])
 def test_compressed_they_reach_the_optimum_where_dsgd_stalls(name, float64):
     """What a compressor leaves out is sent later; the corrections keep their sum of zero."""

@@ -18,7 +18,6 @@ from tests.support.recursions import Problem
 LINEAR = {"a_schedule": "linear", "a_start": 1.0, "b_schedule": "linear", "b_end": 0.0}
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "agents, changes",
     [
@@ -110,7 +109,6 @@ def test_hyperparameters_out_of_range(name, hyper, answer):
     assert "\n" not in str(error.value)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("momentum, ema_factor", [(0.95, 0.85), (0.9, 0.7), (0.5, 1.0)])
 def test_the_bound_on_the_smallest_eigenvalue_is_sharp(momentum, ema_factor, float64):
     bound = -(2 - ema_factor) / (2 - ema_factor + 2 * ema_factor * momentum)
@@ -144,7 +142,6 @@ def test_the_bound_on_the_smallest_eigenvalue_is_sharp(momentum, ema_factor, flo
     assert apart(bound - 0.03) > 10
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("times, converges", [(0.9, True), (3.0, False)])
 def test_models_follow_as_fast_as_momentum_allows(times, converges, float64):
     beta, f, b = 0.9, 0.8, 0.1

@@ -35,7 +35,7 @@ def recursion(beta, nesterov, decay, gamma):
     return np.array(path)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("float64-dsgd-0.0-False-1.0")
 @pytest.mark.parametrize("gamma", [1.0, 0.7])
 @pytest.mark.parametrize(
     "name, beta, nesterov", [("dsgd", 0.0, False), ("dsgdm", 0.8, False), ("dsgdm-n", 0.9, True)]

@@ -27,7 +27,6 @@ def published(quadratics, steps, server, rates):
     return np.stack(ends)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("steps, server", [(4, 0.6), (4, 1.0), (1, 0.7)])
 def test_is_the_published_recursion(steps, server, eps):
     quadratics = Quadratics(agents=5, size=3, seed=4)

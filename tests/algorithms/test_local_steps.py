@@ -54,7 +54,7 @@ TAKE_LOCAL_STEPS = [
 ]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n-2")
 @pytest.mark.parametrize("local_steps", [2, 3])
 @pytest.mark.parametrize("name", TAKE_LOCAL_STEPS)
 def test_equal_gradients_give_equal_steps(name, local_steps):
@@ -73,7 +73,6 @@ def test_momentum_of_gossip_does_not_drive_agents_apart(name):
     assert np.ptp(end, axis=0).max() < np.ptp(quadratics.minimum, axis=0).max()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["cga", "ngc"])
 def test_lost_messages_do_not_lengthen_steps(name):
     lengths = step_lengths(name, 6, faults=Faults(drop=0.5))

@@ -146,7 +146,6 @@ def test_the_tracker_has_the_mean_of_the_momenta(float64):
             assert np.abs(state.tracker[key] - m).max() > 0.05
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "settings",
     [

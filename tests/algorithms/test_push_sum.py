@@ -18,7 +18,6 @@ SENDS[0, 2:] = 1
 PUSH = SENDS / SENDS.sum(axis=0)
 
 
-@pytest.mark.sweep
 def test_frozen_models_reach_the_plain_mean(eps):
     network = Network(topology.from_matrix("push", PUSH, stochastic="column"))
     algorithm = algorithms.make("sgp")

@@ -53,7 +53,6 @@ def moving_average(beta, nesterov, factor):
     return np.array(path)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("gamma", [1.0, 0.7])
 @pytest.mark.parametrize("nesterov", [True, False])
 def test_displacement_follows_the_recursion(nesterov, gamma, eps):
@@ -76,7 +75,6 @@ def test_with_local_steps_momentum_takes_up_gossip_as_a_move_per_step():
     np.testing.assert_allclose(path, np.stack([expected, -expected], axis=1), atol=1e-4)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("factor", [0.1, 0.4])
 @pytest.mark.parametrize("nesterov", [True, False])
 def test_moving_average_follows_the_recursion(nesterov, factor, eps):
@@ -117,7 +115,6 @@ def test_a_warm_up_that_starts_at_rate_zero_stays_finite(name):
     assert np.abs(path[-1] - path[0]).max() > 0.01
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["qg-dsgdm-n", "qg-dsgdm-n-ema", "dsgdm-n"])
 def test_agents_with_one_loss_reach_its_minimum(name, float64):
     alike = Quadratics(agents=4, size=3, seed=2)

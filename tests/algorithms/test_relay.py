@@ -18,7 +18,7 @@ TREES = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("float64-chain-start-False")
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("fill", ["start", "counts"])
 @pytest.mark.parametrize("tree", TREES)

@@ -186,9 +186,9 @@ def least_depth(graph):
     "graph",
     [
         nx.cycle_graph(16),
-        pytest.param(nx.path_graph(9), marks=pytest.mark.frequent),
-        pytest.param(nx.star_graph(5), marks=pytest.mark.frequent),
-        pytest.param(nx.complete_graph(4), marks=pytest.mark.frequent),
+        pytest.param(nx.path_graph(9), marks=pytest.mark.slow),
+        pytest.param(nx.star_graph(5), marks=pytest.mark.slow),
+        pytest.param(nx.complete_graph(4), marks=pytest.mark.slow),
         nx.empty_graph(1),
         nx.connected_watts_strogatz_graph(20, 4, 0.3, seed=0),
     ],
@@ -232,7 +232,7 @@ def test_unsupported_settings_are_refused(graph, options, message):
         )
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_trainer_accepts_an_optimizer_object():
     config = ccl_jax.Config(algorithm="tree-all-reduce", agents=6, alpha=0.01, epochs=3, quiet=True)
     given = ccl_jax.train(config, optimizer=optax.adam(0.01))

@@ -178,7 +178,6 @@ class Linear(nn.Module):
         return features, nn.Dense(3)(features)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("batch_size", [4, 500])
 def test_streamed_evaluation_is_that_of_the_centre_crops_in_memory(folder, batch_size, monkeypatch):
     sure = lambda logits, labels: float(logits[np.arange(len(labels)), labels].mean())

@@ -176,7 +176,7 @@ def test_pmap_with_state_in_the_network():
 @pytest.mark.parametrize(
     "name, blocks, options",
     [
-        pytest.param("qg-dsgdm-n", 2, {}, marks=pytest.mark.frequent),
+        pytest.param("qg-dsgdm-n", 2, {}, marks=pytest.mark.slow),
         pytest.param(
             "dsgdm-n",
             1,
@@ -215,7 +215,7 @@ def test_prototypes_are_the_same_wherever_the_agents_are(name, devices, options)
 @pytest.mark.parametrize(
     "name, devices, options",
     [
-        pytest.param("dsgd", 4, {}, marks=pytest.mark.frequent),
+        pytest.param("dsgd", 4, {}, marks=pytest.mark.slow),
         pytest.param("isolated", 2, {"local_steps": 2}, marks=pytest.mark.slow),
         pytest.param("sgp", 2, {"form": "pmap", "local_steps": 2}, marks=pytest.mark.slow),
         pytest.param("dsgd", 2, {"batch_devices": 4}, marks=pytest.mark.slow),
@@ -231,7 +231,6 @@ def test_contrast_and_sharpness_are_the_same_wherever_the_agents_are(name, devic
     assert_equal(sharded, metrics)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("form", parallel.FORMS)
 def test_agents_that_send_nothing_are_spread_too(form):
     one, _ = run("isolated", 1, objective=Objective(CLASSES))
@@ -331,7 +330,7 @@ def test_all_parameters_cross_together_one_buffer_a_direction():
     assert sorted(int(size) for _, size in moved) == [2, 2, 21, 21]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("objective0-1-shard_map")
 @pytest.mark.parametrize("form", parallel.FORMS)
 @pytest.mark.parametrize("objective, messages", [(Objective(CLASSES), 1), (CCL, 5)])
 def test_a_step_on_a_ring_crosses_twice_for_each_kind_of_message(objective, messages, form):
@@ -443,7 +442,7 @@ print(prepare(config).plan.devices)
 """
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_method_that_starts_jax_has_its_virtual_devices():
     """optax tries its optimizer on two numbers before data are read."""
     own = {k: v for k, v in os.environ.items() if k not in ("XLA_FLAGS", "JAX_NUM_CPU_DEVICES")}

@@ -43,7 +43,7 @@ def flat(variables) -> dict[str, np.ndarray]:
     return {name: np.asarray(x) for name, x in found.items()}
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("consensus-safetensors")
 @pytest.mark.parametrize("form", FORMATS)
 @pytest.mark.parametrize("agent", ["consensus", "1", "all"])
 def test_the_line_that_is_printed_loads_the_same_bits(form, agent, saved, capsys):
@@ -190,7 +190,7 @@ def fine_tuned(tmp_path_factory):
     return dataclasses.replace(run, consensus=moved)
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_fine_tuned_network_is_exported_whole(fine_tuned, tmp_path):
     path = export.export(fine_tuned, "pretrained", path=tmp_path / "mine")
     network = pretrained.load(str(path))
@@ -234,7 +234,6 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         export.export(fine_tuned, form, agent)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

@@ -41,7 +41,7 @@ def test_the_findings_hold_for_every_recorded_seed(file, xla_flags):
     assert [run["summary"]["communication_rounds"] for run in runs[:5]] == [0, 270, 270, 540, 240]
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_command_prints_a_table_that_agrees_with_its_findings(tmp_path, capsys):
     argv = ["first_look", f"--workdir={tmp_path}/run", "--nofigures"]
     assert cli.run_main(first_look.main, first_look.DEFAULTS, "", argv) == 0

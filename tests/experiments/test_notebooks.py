@@ -123,7 +123,7 @@ def settings_of(notebook: nbformat.NotebookNode) -> nbformat.NotebookNode:
     return cell
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
 def test_runs_from_top_to_bottom(name, cifar, tmp_path, monkeypatch):
     monkeypatch.delenv("MPLBACKEND")  # pictures go into the notebook, as a reader has it

@@ -46,7 +46,6 @@ def run(tmp_path, capsys, registries):
     return run
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("communicate", "update", "said"),
     [
@@ -169,7 +168,9 @@ def test_what_builds_a_method(run):
     assert_mentions(line, "own-m", "returns int", "Algorithm")
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except(
+    "-own.features.sum(axis=1)-feature loss own-l returns float32[64]; it must return a"
+)
 @pytest.mark.parametrize(
     ("needs", "value", "said"),
     [

@@ -91,7 +91,7 @@ def test_the_test_set_comes_out_as_the_run_recorded_it(trained, capsys):
         assert matplotlib.image.imread(trained / "figures" / f"{name}.png").std() > 0
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_one_agents_model_into_a_file(trained, tmp_path, capsys):
     assert run(trained, "--agent=1", "--checkpoint=best", f"--output={tmp_path}/in/a.csv") == 0
     out, digits = capsys.readouterr().out, datasets.load("digits")
@@ -406,7 +406,6 @@ def saved(tmp_path_factory):
     return path
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

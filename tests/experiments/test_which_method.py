@@ -31,7 +31,7 @@ def test_the_default_methods_are_the_presets():
         assert config == preset.replace(eval_every=1)
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys, monkeypatch):
     assert run(f"--workdir={tmp_path}") == 0
     gossip, ccl, tree = (

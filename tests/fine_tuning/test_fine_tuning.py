@@ -60,7 +60,7 @@ def names(tree):
     ("train", "trained"),
     [
         ("last:1", {"block1", "norm", "head"}),
-        pytest.param("lora:2", {"block0", "block1", "head"}, marks=pytest.mark.frequent),
+        pytest.param("lora:2", {"block0", "block1", "head"}, marks=pytest.mark.slow),
     ],
 )
 def test_a_run_stores_what_is_trained_and_predicts_with_all(config, train, trained, tmp_path):
@@ -76,7 +76,7 @@ def test_a_run_stores_what_is_trained_and_predicts_with_all(config, train, train
     assert summary["parameters"] == sum(x[0].size for x in jax.tree.leaves(run.agents["params"]))
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_training_sees_what_frozen_layers_make_of_images(config, tmp_path):
     run = prepare(config.replace(train="last:1", workdir=str(tmp_path)))
     model, dataset = run.seen
@@ -90,7 +90,7 @@ def test_training_sees_what_frozen_layers_make_of_images(config, tmp_path):
         np.testing.assert_allclose(ours, whole, atol=1e-5)
 
 
-@pytest.mark.parametrize("augment", [pytest.param("none", marks=pytest.mark.frequent), "flip-turn"])
+@pytest.mark.parametrize("augment", [pytest.param("none", marks=pytest.mark.slow), "flip-turn"])
 def test_training_is_the_same_on_images_and_on_what_frozen_layers_make_of_them(
     config, tmp_path, monkeypatch, augment
 ):

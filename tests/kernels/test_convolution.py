@@ -37,7 +37,7 @@ def everything(convolve, images, kernels):
     }
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("in turn-2", "folded-0")
 @pytest.mark.parametrize(
     "lowering, strides, padding, groups, channels, features, size",
     [

@@ -46,7 +46,7 @@ def test_the_docstring_describes_all_arguments_and_the_result(name):
         assert named <= described
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_the_example_prints_what_it_shows(name, registries, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

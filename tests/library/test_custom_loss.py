@@ -146,8 +146,9 @@ def scanned(step):
     return one_step
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n")
 @pytest.mark.parametrize("name", algorithms.REGISTRY)
+@pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 def test_every_algorithm_accepts_a_loss_fn_and_can_be_scanned(float64, name):
     graph = graphs.make(GRAPH_OF.get(name, "ring"), AGENTS)
     options = {"schedule_steps": 3} if name.startswith("dpa") else {}

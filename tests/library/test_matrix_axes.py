@@ -148,7 +148,7 @@ def test_experts_in_a_ragged_product_are_a_stack_of_matrices():
     }
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("resnet8")
 @pytest.mark.parametrize("name", ["resnet8", "resnet20", "digits-cnn", "lenet5", "mobilenetv2"])
 def test_built_in_models_have_the_axes_of_their_recorded_runs(name):
     model = ccl_jax.models.make(name, 10)
@@ -203,7 +203,7 @@ def test_every_variant_follows_the_roles(algorithm):
     assert is_first_step_of_adam(update["last"], 0.01)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("he*:adam,last:1:0-tree-all-reduce")
 @pytest.mark.parametrize("algorithm", VARIANTS)
 @pytest.mark.parametrize("overrides", ["he*:adam,last:1:0", {"he*": "adam", "last": (-1, [0])}])
 def test_overrides(algorithm, overrides):

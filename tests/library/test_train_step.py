@@ -97,7 +97,7 @@ def test_a_step_can_be_differentiated_with_respect_to_the_learning_rate():
     np.testing.assert_allclose(slope, (above - below) / 0.02, rtol=1e-2)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("faults-shard_map")
 @pytest.mark.parametrize("spmd", ["shard_map", "pmap"])
 @pytest.mark.parametrize(
     "network",

@@ -66,7 +66,7 @@ def test_the_defaults_cause_no_warning():
     assert library_warnings() == library_warnings(lambda_m=0.1, lambda_d=0.1) == []
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_both_check_the_graph_of_an_optax_optimizer(capsys):
     (warning,) = library_warnings("star", algorithm=optax.sgd(0.1))
     assert 'graphs.make(..., weights="metropolis")' in warning

@@ -35,7 +35,6 @@ def test_data_variant_loss_by_hand():
     np.testing.assert_allclose(loss, expected, rtol=2.4e-7)  # likewise
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["mse", "huber", "cosine"])
 def test_gradients_of_both_losses_numerically(name):
     z, sums = features(1, 2, 4, 6), features(2, 3, 6)

@@ -21,7 +21,6 @@ def loss(x, mask=None):
     return losses.get("decorrelation").loss(own, {}, losses.DISTANCES["mse"])
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("k", CASES)
 def test_replays_the_authors_code(k, float64):
     x = jnp.asarray(RECORDED[f"case{k}.x"], jnp.float64)

@@ -105,7 +105,7 @@ def test_a_weight_of_zero_is_no_loss_bit_for_bit():
     same_program(Objective(CLASSES), zero)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("-3.0")
 @pytest.mark.parametrize("option, value", [("", 3.0), (":temperature=1.5", 1.5)])
 def test_from_the_command_line(option, value, tmp_path):
     flags = ("--algorithm=dsgd", "--epochs=1", "--eval_every=1", "--batch_size=64", "--nofigures")

@@ -190,7 +190,6 @@ def test_who_hears_nobody_has_no_loss():
     assert alone == {True, False}
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("local_steps", [2, 1])
 def test_a_weight_of_zero_is_no_loss_bit_for_bit(local_steps):
     zero = Objective(CLASSES, feature_losses=(("moon", 0.0),))

@@ -169,7 +169,7 @@ def of(*names):
     return {"feature_losses": tuple((name, 0.1) for name in names)}
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("dsgd-chosen0-0-sizes0")
 @pytest.mark.parametrize(
     ("method", "chosen", "foreign", "sizes"),
     [

@@ -50,7 +50,6 @@ def test_gradients_by_hand():
     assert (heard == 0).all()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("client", range(3))
 def test_replays_the_authors_code_where_all_are_neighbours(client, float64):
     """A round of FedProto is a full graph on which an agent hears itself, too."""
@@ -160,7 +159,6 @@ SIZE = (CLASSES * 6 + CLASSES) * 4
 MODEL_SIZE = 88 * 4
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "graph", "sent"),
     [

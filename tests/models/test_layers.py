@@ -23,7 +23,7 @@ def convolve_and_pool(params, x, padding):
 
 # Even and odd results of the convolution; the pooling leaves out an odd last row or column. Few features
 # come from squares of 4 x 4 outputs, nine from those of 2 x 2.
-@pytest.mark.sweep
+@pytest.mark.slow_except("image0-4-5-2")
 @pytest.mark.parametrize(
     ("image", "features", "size", "padding"),
     [((8, 8, 1), 4, 5, 2), ((10, 7, 3), 4, 3, 0), ((7, 9, 2), 9, 5, 1), ((16, 11, 2), 8, 5, 0)],

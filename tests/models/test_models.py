@@ -54,7 +54,7 @@ def test_every_model_is_listed():
     assert set(SIZES) == set(models.MODELS) - {"mlp", "slow"}  # tests/support/tiny_main.py's own
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("digits-cnn")
 @pytest.mark.parametrize("name", SIZES)
 def test_sizes(name):
     image_shape, width, parameters = SIZES[name]
@@ -102,7 +102,7 @@ def test_features_are_the_input_of_the_head(quick_init):
     np.testing.assert_allclose(features @ head["kernel"] + head["bias"][None], logits, atol=1e-6)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("lenet5")
 @pytest.mark.parametrize("name", ["lenet5", "digits-cnn", "resnet20", "vgg11", "mobilenetv2"])
 def test_other_image_sizes(name):
     _, _, (features, logits) = shapes_of(models.make(name, 100), (40, 36, 2))

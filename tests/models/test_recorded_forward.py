@@ -48,7 +48,7 @@ def test_all_recordings_are_tested():
     assert set(CASES) == set(INFO)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("resnet20_evonorm")
 @pytest.mark.parametrize("case", CASES)
 def test_forward_pass(case):
     name, norm = CASES[case]
@@ -71,7 +71,6 @@ def test_conversion_back_is_exact(case):
         np.testing.assert_array_equal(back[key], arrays[key], err_msg=key)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("case", CASES)
 def test_converted_parameters_are_the_models_own(case):
     name, norm = CASES[case]

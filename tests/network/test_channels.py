@@ -162,7 +162,7 @@ def test_a_start_of_copies_is_one_of_two_and_needs_compression():
     assert whole.channels.usual.from_zero
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("sign-0.1-1")
 @pytest.mark.parametrize("gossip_steps", [1, 3])
 @pytest.mark.parametrize("name, rate", [("sign", 0.1), ("int8", 0.3), ("top-k:0.2", 0.2)])
 def test_compression_with_stragglers_keeps_the_mean_and_agrees(name, rate, gossip_steps):

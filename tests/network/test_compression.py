@@ -70,7 +70,6 @@ def test_bytes():
     assert compression.make("none") is None
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["sign", "int8", "top-k:0.2"])
 def test_feedback_loses_nothing_for_good(name):
     # All that was sent plus what is remembered is all that there was to send.
@@ -109,7 +108,6 @@ def gossip(name, steps, rate=0.3, agents=6, gossip_steps=1):
     return np.asarray(first), np.asarray(x)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["sign", "int8", "top-k:0.1"])
 @pytest.mark.parametrize("gossip_steps", [1, 2])
 def test_compressed_gossip_keeps_the_mean_and_agrees(name, gossip_steps):
@@ -118,7 +116,6 @@ def test_compressed_gossip_keeps_the_mean_and_agrees(name, gossip_steps):
     assert np.ptp(last, axis=0).max() < 0.05 * np.ptp(first, axis=0).max()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name, rate", [("top-k:0.25", 0.3), ("int8", 0.8), ("sign", 0.1)])
 def test_dsgd_converges_under_compression(name, rate):
     rng = np.random.default_rng(2)

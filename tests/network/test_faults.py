@@ -58,7 +58,6 @@ def test_without_faults_the_network_is_the_plain_one():
     assert memory._replace(fresh=None) == Memory() and traffic.lost is None
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("drop, offline, seed", [(0.2, 0.0, 0), (0.7, 0.3, 1)])
 def test_symmetric_losses_keep_rows_columns_and_edges(drop, offline, seed):
     topology = graphs.make("torus:2x3", AGENTS, weights="metropolis")

@@ -35,7 +35,7 @@ def test_by_hand(kind):
     np.testing.assert_allclose(mix(PUSH, kind, jnp.array([10.0, 20.0])), [17.0, 13.0], rtol=1e-6)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("dyck-settings0")
 @pytest.mark.parametrize("settings", [{}, {"gossip_steps": 3}, {"local_steps": 2}])
 @pytest.mark.parametrize("name", ["dyck", "random-regular:3:2", "exponential"])
 def test_sparse_is_dense(name, settings):

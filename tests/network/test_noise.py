@@ -104,7 +104,6 @@ def test_it_comes_before_compression_and_after_a_delay():
     np.testing.assert_allclose(mixed.mean(axis=0), 7, rtol=0, atol=1e-5)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("devices", [2, 4])
 def test_it_does_not_depend_on_the_number_of_devices(devices):
     x = jnp.asarray(np.random.default_rng(1).normal(size=(AGENTS, 5)), jnp.float32)

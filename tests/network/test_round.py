@@ -85,8 +85,8 @@ def test_two_messages_of_one_name_are_refused(again, compressor):
 # Memory.
 
 
-@pytest.mark.sweep
 @every_memory
+@pytest.mark.filterwarnings("ignore:Round.average is exact")
 def test_the_first_memory_is_like_all_others(settings):
     network, x = Network(RING, **settings), values(AGENTS, 4)
     compilations = 0
@@ -128,8 +128,8 @@ def test_nothing_is_run_for_the_first_memory():
 # Measurements.
 
 
-@pytest.mark.sweep
 @every_memory
+@pytest.mark.filterwarnings("ignore:Round.average is exact")
 def test_measuring_pays_and_remembers_nothing(settings):
     network, x = Network(RING, **settings), values(AGENTS, 4)
 
@@ -197,7 +197,6 @@ def mix(network, x, step=0, memory=Memory()):  # noqa: B008
     return talk.mix(talk.send("x", x)), talk.memory(), talk.traffic()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("settings", [{}, {"compressor": SIGN}, {"faults": Faults(drop=0.1)}])
 @pytest.mark.parametrize("mixing", ["dense", "sparse"])
 def test_three_thousand_gossip_steps_are_as_large_a_program_as_two(mixing, settings):
@@ -209,7 +208,6 @@ def test_three_thousand_gossip_steps_are_as_large_a_program_as_two(mixing, setti
     assert operations(3000) == operations(2) > 10
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("mixing", ["dense", "sparse"])
 @pytest.mark.parametrize("hops", [5, 1, 2, 40])
 def test_gossip_steps_are_a_power_of_the_matrix_and_each_is_paid(hops, mixing):
@@ -250,7 +248,6 @@ def test_every_hop_can_lose_its_messages():
     np.testing.assert_array_equal(np.asarray(traffic.messages).sum(axis=1), [4 * 2] * AGENTS)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["sign", "int8"])
 def test_hops_share_the_memory_of_their_name_and_keep_the_mean(name):
     network = Network(RING, compressor=compression.make(name), gossip_steps=3)

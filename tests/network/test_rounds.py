@@ -66,7 +66,7 @@ def test_a_message_can_be_mixed_inside_control_flow():
     assert step(jnp.arange(4.0), 1)[1].rounds[0] == 1
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_run_adds_up_its_rounds_including_the_merges():
     config = ccl_jax.Config(agents=4, epochs=2, merge_at=2, final_merge=True, quiet=True)
     result = ccl_jax.train(config, save=False)

@@ -77,21 +77,14 @@ def home(name):
     )
 
 
-# Those that do not send models, or send more; with CCL the others are marked as slow.
-KINDS = ("relaysgd", "sgp", "all-reduce", "isolated", "dsgt", "cga", "qg-dsgdm-n")
 WITH_CCL = [
-    pytest.param(
-        name,
-        lambdas,
-        id=f"{name}-{label}",
-        marks=() if name in KINDS or label == "plain" else pytest.mark.slow,
-    )
+    pytest.param(name, lambdas, id=f"{name}-{label}")
     for name in algorithms.REGISTRY
     for label, lambdas in (("plain", (0.0, 0.0)), ("ccl", (0.05, 0.05)))
 ]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n-plain", "qg-dsgdm-n-ccl", "tree-all-reduce-plain")
 @pytest.mark.parametrize("name, lambdas", WITH_CCL)
 def test_every_method_sends_what_it_should(name, lambdas):
     graph, degrees = home(name)
@@ -107,7 +100,6 @@ def test_every_method_sends_what_it_should(name, lambdas):
     np.testing.assert_array_equal(got, [np.array(degrees) * (per_edge + extra)] * 2)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name, models", [("dsgdm-n", 1), ("dsgt", 2), ("cga", 2)])
 def test_on_a_star_the_hub_pays_for_all(name, models):
     if name == "dsgt":
@@ -143,7 +135,7 @@ def test_a_directed_graph_sends_one_way_out_and_one_way_back():
     np.testing.assert_array_equal(got, [[P + 4 + SUMS] * 4] * 2)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("sign")
 @pytest.mark.parametrize("name", ["sign", "int8", "top-k:0.1"])
 def test_compressed_models_and_class_sums(name):
     compressor = compression.make(name)

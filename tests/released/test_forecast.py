@@ -31,7 +31,7 @@ SENT = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("plain")
 @pytest.mark.parametrize("case", SENT)
 def test_what_will_be_sent_is_what_is_sent(case, tmp_path):
     """Exactly, where it is not a matter of chance; 13 steps are no multiple of what repeats."""

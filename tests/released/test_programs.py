@@ -61,7 +61,7 @@ def test_excerpts_are_lines_of_a_stored_example(page):
     test_examples.check_excerpts(page, (page.parent / "examples/three_sites.py").read_text())
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 @pytest.mark.parametrize("page", SESSIONS, ids=named)
 def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, default_promotion):  # noqa: F811
     monkeypatch.chdir(tmp_path)
@@ -69,8 +69,11 @@ def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, 
     assert attempted > 0 and failed == 0
 
 
-# From docs/library.md of e3ae6277. The other examples are easy classification tasks.
-DOCUMENTED_PERCENTAGES = {"regression": [18, 42, 41], "next_character": [16, 41, 34]}
+# From docs/library.md of each release. The other examples are easy classification tasks.
+DOCUMENTED_PERCENTAGES = {
+    "regression": {"e3ae6277": [18, 42, 41]},
+    "next_character": {"e3ae6277": [16, 41, 34], "753723fb": [20, 43, 45]},
+}
 
 
 def example_has_changed(file):
@@ -84,13 +87,16 @@ def example_has_changed(file):
 )
 def test_example_programs_learn(file):
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
+    # The examples train for so long that optimized code is faster overall.
+    environment["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"
     result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
     if file.stem == "three_sites":
         test_examples.check_three_sites(result.stdout)
     elif file.stem in DOCUMENTED_PERCENTAGES:
-        assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem], abs=3)
+        release = file.parents[1].name
+        assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem][release], abs=3)
     else:
         assert min(printed) > 90
 
@@ -100,7 +106,7 @@ def page_has_changed(page):
     return not blocks or any(code not in TODAY for code, _ in blocks)
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
     [x for x in stored("*/*.md") if x not in SESSIONS + EXCERPTS and page_has_changed(x)],

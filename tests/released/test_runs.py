@@ -51,7 +51,7 @@ def test_a_finished_run_of_49ae896d_is_read_and_extended(tmp_path, capsys):
     assert "4.19" in capsys.readouterr().out
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("gossip-muon-2.294428-2.27355")
 @pytest.mark.parametrize(
     ("name", "cross_entropy", "loss"),
     [
@@ -115,7 +115,7 @@ def test_it_goes_on_as_it_would_have_and_then_longer(stored):
     assert [row["epoch"] for row in RunDirectory(folder).read_metrics()] == [1, 2, 3]
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_same_command_goes_on_although_defaults_have_changed(stored):
     """As fmnist's epochs did, 100 in 2e3e69d and then 200, and the epochs between evaluations."""
     folder, _ = stored

@@ -70,7 +70,7 @@ class Stops(trackers.Tracker):
         signal.raise_signal(signal.SIGINT)
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_call_says_where_its_run_is_and_how_it_goes_on(tmp_path, monkeypatch, capsys):
     """As in a notebook, where nobody has chosen a directory."""
     monkeypatch.chdir(tmp_path)

@@ -180,7 +180,6 @@ def test_one_line_and_nothing_written(flags, given, allowed, here, capsys):
     assert list(here.iterdir()) == []
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "flags",
     [flags for flags, *_ in REFUSED if not any(flag.startswith("--algorithm") for flag in flags)],
@@ -307,7 +306,8 @@ def test_a_loss_that_is_not_finite_stops_the_run(flag, advice, here, capsys):
     code = run(digits, *flags, "--epochs=5", "--eval_every=5")
     out, err = capsys.readouterr()
     assert (code, out) == (1, "")
-    (line,) = err.splitlines()
+    *notes, line = err.splitlines()
+    assert all(note.startswith("note: ") for note in notes)
     assert "no longer finite at step" in line
     assert "agent" in line
     assert advice in line

@@ -54,8 +54,10 @@ def test_a_folder_of_domains(domains, tmp_path, capsys):
         capsys.readouterr().err.splitlines(),
         (domains / "photo", "16 training", "4 test", "20%", classes),
         (domains / "photo", "20 of 20 files"),
+        (domains / "photo", "almost constant"),
         (domains / "sketch", "16 training", f"4 test images; {classes}"),
         (domains / "sketch", "20 of 20 files"),
+        (domains / "sketch", "almost constant"),
     )
 
 

@@ -82,7 +82,7 @@ def test_the_first_and_the_last_epoch_are_always_evaluated(whole):
     assert json.loads((whole / "config.json").read_text())["eval_every"] == "auto"
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_long_runs_evaluate_each_of_their_last_five_epochs(tmp_path):
     slowly = ("--lr=0.001", "--schedule=constant")  # So that accuracies differ.
     assert train(tmp_path, "--epochs=50", "--eval_every=30", *slowly) == 0

@@ -153,7 +153,6 @@ def test_ctrl_c_saves_and_of_two_that_start_together_one_runs(launch, whole, tmp
     check_equal(workdir, whole)
 
 
-@pytest.mark.guarantee
 def test_a_full_disk_is_one_clear_line_and_the_run_can_go_on(launch, whole, tmp_path):
     run = launch(workdir := tmp_path / "run")
     run.wait_for_step(2)
@@ -168,7 +167,6 @@ def test_a_full_disk_is_one_clear_line_and_the_run_can_go_on(launch, whole, tmp_
     check_equal(workdir, whole)
 
 
-@pytest.mark.guarantee
 def test_a_rollback_recovers(launch, tmp_path):
     """Decay by lr * 100 = 10 weights makes them 9 times larger in each step; by 1, it does not."""
     flags = ["--algorithm=dsgd", "--lr=0.1", "--weight_decay=100", "--schedule=constant"]

@@ -76,7 +76,7 @@ def test_objects_train_exactly_like_the_names_that_they_replace(tmp_path):
     assert type(pickle.loads(pickle.dumps(result))) is dict
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_an_optax_optimizer_takes_its_own_steps():
     # One agent with one batch per epoch, so the run is Optax's own loop.
     module, optimizer = LinenNet(), optax.adam(optax.linear_schedule(0.1, 0.01, 3))

@@ -66,7 +66,7 @@ def test_classes_of_very_different_sizes_are_dealt_out_too(images):
         settings(uneven, own_images.CHOSEN - {"partition"})
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_run_stores_what_was_chosen_and_goes_on_with_it(images, tmp_path, capsys):
     config = images(np.arange(40) % 4)
     flags = ["main", "--dataset=npz", f"--data_dir={config.data_dir}", "--algorithm=dsgd"]

@@ -35,7 +35,7 @@ def test_confusion_has_shares_and_numbers(tmp_path, drawn):
     assert matplotlib.image.imread(tmp_path / "c.png").std() > 0
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_confusion_of_many_classes_has_no_numbers(tmp_path, drawn):
     plots.confusion(np.eye(1000, dtype=int), list(map(str, range(1000))), tmp_path / "c.png")
     assert len(drawn[0].axes[0].texts) == 0 and max(drawn[0].get_size_inches()) < 14
@@ -90,7 +90,7 @@ def test_features_are_drawn_in_the_plane_in_which_they_differ_most(tmp_path, dra
     np.testing.assert_allclose(axes.collections[1].get_offsets(), 10 * second - 9 * first)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("flags0-True")
 @pytest.mark.parametrize(
     ("flags", "there"),
     [

@@ -148,7 +148,7 @@ def test_of_a_file_that_was_run_the_next_command_is_that_file(monkeypatch):
     assert console.program(argv) == ["python", "mine.py", "--lr=1", "--hparam=epochs=2"]
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_run_that_has_ended_goes_on_with_more_epochs(tmp_path, capsys):
     """At a constant learning rate it is the longer run, to the bit."""
     same = ("--schedule=constant", "--eval_every=1")

@@ -51,7 +51,7 @@ def folder(tmp_path_factory):
     return root
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("mlp")
 @pytest.mark.parametrize("model", ["mlp", "lenet5", "resnet8"])
 def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
     flags = ("--agents=2", "--batch_size=20", f"--model={model}", "--partition=iid", "--lr=0.01")
@@ -270,7 +270,7 @@ def test_a_batch_size_of_0_fits_the_data():
 @pytest.mark.parametrize(
     "split",
     [
-        pytest.param("--partition=iid", marks=pytest.mark.frequent),
+        pytest.param("--partition=iid", marks=pytest.mark.slow),
         pytest.param("--partition=dirichlet-clean", marks=pytest.mark.slow),
     ],
 )

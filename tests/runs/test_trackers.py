@@ -65,7 +65,6 @@ class Broken:
         return call
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fails", "calls"),
     [

@@ -273,7 +273,7 @@ def test_resuming_under_other_settings_of_jax_is_said(finished, tmp_path, capsys
     assert "instruction_set x86_64 SSE4_2 -> " in line
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_rollback_goes_on_with_a_lower_rate_and_gives_up_in_the_end(tmp_path, capsys):
     """A learning rate of 1e36 overflows, as does a tenth of it, three times over."""
     config = CONFIG.replace(lr=1e36, on_divergence="rollback", epochs=1, schedule="constant")

@@ -102,7 +102,7 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("ccl")
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_sites_compute_the_simulation_despite_a_crash(name, folder):
     program = PROGRAMS[name]()
@@ -199,7 +199,7 @@ def test_private_gossip_protects_groups_and_hides_the_number_of_examples(folder)
     assert [entry["facts"]["examples"] for entry in roster] == [20] * 3
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("diloco-4")
 @pytest.mark.parametrize("algorithm, local_steps", [("diloco", 4), ("tree-all-reduce", 1)])
 def test_a_lost_directory_does_not_change_exact_averages(algorithm, local_steps, folder):
     # The state of this optimizer has an infinite value, and otherwise does not affect the steps.

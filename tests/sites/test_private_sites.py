@@ -49,7 +49,6 @@ def sent(monkeypatch):
     return messages
 
 
-@pytest.mark.guarantee
 def test_the_noise_of_real_sites_does_not_follow_from_the_seed(digits, tmp_path):
     data, kernels = digits("ab"), []
     for folder in (tmp_path / "first", tmp_path / "second"):
@@ -106,7 +105,6 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
 
 
-@pytest.mark.guarantee
 @pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
 def test_the_feature_mean_is_released_once(
     crash_step, loses_directory, digits, tmp_path, monkeypatch

@@ -48,7 +48,7 @@ def summary_of(folder):
     return RunDirectory(folder).summary()
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("abcd-default", "abcd-ccl", "abcd-recommended")
 @pytest.mark.parametrize("flags", RUNS.values(), ids=RUNS)
 @pytest.mark.parametrize("names", ["abcd", "abcde"])
 def test_real_sites_equal_the_simulation(names, flags, digits, tmp_path):

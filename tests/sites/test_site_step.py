@@ -92,7 +92,7 @@ def prepare(data, **settings):
     return site_runs.build_for(config, own, known, False, sites.make_plan(known))
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("qg-dsgdm-n", "ccl", "recommended", "compression and local steps")
 @pytest.mark.parametrize("settings", CASES.values(), ids=CASES)
 def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(settings, digits):
     run = prepare(digits("abcd"), **settings)

@@ -65,7 +65,6 @@ def plain(params, data):
     return np.mean(hits), np.mean(losses), by_class
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("batch_size", [5, 23, 500])  # a padded last batch, none, all in one
 def test_every_test_image_counts_once(batch_size):
     data, params = dataset(), agents_params()
@@ -129,7 +128,6 @@ def test_one_compilation_for_all_agents_and_evaluations():
     assert compilations == 1
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("devices, batch_devices", [(8, 2), (8, 1), (2, 1)])
 def test_sharded_equals_one_device(devices, batch_devices):
     data = dataset(test=83)
@@ -157,7 +155,6 @@ class Convolution(nn.Module):
         return features, nn.Dense(CLASSES)(features)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("devices", [2, 1])
 def test_models_side_by_side_are_as_good_as_one_after_another(devices, monkeypatch):
     """As a TPU evaluates them: so many models at once, their channels in one block-diagonal kernel."""

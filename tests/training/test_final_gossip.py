@@ -21,7 +21,6 @@ def after(rounds, x, *, topology=RING, step=0, plan=None):
     return np.asarray(mixed["w"])[:, 0]
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("devices, form", [(1, "shard_map"), (2, "shard_map"), (4, "pmap")])
 def test_rounds_on_a_ring(devices, form):
     plan = Plan(devices, form)

@@ -231,7 +231,6 @@ class SpyingPlan(parallel.Plan):
 BEGIN, EVALUATE = "begin", "evaluate"
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "chunk_steps, epoch",
     [
@@ -441,7 +440,6 @@ def test_a_model_variant_loss_that_ran_away_is_named_as_the_cause(dataset, split
         run.fit(loss_weights={"model_variant": 0.1})
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "name, loss", [("lambda_m", "model-variant"), ("lambda_d", "data-variant")]
 )

@@ -54,7 +54,6 @@ def register_known():
         return np.mean(np.log(np.exp(logits).sum(axis=1)) - logits[np.arange(len(labels)), labels])
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("plan", [Plan(8, batch_devices=2), Plan(1)], ids=["eight", "one"])
 def test_they_are_given_every_test_image_once(plan):
     register_known()

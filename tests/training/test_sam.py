@@ -27,7 +27,6 @@ def entropy_of(logits, labels):
     return -jnp.stack([log_p[b, y] for b, y in enumerate(labels)]).mean()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("k", range(len(CASES)))
 def test_replays_others_code(k, float64):
     case = {
@@ -143,7 +142,7 @@ def test_cross_gradients_ascend_too():
         assert max(jax.tree.leaves(far)) > 1e-3
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("lambdas0-dsgd")
 @pytest.mark.parametrize("method", ["dsgd", "cga"])
 @pytest.mark.parametrize("lambdas", [(0, 0), (0.1, 0.1)])
 def test_a_length_of_zero_is_no_sam_bit_for_bit(method, lambdas):

@@ -163,7 +163,7 @@ def rising():
     return build(4, Objective(CLASSES, 0.2, 0.4, lambda_warmup_steps=4))
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("0-0.0")
 @pytest.mark.parametrize("done, part", [(0, 0.0), (1, 0.25), (3, 0.75), (4, 1.0), (9, 1.0)])
 def test_both_weights_rise_linearly(done, part):
     step, state = rising()
@@ -329,7 +329,6 @@ def test_a_step_whose_update_overflows_is_not_taken_either():
     assert not metrics.taken.any()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "settings", [{"faults": Faults(straggle=0.5)}, {"compressor": compression.SIGN}]
 )

@@ -121,7 +121,7 @@ def test_kaggles_fashion_mnist_has_other_test_images(tmp_path):
     assert datasets.load("fmnist", tmp_path, download=False).notes == ()
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_program_that_reads_nothing_but_a_table(tmp_path, images):
     """Other tests import parts of libraries that this may have forgotten."""
     write_rows(tmp_path / "train.csv", images[0], LABELS)

@@ -55,11 +55,11 @@ def changed(tmp_path, config=None, drop=(), steps=None, arrays=None):
 @pytest.mark.parametrize(
     "name, terms",
     [
-        pytest.param("ring5_lenet5_qg_ccl", 5, marks=pytest.mark.guarantee),
-        pytest.param("ring5_lenet5_dsgdm_mv", 5, marks=pytest.mark.guarantee),
-        pytest.param("full4_lenet5_dsgdm", 5, marks=pytest.mark.guarantee),
+        pytest.param("ring5_lenet5_qg_ccl", 5, marks=pytest.mark.integration),
+        pytest.param("ring5_lenet5_dsgdm_mv", 5, marks=pytest.mark.integration),
+        pytest.param("full4_lenet5_dsgdm", 5, marks=pytest.mark.integration),
         # No final parameters are recorded.
-        pytest.param("ring4_resnet20_qg_ccl", 4, marks=pytest.mark.frequent),
+        pytest.param("ring4_resnet20_qg_ccl", 4, marks=pytest.mark.slow),
     ],
 )
 def test_the_authors_runs_are_replayed(name, terms, capsys):
@@ -113,7 +113,7 @@ def complaint(result):
     return line
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("damage0-config")
 @pytest.mark.parametrize(
     "damage, said",
     [

@@ -17,7 +17,6 @@ def load(name):
     return traces.load(FOLDER / f"{name}.npz")
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", FILES)
 def test_recorded_runs_are_reproduced(name):
     trace = load(name)
@@ -37,7 +36,7 @@ def test_level_32_sends_numbers_as_they_are():
     assert quadratics.replay(trace)["passed"]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("aketi-adag_adagossip_topk_a-change0")
 @pytest.mark.parametrize(
     "name, change",
     [

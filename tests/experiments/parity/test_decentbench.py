@@ -20,7 +20,6 @@ def load(name):
     return traces.load(FOLDER / f"{name}.npz")
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", FILES)
 def test_recorded_runs_are_reproduced(name):
     result = quadratics.replay(load(name))
@@ -38,7 +37,7 @@ def test_coins_may_be_truth_values_and_settings_bytes():
     assert quadratics.replay(trace | {"config": np.array(str(trace["config"]).encode())})["passed"]
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("kgt_k5-change0")
 @pytest.mark.parametrize(
     "name, change",
     [
@@ -107,7 +106,7 @@ CASES = [
 ]  # fmt: skip
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("0-k_gt")
 @pytest.mark.parametrize(
     "recursion, method, w, config",
     [pytest.param(*case, id=f"{k}-{case[0].__name__}") for k, case in enumerate(CASES)],

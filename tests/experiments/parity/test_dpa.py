@@ -28,7 +28,7 @@ def test_recorded_runs_are_reproduced(name):
     assert result["max_error"] < 1e-5  # both are float32, with values up to 5
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("dpa-change0")
 @pytest.mark.parametrize(
     "name, change",
     [

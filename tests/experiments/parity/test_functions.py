@@ -61,7 +61,7 @@ def far(x):
     return x + 2e-4
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("moon_loss_a-change0")
 @pytest.mark.parametrize(
     "name, change",
     [

@@ -26,7 +26,6 @@ def load(name):
     return traces.load(FOLDER / f"{name}.npz")
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", [name for name in FILES if name not in NOT_OFFERED])
 def test_recorded_runs_are_reproduced(name):
     result = quadratics.replay(load(name))
@@ -50,7 +49,7 @@ def keep_a_little_back(w):
     return (0.9 * w + 0.1 * np.eye(len(w))).astype(np.float32)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("aketi_dsgdm_a-change0")
 @pytest.mark.parametrize(
     "name, change",
     [
@@ -168,7 +167,7 @@ CASES = [
 ]  # fmt: skip
 
 
-@pytest.mark.sweep
+@pytest.mark.slow_except("0-dsgd_adapt_then_combine")
 @pytest.mark.parametrize(
     "recursion, source, method, w, config",
     [

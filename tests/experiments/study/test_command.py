@@ -369,7 +369,6 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
     assert command.main([*argv, "--hours=0"]) == 2
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("first", ["", "\n", "# which study\n", "// which study\n"])
 def test_a_flag_file_with_a_byte_order_mark(tmp_path, capsys, first):
     (tmp_path / "some.flags").write_text(f"{first}--study=rounds\n--list\n", "utf-8-sig")

@@ -164,7 +164,7 @@ def test_heat_map_shows_differences_with_a_star_where_seen(found, study):
         assert sum(panel.words.count("–\n1 diverged") for panel in shown) == number
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_names_are_text_and_the_ending_chooses_the_format(tmp_path):
     name = "$x_1$ of $y"
     path = tmp_path / "mine.toml"

@@ -14,7 +14,6 @@ from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     "old, new, message",
     [

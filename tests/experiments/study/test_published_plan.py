@@ -57,7 +57,7 @@ def test_methods_with_ccl_and_another_length():
     assert beside_published.accuracies(short, ("alpha 0.1",), "DPA") == {}
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_a_cell_at_a_time_and_in_it_what_needs_no_tuning(tmp_path, made):
     argv = ["study", "--study=published", "--data=fmnist", f"--results={tmp_path}"]
     assert command.main(argv) == 0

@@ -142,7 +142,7 @@ def test_the_other_metrics_have_intervals_of_their_own(study):
     assert "Differences in the other metrics" not in folded(page(outcome.Outcome(one_metric, runs)))
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_the_figures_of_the_page_are_beside_it(found, tmp_path):
     where = report.write(found, tmp_path, total=24)
     text = (where / "results.md").read_text()

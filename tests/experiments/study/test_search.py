@@ -44,7 +44,7 @@ def run(plan, folder, order=None):
             known[job.identity] = fake_record(job.config)
 
 
-@pytest.mark.frequent
+@pytest.mark.slow
 def test_it_finds_the_best_rate_whoever_runs_which_trial(write, tmp_path):
     path = write(SMALL + SEARCH)
     plan, other = catalogue.load(path), catalogue.load(path)
