@@ -125,7 +125,8 @@ TRAFFIC = {
 @pytest.mark.parametrize("name", TRAFFIC)
 def test_bytes_and_round_trips(name, tmp_path, measure):
     flags, most_round_trips = TRAFFIC[name]
-    flags = [*DIGITS, *flags, f"--epochs={16 if measure else 4}"]
+    # In a shorter run, the messages at the start and the end would distort the bytes per step.
+    flags = [*DIGITS, *flags, "--epochs=16"]
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
         round_trip = ring.round_trip_seconds()
