@@ -388,20 +388,27 @@ def test_the_page_of_algorithms_lists_all_of_them():
     assert sorted(listed) == sorted(built_in)
 
 
-def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
-    benchmark = rows((ROOT / "docs/benchmark.md").read_text())
-    ratios = [float(cell) for row in benchmark if "/ PyTorch" in row[0] for cell in row[1:]]
-    lines = (ROOT / "experiments/results/benchmark/cpu-2core-avx2.jsonl").read_text().splitlines()
+def ratios_to_pytorch(instruction_set, models):
+    file = ROOT / f"experiments/results/benchmark/cpu-2core-{instruction_set}.jsonl"
     seconds = {
         (line["kind"], line.get("method"), line["model"]): line.get("seconds")
-        for line in map(json.loads, lines)
+        for line in map(json.loads, file.read_text().splitlines())
     }
     measured = [
         np.median(np.divide(seconds["step", method, model], seconds["torch", method, model]))
         for method in ("qg-dsgdm-n", "ccl")
-        for model in ("lenet5", "resnet20", "mobilenetv2")
+        for model in models
     ]
-    assert ratios == np.round(measured, 2).tolist() and max(ratios) < 1
+    return np.round(measured, 2).tolist()
+
+
+def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
+    benchmark = rows((ROOT / "docs/benchmark.md").read_text())
+    ratios = [float(cell) for row in benchmark if "/ PyTorch" in row[0] for cell in row[1:]]
+    assert ratios == ratios_to_pytorch("avx2", ["lenet5", "resnet20", "mobilenetv2"])
+    assert max(ratios) < 1
+    (xeon,) = (row[1:] for row in benchmark if "avx512.jsonl" in row[0])
+    assert list(map(float, xeon)) == ratios_to_pytorch("avx512", ["resnet20"])
     results = rows((ROOT / "docs/results.md").read_text())
     errors = [float(row[1]) for row in results if re.fullmatch(r"`(ring|full)\d_\w+`", row[0])]
     assert len(errors) == 4 and max(errors) < LOSS_TOLERANCE
