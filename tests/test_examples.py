@@ -119,9 +119,6 @@ def default_promotion():
         yield
 
 
-# The README's example runs on every commit. The transformer takes minutes.
-
-
 # The library's page contains nnx_digits.py, and sharded.py needs a process of its own.
 @pytest.mark.slow_except("linen_digits")
 @pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))

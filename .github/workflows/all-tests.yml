@@ -28,6 +28,8 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes dataset-fashion-mnist texlive-latex-recommended
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Free disk space for PyTorch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: python3 run.py test --all
         env:
           PYTHON: python

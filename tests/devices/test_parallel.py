@@ -118,6 +118,7 @@ def test_the_main_methods_are_the_same_on_four_devices(name, objective, hyperpar
     # rounding errors to thousands of ulps. In float64, a bound of 1e-9 still excludes any real error.
     options = {"objective": objective, "hyperparameters": hyperparameters, "precision": jnp.float64}
     one, four = (run(name, devices, **options)[0] for devices in (1, 4))
+    assert all(np.isfinite(x).all() for x in jax.tree.leaves(one.params))
     assert_equal(four.params, one.params, tolerance=1e-9)
 
 

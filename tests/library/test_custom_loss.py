@@ -49,7 +49,11 @@ def train(model, batch, graph=None, algorithm="dsgdm-n", steps=3, wrap=jax.jit, 
 
 
 def assert_close(found, expected):
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-12), found, expected)
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-12, equal_nan=False),
+        found,
+        expected,
+    )
 
 
 def gaussian_model(params, inputs):

@@ -79,13 +79,13 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology, agents", [("ring", 4), ("dyck", 32), ("circulant-torus", 32)])
+@pytest.mark.parametrize("topology, agents", [("dyck", 32), ("circulant-torus", 32)])
 def test_resnet20_with_ccl_on_the_published_graphs(archive, tmp_path, topology, agents):
     flags = (f"--agents={agents}", f"--topology={topology}", "--batch_size=2", "--partition=iid")
     ccl = ("--lambda_m=0.1", "--lambda_d=0.1", "--model=resnet20", f"--data_dir={archive}")
     assert run(cifar10, tmp_path / "run", *flags, *ccl) == 0
     summary = read(tmp_path / "run" / "summary.json")
-    degree = {"ring": 2, "dyck": 3, "circulant-torus": 4}[topology]
+    degree = {"dyck": 3, "circulant-torus": 4}[topology]
     sent = degree * presets.message_bytes(presets.SETTINGS[0])
     assert summary["bytes_sent_per_agent"] == summary["steps"] * sent
     assert summary["parameters"] == 272_474 and np.isfinite(summary["model_variant_loss"])

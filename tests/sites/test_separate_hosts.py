@@ -180,14 +180,14 @@ def seconds_per_round(flags, rounds_per_step, folder):
     return seconds / rounds
 
 
-@measurement
-def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path):
+def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path, measure):
     """A round takes longer than the delay of a link, by an amount that depends on TCP and load."""
     gossip = seconds_per_round((), 1, tmp_path / "gossip")
     ccl = seconds_per_round(CCL, 2, tmp_path / "ccl")
     tree = seconds_per_round(("--algorithm=tree-all-reduce",), 4, tmp_path / "tree")
     # One round more or less in any method would change its time per round by at least a fifth.
-    assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)
+    if measure:
+        assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)
 
 
 @pytest.mark.parametrize("method", ["continues", "waits"])
@@ -198,7 +198,8 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
     slow = tmp_path / "slow"
     if not measure:
         settings.append("--epochs=20" if method == "continues" else "--epochs=10")
-        slow.write_text("1")  # Otherwise the run would end before the last restart.
+        # Otherwise the run would end before the last restart.
+        slow.write_text("2" if method == "continues" else "1")
     flags, moments = [*settings, "--patience=2", f"--slow_while={slow}"], random.Random(0)
     with Ring(tmp_path, 4, round_trip_ms=45, dials_out="c") as ring:
         ring.use_digits()
@@ -240,7 +241,9 @@ def test_a_short_cut_changes_nothing(seconds, tmp_path):
         ring.wait_until(lambda: ring.step("b"), 300)
         with cut(ring.hosts["b"]):
             time.sleep(seconds)
+            step_during_cut = ring.step("b")
         ring.wait(300)
+        assert step_during_cut < ring.step("b")
         ring.assert_equal_to_simulation(flags)
 
 
