@@ -174,5 +174,6 @@ def pytest_configure(config: pytest.Config) -> None:
     # Other people's warnings that we can do nothing about are named here, one by one.
     config.addinivalue_line("filterwarnings", "ignore::DeprecationWarning:tensorflow_datasets")
     config.addinivalue_line("filterwarnings", "ignore:jax.sharding.Single:DeprecationWarning:orbax")
+    config.addinivalue_line("filterwarnings", "ignore:jax.array:DeprecationWarning:flax")
     # A run that was killed while writing leaves a damaged entry, which is compiled anew.
     config.addinivalue_line("filterwarnings", "default:Error reading persistent compilation cache")

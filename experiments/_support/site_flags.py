@@ -40,7 +40,9 @@ _HELP = {
 
 def define_settings(values: flags.FlagValues, names: Collection[str]) -> None:
     """Adds flags for these fields of a Config, and --preset."""
-    text = "recommended: exact averages with SOAP, for training from scratch; other flags take precedence"
+    text = (
+        "recommended: exact averages with SOAP, to train from scratch; other flags take precedence"
+    )
     flags.DEFINE_string("preset", None, text, flag_values=values)
     cli.define_settings(values, site_runs.DEFAULTS, names)
     for name, text in _HELP.items():
