@@ -307,7 +307,8 @@ def test_a_loss_that_is_not_finite_stops_the_run(flag, advice, here, capsys):
     out, err = capsys.readouterr()
     assert (code, out) == (1, "")
     *notes, line = err.splitlines()
-    assert all(note.startswith("note: ") for note in notes)
+    assert len(notes) == (1 if flag.startswith("--lr") else 0)
+    assert all(note.startswith("note: weight_decay") for note in notes)
     assert "no longer finite at step" in line
     assert "agent" in line
     assert advice in line

@@ -177,7 +177,8 @@ def test_what_is_reported_and_kept_is_of_the_point_below():
         run.step(0)
         passes.append(sorted(PASSES))
     # SAM adds one pass of the agent's own model, and none of its neighbours' models.
-    assert passes[0].count("other") == 1 and passes[1] == [*passes[0], "own"]
+    # In both runs, one further trace only inspects the batch statistics.
+    assert passes == [["other", "own", "own"], ["other", "own", "own", "own"]]
     plain, ascended = runs
     for name in ("cross_entropy", "losses", "correct", "traffic"):
         found, expected = (getattr(run.metrics, name) for run in (ascended, plain))
