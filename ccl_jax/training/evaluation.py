@@ -70,7 +70,9 @@ class Evaluation(NamedTuple):
         local, own = self.local_accuracy, {}
         if class_counts is not None and self.accuracy_by_class is not None:
             accuracy = own_distribution_accuracy(self.accuracy_by_class, class_counts)
-            own["local_accuracy_own_distribution"] = float(np.nanmean(accuracy))
+            # The metric is undefined if the test set has none of the agents' classes.
+            if not np.isnan(accuracy).all():
+                own["local_accuracy_own_distribution"] = float(np.nanmean(accuracy))
         if self.accuracy_by_class is not None:
             # Classes without test samples are NaN.
             balanced = np.nanmean(self.accuracy_by_class, axis=1)
