@@ -72,6 +72,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     connection_flags.define(values)
     site_flags.define_settings(values, SETTINGS)
     connection_flags.explain_coordinator(values)
+    values["workdir"].help = "run directory; default: runs/NAME with --name, otherwise a new one"
 
     def body() -> None:
         given = site_flags.given_settings(values, SETTINGS)
