@@ -87,9 +87,9 @@ def registries():
     extensions.LOADED[:], sys.path[:] = loaded, path
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def optimized():
-    """Compiled with all optimisations, for tests of small differences."""
+    """Compiles with all optimizations, for tests of small differences and of large models."""
     quickly = jax.config.values["jax_disable_most_optimizations"]
     jax.config.update("jax_disable_most_optimizations", False)
     yield

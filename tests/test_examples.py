@@ -123,7 +123,7 @@ def default_promotion():
 @pytest.mark.slow_except("linen_digits")
 @pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))
 def test_an_example_program_learns_and_writes_no_file(
-    name, tmp_path, monkeypatch, capsys, default_promotion
+    name, tmp_path, monkeypatch, capsys, default_promotion, optimized
 ):
     monkeypatch.chdir(tmp_path)
     runpy.run_path(str(ROOT / f"examples/{name}.py"), run_name="__main__")

@@ -1,4 +1,4 @@
-"""Presets and the CIFAR-10 study, started as a user does, on small files in the true formats."""
+"""Presets and a CIFAR-10 study, started as a user does, on small files in the true formats."""
 
 import json
 import math
@@ -7,7 +7,6 @@ import re
 import pytest
 
 from ccl_jax.data.sets.photographs import IMAGENETTE_CLASSES
-from ccl_jax.devices import environment
 from ccl_jax.runs import sweep
 from experiments import cifar10, cifar100, cli, fmnist, imagenet, imagenette, presets
 from experiments.study import command, records
@@ -30,43 +29,41 @@ def start(main, write, folder, overrides):
     files.mkdir()
     write(files)
     flags = (f"--{name}={value}" for name, value in overrides.items())
-    where = (f"--data_dir={files}", f"--workdir={workdir}", "--noprogress")
+    where = (f"--data_dir={files}", f"--workdir={workdir}", "--noprogress", "--nofigures")
     argv = ("main", "--preset=ring16/0.1", *flags, *where)
     code = cli.run_main(sweep.main, main.DEFAULTS, main.__doc__, argv)
     read = lambda name: json.loads((workdir / name).read_text())
     return code, read("config.json"), read("summary.json")
 
 
-# Two steps each: of 80 images 16 agents have 5 and 4 agents 20, of CIFAR-100's 160 they have 10, of
-# Fashion-MNIST's 1,024 they have 64. ImageNet is known by its 1,000 classes, so it has 1,000 images to
-# train and 1,000 to test; they are small, and go to 4 agents, as dealing one image a class to 16 at
-# alpha 0.1 does not end in minutes. MobileNet-V2 has 4 agents as well, one a device: its many layers
-# are compiled for every agent of a device.
+# A model is compiled once for every agent of a device, so the large models have one agent per device.
+SMALL = {"agents": 3, "image_size": 8}
+
+
+# Every run takes two steps. ImageNet is recognised by its 1,000 classes, so it has 1,000 images.
 @pytest.mark.parametrize(
-    ("main", "write", "overrides", "steps", "found"),
+    ("main", "write", "overrides", "found"),
     [
-        (cifar10, small_files.cifar10, {"batch_size": 3}, 2, (80, 20)),
-        (cifar100, small_files.cifar100, {"batch_size": 5}, 2, (160, 20)),
-        (fmnist, lambda d: small_files.fashion_mnist(d, 1024), {}, 2, (1024, 60)),
+        (cifar10, small_files.cifar10, SMALL | {"batch_size": 14}, (80, 20)),
+        (cifar100, small_files.cifar100, SMALL | {"batch_size": 27}, (160, 20)),
+        (fmnist, lambda d: small_files.fashion_mnist(d, 1024), {}, (1024, 60)),
         (
             imagenette,
             lambda d: small_files.image_folder(d / "imagenette2", IMAGENETTE_CLASSES, 8, 2),
-            {"agents": 4, "batch_size": 10},
-            2,
+            SMALL | {"batch_size": 14},
             (80, 20),
         ),
         (
             imagenet,
             lambda d: small_files.image_folder(d, SYNSETS, 1, 1),
-            {"agents": 4, "image_size": 16},
-            8,
+            SMALL | {"batch_size": 4, "train_samples": 24, "test_samples": 8},
             (1000, 1000),
         ),
     ],
     ids=["cifar10", "cifar100", "fmnist", "imagenette", "imagenet"],
 )
-def test_a_preset_starts(main, write, overrides, steps, found, tmp_path, capsys):
-    overrides = {"epochs": 1, **overrides}
+def test_a_preset_starts(main, write, overrides, found, tmp_path, capsys):
+    steps, overrides = 2, {"epochs": 1, **overrides}
     code, config, summary = start(main, write, tmp_path, overrides)
     assert code == 0
     assert "found {:,} training and {:,} test images".format(*found) in capsys.readouterr().err
@@ -87,23 +84,27 @@ def test_a_preset_starts(main, write, overrides, steps, found, tmp_path, capsys)
     assert summary["bytes_sent_per_agent"] == steps * int(said[1].replace(",", ""))
 
 
-def test_first_three_starts_on_cifar10(tmp_path, capsys):
-    small_files.cifar10(tmp_path, a_batch=103)  # 515 images: one batch of 32 for each of 16 agents.
-    results = tmp_path / "results"
-    flags = ("--study=first_three", "--data=cifar10", "--epochs=1", "--seeds=0")
-    where = (f"--data_dir={tmp_path}", f"--results={results}")
-    assert command.main(["study", *flags, *where]) == 0
-    environment.keep_programs(None)  # It had a place of its own for them.
+SMALL_STUDY = """
+title = "A small study"
+question = "Does it start?"
+reference = "plain"
+seeds = [0]
+settings = { model = "mlp", agents = 4, batch_size = 10, epochs = 1 }
+methods = { plain = {}, CCL = { lambda_m = 0.01 } }
+data.cifar10 = {}
+"""
+
+
+def test_a_study_reads_cifar10_from_the_data_directory(tmp_path, capsys):
+    small_files.cifar10(tmp_path)
+    plan, results = tmp_path / "small.toml", tmp_path / "results"
+    plan.write_text(SMALL_STUDY)
+    flags = (f"--study={plan}", "--data=cifar10", f"--data_dir={tmp_path}", f"--results={results}")
+    assert command.main(["study", *flags]) == 0
     error = capsys.readouterr().err
-    assert error.count("note: cifar10: found 515 training and 20 test images") == 4
-    assert "4 of 4 runs are in" in error
-    made = records.read(results / "first_three-cifar10-1-epochs" / "runs.jsonl")
-    weights = [(records.value(r, "lambda_m"), records.value(r, "lambda_d")) for r in made]
-    assert weights == [(0.0, 0.0), (0.01, 0.01), (0.01, 0.0), (0.0, 0.01)]
-    for record in made:
-        assert (record["status"], record["seed"], record["summary"]["steps"]) == ("done", 0, 1)
-        settings = {name: records.value(record, name) for name in ("model", "agents", "algorithm")}
-        assert settings == {"model": "resnet20", "agents": 16, "algorithm": "dsgdm-n"}
+    assert error.count("note: cifar10: found 80 training and 20 test images") == 2
+    plain, ccl = records.read(results / "small-cifar10" / "runs.jsonl")
+    for record in (plain, ccl):
+        assert (record["status"], record["summary"]["steps"]) == ("done", 2)
         assert math.isfinite(record["summary"]["cross_entropy"])
-        for loss, weight in (("model_variant", "lambda_m"), ("data_variant", "lambda_d")):
-            assert (f"{loss}_loss" in record["summary"]) == (records.value(record, weight) > 0)
+    assert "model_variant_loss" in ccl["summary"].keys() - plain["summary"].keys()

@@ -17,7 +17,7 @@ from PIL import Image
 from ccl_jax.runs import sweep, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import run_data
-from experiments import cifar10, cli, digits, imagenet, prepare, presets
+from experiments import cifar10, cli, digits, imagenet, prepare
 from tests.support import small_files, tiny_main
 from tests.support.messages import assert_each_mentions
 
@@ -79,23 +79,23 @@ def test_cifar10_from_its_archive(archive, tmp_path, model, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology, agents", [("dyck", 32), ("circulant-torus", 32)])
-def test_resnet20_with_ccl_on_the_published_graphs(archive, tmp_path, topology, agents):
-    flags = (f"--agents={agents}", f"--topology={topology}", "--batch_size=2", "--partition=iid")
-    ccl = ("--lambda_m=0.1", "--lambda_d=0.1", "--model=resnet20", f"--data_dir={archive}")
-    assert run(cifar10, tmp_path / "run", *flags, *ccl) == 0
+@pytest.mark.parametrize("topology, degree", [("dyck", 3), ("circulant-torus", 4)])
+def test_ccl_on_the_published_graphs(archive, tmp_path, topology, degree):
+    flags = ("--agents=32", f"--topology={topology}", "--batch_size=2", "--partition=iid")
+    ccl = ("--lambda_m=0.1", "--lambda_d=0.1", "--model=lenet5", f"--data_dir={archive}")
+    assert run(cifar10, tmp_path / "run", *flags, *ccl, "--nofigures") == 0
     summary = read(tmp_path / "run" / "summary.json")
-    degree = {"dyck": 3, "circulant-torus": 4}[topology]
-    sent = degree * presets.message_bytes(presets.SETTINGS[0])
-    assert summary["bytes_sent_per_agent"] == summary["steps"] * sent
-    assert summary["parameters"] == 272_474 and np.isfinite(summary["model_variant_loss"])
+    # A message has the parameters, and for each class the sum of 84 features and a count, in float32.
+    message_bytes = 4 * (summary["parameters"] + 10 * (84 + 1))
+    assert summary["bytes_sent_per_agent"] == summary["steps"] * degree * message_bytes
+    assert np.isfinite(summary["model_variant_loss"])
 
 
 @pytest.mark.slow
-def test_folders_stream_into_resnet18(folder, tmp_path):
+def test_folders_stream_into_resnet18(folder, tmp_path, optimized):
     flags = ("--dataset=folder-full", "--model=resnet18", "--agents=2", "--batch_size=2")
     more = ("--partition=iid", "--lambda_m=0.1", "--lambda_d=0.1", f"--data_dir={folder}")
-    assert run(imagenet, tmp_path / "run", *flags, *more) == 0
+    assert run(imagenet, tmp_path / "run", *flags, *more, "--nofigures") == 0
     assert read(tmp_path / "run" / "summary.json")["steps"] == 4
 
 

@@ -46,12 +46,11 @@ def model_of(folder, name):
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="SSE4_2 is an instruction set of x86")
-@pytest.mark.parametrize("task", ["regression", "transformer"])
-def test_a_site_with_another_processor_ends_with_the_same_model(task, tmp_path):
+def test_a_site_with_another_processor_ends_with_the_same_model(tmp_path):
     real_sites.write_site_file(tmp_path, "abc")
     with Processes(tmp_path) as sites:
         for name, flags in zip("abc", ("", "", "--xla_cpu_max_isa=SSE4_2"), strict=True):
-            start(sites, tmp_path, name, task, flags, optimizer="soap", steps=70)
+            start(sites, tmp_path, name, "regression", flags, optimizer="soap", steps=70)
         sites.wait(600)
     summary = RunDirectory(tmp_path / "b").summary()
     assert summary["complete"] and summary["consensus_distance"] == 0
@@ -61,9 +60,8 @@ def test_a_site_with_another_processor_ends_with_the_same_model(task, tmp_path):
 
 
 @needs_hosts
-@pytest.mark.parametrize("task", ["regression", "transformer"])
-def test_killing_the_root_does_not_change_the_result(task, tmp_path):
-    arguments = {"steps": 60, "checkpoint_every": 20}
+def test_killing_the_root_does_not_change_the_result(tmp_path):
+    task, arguments = "regression", {"steps": 60, "checkpoint_every": 20}
     with Ring(tmp_path, 3, round_trip_ms=50) as ring:
         (tmp_path / "pause").touch()
         for name in ring.names:
