@@ -34,6 +34,8 @@ pytestmark = [pytest.mark.slow, needs_hosts]
 PORT = 9911
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 DIGITS = ("--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
+# Equality with the simulation does not depend on the model, and this one halves the time of a site.
+SMALL_MODEL = "--model=mlp"
 # These runs take many steps, so optimized code saves more time than its compilation costs.
 OPTIMIZED = ("env", "XLA_FLAGS=", "JAX_DISABLE_MOST_OPTIMIZATIONS=0")
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
@@ -190,11 +192,23 @@ def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path, mea
         assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)
 
 
+def was_isolated(summary, name):
+    """A site that returns soon repeats its steps alone, so the report lists its links instead."""
+    if any(f"({name})" in site for site in summary["absent_sites"]):
+        return True
+    down = [
+        {step for first, last in ranges for step in range(first, last + 1)}
+        for link, ranges in summary["broken_links"].items()
+        if f"({name})" in link
+    ]
+    return len(down) == 2 and bool(down[0] & down[1])
+
+
 @pytest.mark.parametrize("method", ["continues", "waits"])
 def test_each_site_is_killed_in_turn(method, tmp_path, measure):
     settings = [*DIGITS, *CCL, "--epochs=100", "--checkpoint_minutes=0.05"]
     if method == "waits":
-        settings = [*settings, "--epochs=40", "--algorithm=choco-sgd", "--compression=int8"]
+        settings += [SMALL_MODEL, "--epochs=40", "--algorithm=choco-sgd", "--compression=int8"]
     slow = tmp_path / "slow"
     if not measure:
         settings.append("--epochs=20" if method == "continues" else "--epochs=10")
@@ -219,9 +233,10 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
             ring.assert_equal_to_simulation(settings)
             return
         undisturbed = ring.simulate(settings)
-    absent = summaries[0]["absent_sites"]
-    print(f"\n{absent}", summaries[0]["local_accuracy_mean"], undisturbed["local_accuracy_mean"])
-    assert len(absent) == 4 and all(summary["absent_sites"] == absent for summary in summaries)
+    failures = [(summary["absent_sites"], summary["broken_links"]) for summary in summaries]
+    print(f"\n{failures[0]}", *(x["local_accuracy_mean"] for x in (summaries[0], undisturbed)))
+    assert failures == [failures[0]] * 4
+    assert all(was_isolated(summaries[0], name) for name in ring.names)
     assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
 
 
@@ -232,16 +247,17 @@ def cut(host):
     host.is_cut = False
 
 
-@pytest.mark.parametrize("seconds", [20, 50])
-def test_a_short_cut_changes_nothing(seconds, tmp_path):
-    flags = [*DIGITS, *CCL, "--epochs=4"]
+def test_short_cuts_change_nothing(tmp_path):
+    flags = [*DIGITS, *CCL, SMALL_MODEL, "--epochs=8"]
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
-        ring.wait_until(lambda: ring.step("b"), 300)
-        with cut(ring.hosts["b"]):
-            time.sleep(seconds)
-            step_during_cut = ring.step("b")
+        step_during_cut = 0
+        for seconds in (20, 50):
+            ring.wait_until(lambda step=step_during_cut: ring.step("b") > step, 300)
+            with cut(ring.hosts["b"]):
+                time.sleep(seconds)
+                step_during_cut = ring.step("b")
         ring.wait(300)
         assert step_during_cut < ring.step("b")
         ring.assert_equal_to_simulation(flags)
@@ -282,7 +298,7 @@ def test_slow_links_and_a_slow_site_change_nothing(tmp_path):
 
 
 def test_a_large_ring(tmp_path, measure):
-    flags = [*DIGITS, *CCL, "--epochs=4"]
+    flags = [*DIGITS, *CCL, SMALL_MODEL, "--epochs=4"]
     with Ring(tmp_path, 16 if measure else 7) as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
