@@ -36,7 +36,7 @@ from experiments._support import commands
 from experiments.paper import _estimate, _verdict
 from experiments.study import catalogue, command, grid, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale
-from experiments.study.plan import Job, Study
+from experiments.study.plan import Cell, Job, Study
 
 PLANS = {"reduced": "paper_reduced", "full": "paper"}
 
@@ -178,7 +178,9 @@ def recompute(outcomes: Sequence[Outcome]) -> None:
             "No selected run is finished, so none can be repeated. Remove --recompute."
         )
     outcome = finished[0]
-    study, (cell, _) = outcome.study, outcome.pairs[0]
+    study = outcome.study
+    # Near divergence, rounding decides the result, so a stable grid point is preferred.
+    cell = min((cell for cell, _ in outcome.pairs), key=lambda cell: _has_diverged(outcome, cell))
     # --only keeps the baseline of a selected method, so the baseline is the last choice.
     methods = [method for method in study.methods if outcome.runs(cell, method)]
     method = max(reversed(methods), key=lambda each: each != study.reference)
@@ -193,6 +195,11 @@ def recompute(outcomes: Sequence[Outcome]) -> None:
     ]
     print(text_table(["", *map(heading, study.metrics)], rows))
     print("Rounding differs between devices, and can change the accuracy by a few points.")
+
+
+def _has_diverged(outcome: Outcome, cell: Cell) -> bool:
+    runs = (run for method in outcome.study.methods for run in outcome.runs(cell, method).values())
+    return any(run["status"] == "diverged" for run in runs)
 
 
 def _accuracy(record: records.Record, metric: str) -> str:

@@ -120,6 +120,14 @@ def outcome_with_effects(row, effects, seeds=()):
     return Outcome(study, runs)
 
 
+def test_recompute_avoids_a_grid_point_with_a_diverged_run(monkeypatch, capsys):
+    effects = {"ring 16, alpha 0.1": {123: 1, 124: None}, "ring 16, alpha 0.01": {123: 2}}
+    monkeypatch.setattr(records, "value", lambda record, name: 0.1)
+    monkeypatch.setattr(records, "run", lambda config, directory: {"status": "diverged"})
+    paper.recompute([outcome_with_effects("cifar10", effects)])
+    assert "Repeating CCL, ring 16, alpha 0.01, seed 123" in capsys.readouterr().out
+
+
 def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     shared = {123: 1, 124: 2, 125: 6}
     main = {"ring 16, alpha 0.01": shared, "Dyck 32, alpha 0.1": {123: 0, 124: None, 125: 3}}
