@@ -257,6 +257,7 @@ def test_numbers_of_the_tables_are_those_of_the_studies():
         known |= {cell for row in Outcome(study, there).rows() for cell in row}
     summaries = ("docs/results.md", "experiments/results/published-fmnist/details.md")
     found = NUMBER.findall("".join((ROOT / page).read_text() for page in summaries))
+    known |= set(mean_effects_of_the_reduced_paper_study())
     assert len(found) >= 25
     assert [text for text in found if text not in known] == []
 
@@ -279,18 +280,23 @@ def mean_and_std(runs: list[dict], metric: str) -> str:
     return f"{np.mean(percent):.2f} ± {np.std(percent, ddof=1):.2f}"
 
 
+def mean_and_interval(differences: np.ndarray) -> str:
+    low, high = stats.ttest_1samp(differences, 0).confidence_interval()
+    return f"{np.mean(differences):+.2f} [{low:+.2f}, {high:+.2f}]".replace("-", "−")
+
+
 @pytest.mark.parametrize(
     "folder",
     [
-        "cifar10_small-cifar10",
         "ccl_verdict-cifar10",
         "ccl_verdict-cifar10-cosine",
         "ccl_verdict-cifar10-weights",
+        "ccl_verdict-cifar10-mild",
     ],
 )
 def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     """Uses SciPy's paired test instead of the statistics of the reports."""
-    chosen_lambda_d = 0.01 if folder.endswith("weights") else 0.1
+    chosen_lambda_d = 0.01 if folder.endswith(("weights", "mild")) else 0.1
     plain, ccl = (
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]
@@ -300,10 +306,29 @@ def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
         for lambda_d in (None, chosen_lambda_d)
     )
     after, before = np.array([(ccl[seed], plain[seed]) for seed in ccl.keys() & plain.keys()]).T
-    low, high = stats.ttest_rel(after, before).confidence_interval()
-    expected = f"{np.mean(after - before):+.2f} [{low:+.2f}, {high:+.2f}]".replace("-", "−")
     (row,) = [row for row in rows((ROOT / "docs/results.md").read_text()) if folder + "/" in row[0]]
-    assert row[-1] == expected
+    assert row[-2 if folder.endswith("mild") else -1] == mean_and_interval(after - before)
+
+
+def mean_effects_of_the_reduced_paper_study() -> list[str]:
+    """Returns CCL's mean effect at alpha 0.01, and at all grid points, without the report's code."""
+    gains = collections.defaultdict(lambda: collections.defaultdict(float))
+    for run in committed("paper_reduced-cifar10"):
+        settings = run["settings"]
+        # Records omit default settings, such as the algorithm QG-DSGDm-N.
+        if not settings.keys() & {"algorithm", "validation"}:
+            point = tuple(map(settings.get, ("alpha", "topology", "agents")))
+            accuracy = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
+            gains[point][run["seed"]] += accuracy if "lambda_m" in settings else -accuracy
+    table = np.array([[by_seed[seed] for seed in (123, 124, 125)] for by_seed in gains.values()])
+    is_skewed = [alpha == 0.01 for alpha, *_ in gains]
+    return [mean_and_interval(part.mean(axis=0)) for part in (table[is_skewed], table)]
+
+
+def test_the_mean_effect_of_ccl_follows_from_the_records():
+    skewed, all_points = mean_effects_of_the_reduced_paper_study()
+    page = (ROOT / "docs/results.md").read_text()
+    assert f"over these four graphs is {skewed}" in page and f"inconclusive: {all_points}" in page
 
 
 def test_the_table_of_situations_follows_from_the_records():
@@ -385,11 +410,12 @@ def test_the_page_of_algorithms_lists_all_of_them():
     assert sorted(listed) == sorted(built_in)
 
 
-def ratios_to_pytorch(instruction_set, models):
-    file = ROOT / f"experiments/results/benchmark/cpu-2core-{instruction_set}.jsonl"
+def ratios_to_pytorch(name, models, dtype="float32"):
+    file = ROOT / f"experiments/results/benchmark/cpu-{name}.jsonl"
     seconds = {
         (line["kind"], line.get("method"), line["model"]): line.get("seconds")
         for line in map(json.loads, file.read_text().splitlines())
+        if line["dtype"] == dtype
     }
     measured = [
         np.median(np.divide(seconds["step", method, model], seconds["torch", method, model]))
@@ -402,10 +428,12 @@ def ratios_to_pytorch(instruction_set, models):
 def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
     benchmark = rows((ROOT / "docs/benchmark.md").read_text())
     ratios = [float(cell) for row in benchmark if "/ PyTorch" in row[0] for cell in row[1:]]
-    assert ratios == ratios_to_pytorch("avx2", ["lenet5", "resnet20", "mobilenetv2"])
+    assert ratios == ratios_to_pytorch("2core-avx2", ["lenet5", "resnet20", "mobilenetv2"])
     assert max(ratios) < 1
     (xeon,) = (row[1:] for row in benchmark if "avx512.jsonl" in row[0])
-    assert list(map(float, xeon)) == ratios_to_pytorch("avx512", ["resnet20"])
+    assert list(map(float, xeon)) == ratios_to_pytorch("2core-avx512", ["resnet20"])
+    qg, ccl = ratios_to_pytorch("1core-avx512-bfloat16", ["resnet20"], "bfloat16")
+    assert f"{qg} for QG-DSGDm-N and {ccl} for CCL" in (ROOT / "docs/benchmark.md").read_text()
     results = rows((ROOT / "docs/results.md").read_text())
     errors = [float(row[1]) for row in results if re.fullmatch(r"`(ring|full)\d_\w+`", row[0])]
     assert len(errors) == 4 and max(errors) < LOSS_TOLERANCE
