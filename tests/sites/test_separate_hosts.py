@@ -237,6 +237,8 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
     print(f"\n{failures[0]}", *(x["local_accuracy_mean"] for x in (summaries[0], undisturbed)))
     assert failures == [failures[0]] * 4
     assert all(was_isolated(summaries[0], name) for name in ring.names)
+    if measure:  # Steps are then so short that no site can catch up.
+        assert len(summaries[0]["absent_sites"]) == 4
     assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
 
 
