@@ -72,7 +72,11 @@ def test_interactive_sessions_print_what_they_show(page, tmp_path, monkeypatch, 
 # From docs/library.md of each release. The other examples are easy classification tasks.
 DOCUMENTED_PERCENTAGES = {
     "regression": {"e3ae6277": [18, 42, 41]},
-    "next_character": {"e3ae6277": [16, 41, 34], "753723fb": [20, 43, 45]},
+    "next_character": {
+        "e3ae6277": [16, 41, 34],
+        "753723fb": [20, 43, 45],
+        "f8f7ed5c": [20, 43, 45],
+    },
 }
 
 

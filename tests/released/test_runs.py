@@ -71,9 +71,10 @@ def test_unequal_agents_of_e3ae6277_keep_their_order_and_their_muon(
     assert ended["local_loss_mean"] == pytest.approx(loss, rel=1e-4)
 
 
-def test_a_finished_run_of_753723fb_is_read_and_extended(tmp_path):
+@pytest.mark.parametrize("release", ["753723fb", "f8f7ed5c"])
+def test_a_finished_run_is_read_and_extended(release, tmp_path):
     """The expected values are those of one further epoch with that release."""
-    run, data = ccl_jax.load_run(unpack("753723fb/ccl", tmp_path)), datasets.load("digits")
+    run, data = ccl_jax.load_run(unpack(f"{release}/ccl", tmp_path)), datasets.load("digits")
     right = run.predict(data.test_images).argmax(axis=-1) == data.test_labels
     assert (run.step, float(np.mean(right))) == (42, pytest.approx(run.row["consensus_accuracy"]))
     ended = ccl_jax.train(run.config.replace(resume=True, quiet=True, epochs=4))

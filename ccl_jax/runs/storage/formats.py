@@ -8,7 +8,7 @@
                           `matrix_axes`; earlier runs resume with their own rules (`_stored_rules`);
                           a real site stores its group, without which it regroups on resuming;
                           privacy.json; `has_grey_images` in dataset.json; the rules of the manifest
-    5                     stricter rules for folders of images; earlier runs keep their reading;
+    5  f8f7ed5c           stricter rules for folders of images; earlier runs keep their reading;
                           a real site's program.json has `local` and `changes`, and its checkpoints
                           record a request to stop
 
