@@ -7,6 +7,7 @@ import dataclasses
 import importlib
 import inspect
 import itertools
+import math
 import tomllib
 import types
 from collections.abc import Mapping, Sequence
@@ -47,6 +48,7 @@ _TUNE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["options", "same_lr", "ranges"], dict),
     **dict.fromkeys(["epochs", "eval_every", "trials", "extend"], int),
     **{"validation": float | int, "keep": float | int, "sampler": str},
+    **{"margin": float | int, "check_same_lr": bool},
 }
 _FIGURE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["kind", "title", "x", "y", "metric"], str),
@@ -263,13 +265,35 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         raise ValueError(
             "tune.extend requires a grid of at least two learning rates. Add rates, or remove it."
         )
+    _check_stability_rules(table)
     return Tune(
         *(rates, held_out, _seeds("tune.seeds", table.get("seeds", [])), each, options, same),
         *(table.get("epochs"), table.get("eval_every"), keep, "lr_times" in table, tuned, trials),
         {method: _ranges(f"tune.ranges.{method}", own) for method, own in wide.items()},
         extend=extend,
         at=at,
+        margin=table.get("margin"),
+        check_same_lr=table.get("check_same_lr", False),
     )
+
+
+def _check_stability_rules(tune: dict[str, Any]) -> None:
+    if "margin" in tune:
+        if not 1 < tune["margin"] < math.inf:
+            raise ValueError(
+                f"tune.margin must be a factor above 1, but is {tune['margin']}. For example, "
+                "margin = 4 accepts learning rates up to a quarter of the lowest diverged rate."
+            )
+        if any(set(searched) - {"lr"} for searched in tune.get("ranges", {}).values()):
+            raise ValueError(
+                "tune.margin cannot be combined with a search over other settings than lr, because "
+                "they may have caused a divergence. Remove margin or [tune.ranges]."
+            )
+    if tune.get("check_same_lr") and not tune.get("same_lr"):
+        raise ValueError(
+            "tune.check_same_lr requires tune.same_lr. Add same_lr = { METHOD = BASELINE }, or "
+            "remove check_same_lr."
+        )
 
 
 def _overrides(

@@ -115,6 +115,8 @@ def run(
                 _run_all(study, free, results, workers)
             else:
                 _wait(others, results)
+        if failures := tuning.failures(study, records.current(results)):
+            raise ValueError(f"{' '.join(failures)} Add lower rates to [tune] in the plan.")
     except Stopped as stopped:
         stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
         raise

@@ -79,6 +79,8 @@ class Tune:
       extend: The largest number of learning rates that may be added beyond the ends of the grid.
       added: The rates that `tuning.extend_grids` has added for each method and cell.
       at: Axis labels at which to tune, instead of the first label of their axis.
+      margin: The factor by which the chosen learning rate must be below every diverged rate.
+      check_same_lr: Whether the methods in `same_lr` must also train at the rate that they inherit.
     """
 
     lr: tuple[float, ...]
@@ -98,6 +100,8 @@ class Tune:
     extend: int = 0
     added: dict[tuple[str, Cell], list[float]] = dataclasses.field(default_factory=dict)
     at: tuple[str, ...] = ()
+    margin: float | None = None
+    check_same_lr: bool = False
 
 
 @compat.accepts_old_form("one_target", targets=tuple)
@@ -202,11 +206,7 @@ class Study:
                     f"--only={text!r} matches no label of {self.name} on {self.data}. "
                     f"The labels are: {'; '.join([*self.methods, *of_cells])}"
                 )
-        same = self.tune.same_lr if self.tune else {}
-        while more := {x for m in methods for x in (self.reference_of(m), same.get(m))} - {
-            None,
-            *methods,
-        }:
+        while more := {other for method in methods for other in self._needs(method)} - methods:
             methods |= more
         left = {m: s for m, s in self.methods.items() if m in methods or not methods}
         part = dataclasses.replace(self, methods=left, only=tuple(only), terms=tuple(terms))
@@ -216,6 +216,17 @@ class Study:
                 "Pass at most one filter per axis."
             )
         return part
+
+    def _needs(self, method: str) -> list[str]:
+        """Returns a method's baseline, and the methods on which its learning rate depends."""
+        source = self.tune.same_lr.get(method) if self.tune else None
+        return [*filter(None, [self.reference_of(method), source]), *self.checked_controls(method)]
+
+    def checked_controls(self, method: str) -> list[str]:
+        """Returns the methods that must train at a learning rate before `method` may choose it."""
+        if self.tune is None or not self.tune.check_same_lr:
+            return []
+        return [control for control, source in self.tune.same_lr.items() if source == method]
 
     def stages(self) -> list["Study"]:
         """Parts of the study, to be run one after another."""
@@ -318,7 +329,9 @@ class Study:
         tune = self.tune
         own = {"epochs": tune.epochs, "eval_every": tune.eval_every}
         length = {name: value for name, value in own.items() if value is not None}
-        tried = self.candidates(method, cell)[candidate]
+        tried = self.candidates(tune.same_lr.get(method, method), cell)[candidate]
+        if method in tune.same_lr:
+            tried = {"lr": tried["lr"]}
         changes = tried | length | {"seed": seed, "validation": tune.validation}
         return Job(method, cell, self.config(method, cell, **changes), candidate)
 

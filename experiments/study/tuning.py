@@ -1,11 +1,8 @@
-"""Settings chosen on a held-out part of the training data: which ones, and by what.
+"""Tunes the methods of a study on validation data, and tabulates the candidates.
 
-Every method has its candidates: the learning rates of the grid, with each of its options. All are run
-with the first seed; from one seed to the next goes the best part `keep` of them, at least two
-(successive halving over seeds). Of those with all seeds the one with the best mean is chosen. Its lead
-over the runner-up is compared with the seeds' spread: the standard deviation of that difference, paired
-by seed. With `extend`, a grid whose best rate is its lowest or highest one grows by one rate at that
-end.
+A method's candidates are the learning rates of the grid, combined with each of its options. `selection`
+chooses one. Its lead over the runner-up is compared with the standard deviation of that difference over
+the seeds.
 
 With a search there is no grid: Optuna proposes candidates from what the first seed gave with earlier
 ones, a few at a time. Which ones it proposes does not depend on who runs them. They are kept beside the
@@ -14,7 +11,6 @@ records, so that a report needs no Optuna, and another version of it continues t
 
 import itertools
 import json
-import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +22,7 @@ from experiments.study import records, search
 from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
+from experiments.study.selection import score, select
 
 Known = Mapping[str, Record]
 """Records by identity."""
@@ -53,33 +50,13 @@ class Choice(NamedTuple):
         return self.lead <= self.spread  # False where one of them is NaN.
 
 
-def score(record: Record, metric: str) -> float:
-    """A run's metric; chance where it diverged, or 0 if the record does not know its classes."""
-    if record["status"] == "done":
-        return record["summary"].get(metric, 0.0)
-    return 1 / record["classes"] if "classes" in record else 0.0
-
-
 def race(study: Study, known: Known, method: str, cell: Cell) -> tuple[list[Job], list[str]]:
     """The runs that tuning calls for so far, made or not, and the candidates that have all seeds.
 
     Of these the best one is the first; there are none while runs are missing.
     """
-    tune, candidates = study.tune, study.candidates(method, cell)
-    searching = len(tune.proposed.get((method, cell), [])) < tune.trials
-    left, jobs, sums = list(candidates), [], dict.fromkeys(candidates, 0.0)
-    for count, seed in enumerate(tune.seeds, 1):
-        tried = {label: study.tuning_job(method, cell, label, seed) for label in left}
-        jobs += tried.values()
-        if searching or any(job.identity not in known for job in tried.values()):
-            return jobs, []
-        for label, job in tried.items():
-            sums[label] += score(known[job.identity], study.metrics[0])
-        # The smaller learning rate where two are equal.
-        left.sort(key=lambda label: (-sums[label], candidates[label]["lr"]))
-        if count < len(tune.seeds):
-            left = left[: max(2, math.ceil(tune.keep * len(left)))]
-    return jobs, left
+    selection = select(study, known, method, cell)
+    return selection.jobs, selection.ranked
 
 
 def extend_grids(study: Study, known: Known) -> None:
@@ -87,14 +64,20 @@ def extend_grids(study: Study, known: Known) -> None:
     tune = study.tune
     for pair in study.tuning_pairs() if tune.extend else ():
         added = tune.added[pair] = []
-        while len(added) < tune.extend and (ranked := race(study, known, *pair)[1]):
-            candidates = study.candidates(*pair)
-            rates = sorted({trial["lr"] for trial in candidates.values()})
-            best = candidates[ranked[0]]["lr"]
-            neighbor = {rates[0]: rates[1], rates[-1]: rates[-2]}.get(best)
-            if neighbor is None:
-                break
-            added.append(float(f"{best * best / neighbor:.6g}"))
+        while (rate := select(study, known, *pair).next_rate) is not None:
+            added.append(rate)
+
+
+def failures(study: Study, known: Known) -> list[str]:
+    """Returns a sentence for each method and grid point at which tuning rejected all candidates."""
+    sentences = []
+    for method, cell in study.tuning_pairs():
+        selection = select(study, known, method, cell)
+        if selection.finished and not selection.ranked:
+            reasons = "; ".join(f"{label}: {why}" for label, why in selection.rejected.items())
+            where = ", ".join([method, *cell])
+            sentences.append(f"Tuning found no stable learning rate for {where} ({reasons}).")
+    return sentences
 
 
 def recall(study: Study, folder: Path) -> None:
@@ -182,24 +165,34 @@ def table_of_tuning(study: Study, known: Known) -> Table:
     """Head and rows of what tuning tried: mean of the deciding metric on the held-out part."""
     picked, metric, rows = chosen(study, known), study.metrics[0], []
     for method, cell in study.tuning_pairs():
-        runs: dict[str, list[Record]] = {label: [] for label in study.candidates(method, cell)}
-        for job in race(study, known, method, cell)[0]:
-            runs[job.candidate] += [known[job.identity]] if job.identity in known else []
+        selection = select(study, known, method, cell)
+        runs: dict[tuple[str, str], list[Record]] = {
+            (method, label): [] for label in study.candidates(method, cell)
+        }
+        for job in selection.jobs:
+            if job.identity in known:
+                runs.setdefault((job.method, job.candidate), []).append(known[job.identity])
         choice = picked.get((method, cell))
-        for label, found in runs.items():
+        for (tried_method, label), found in runs.items():
             scores = statistics.spread([score(record, metric) for record in found])
             row = {"candidate": label, "accuracy (%)": show_spread(scores, metric)}
             row["runs"] = f"{len(found)}{lost(found)}"
-            if choice is None or label == choice.label:
-                row["chosen"] = _told(study, method, cell, choice) if choice else "not finished"
-            rows.append(study.place(cell, method) | row)
+            if tried_method != method:
+                row["chosen"] = f"checks the rate of {method}"
+            elif label in selection.rejected:
+                row["chosen"] = f"no: {selection.rejected[label]}"
+            elif choice is None:
+                row["chosen"] = "not finished"
+            elif label == choice.label:
+                row["chosen"] = _told(study, method, cell, choice)
+            rows.append(study.place(cell, tried_method) | row)
     return as_table(rows)
 
 
 def _told(study: Study, method: str, cell: Cell, choice: Choice) -> str:
     """Whether a choice is near an end of its range, and whether its lead is clear."""
     ends = study.space(method, cell).near_end(choice.settings)
-    told = ["yes", *(f"{name} is near the end of its range" for name in ends)]
+    told = ["yes: best eligible score", *(f"{name} is near the end of its range" for name in ends)]
     if choice.close:
         points = f"{100 * choice.lead:.2f} points, standard deviation {100 * choice.spread:.2f}"
         told += [f"not clearly ahead of {choice.runner_up} ({points})"]
