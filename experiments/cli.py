@@ -16,7 +16,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
-from experiments._support import recommended_preset, slurm
+from experiments._support import recommended_preset, slurm, text_flags
 from experiments._support.commands import FlagValues, define_common, flag_list, guard, parse
 
 __getattr__ = compat.names(__name__)
@@ -126,7 +126,7 @@ def define(defaults: Config) -> flags.FlagValues:
 
 # How a flag is defined whose setting may be of this type; the first that fits.
 _DEFINE: dict[object, Callable[..., object]] = {
-    str: flags.DEFINE_string,
+    str: text_flags.define,
     bool: flags.DEFINE_bool,
     int: flags.DEFINE_integer,
     float: flags.DEFINE_float,

@@ -32,6 +32,7 @@ from ccl_jax.runs.reporting import console
 from ccl_jax.settings import local_path
 from ccl_jax.training.loop import Diverged
 from experiments import extensions
+from experiments._support import text_flags
 
 # What XLA and CUDA say.
 _OUT_OF_MEMORY = re.compile("RESOURCE_EXHAUSTED|out of memory", re.IGNORECASE)
@@ -55,7 +56,7 @@ class FlagValues(flags.FlagValues):
     def define_texts(self, **helps: str) -> "FlagValues":
         """Adds flags that are texts, None by default, with their help; returns the set."""
         for name, text in helps.items():
-            flags.DEFINE_string(name, None, text, flag_values=self)
+            text_flags.define(name, None, text, flag_values=self)
         return self
 
     def read_flags_from_files(

@@ -242,7 +242,7 @@ def _join_order(rows: _tables.Rows) -> tuple[bool, int]:
 
 def _selected_files(stock: _files.Stock, layout: Layout) -> tuple[list[File], str | None]:
     """The files that --labels names, and the meaning of their rows if the flag includes it."""
-    if layout.labels is None or layout.labels_from_paths or layout.pattern:
+    if layout.labels is None or not layout.selects_files:
         return [], None
     name, _, suffix = layout.labels.rpartition(":")
     meaning = suffix if name and suffix in _join.MEANINGS else None

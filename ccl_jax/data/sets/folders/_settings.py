@@ -78,6 +78,11 @@ class Layout:
         """Whether --labels selects the names of folders or files instead of a label file."""
         return self.labels in (FOLDERS, NAMES) or "class" in (self.pattern or "")
 
+    @property
+    def selects_files(self) -> bool:
+        """Whether --labels names label files."""
+        return self.labels is not None and not (self.labels_from_paths or self.pattern)
+
 
 def flag(name: str, value: object) -> str:
     """Returns a flag as it is typed in a shell."""
