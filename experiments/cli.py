@@ -16,8 +16,9 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
-from experiments._support import recommended_preset, slurm, text_flags
+from experiments._support import resolver, slurm, text_flags
 from experiments._support.commands import FlagValues, define_common, flag_list, guard, parse
+from experiments._support.resolver import Layer
 
 __getattr__ = compat.names(__name__)
 
@@ -44,27 +45,11 @@ def run_main(
             print(help_text(defaults, description, full=values.helpfull))
             return
         names = [field.name for field in dataclasses.fields(defaults)]
-        found = given_settings(values, names)
-        asked = given = frozenset(found)
-        stored = _stored_settings(found.get("workdir"), defaults) if found.get("resume") else {}
-        if values.preset is not None:
-            from experiments import presets  # Only who asks for one pays for loading it.
-
-            preset = presets.load(values.preset, defaults.dataset)
-            if values.preset == "quick":
-                preset = presets._adapt_quick(preset, found)
-            elif values.preset == recommended_preset.NAME:
-                preset = recommended_preset.for_command(found, stored)
-            found, given = presets.override(preset, found), given | preset.keys()
-        if stored:
-            # The saved settings also win over a preset, whose values may have changed since.
-            found |= {name: value for name, value in stored.items() if name not in asked}
-            asked, given = asked | stored.keys(), given | stored.keys()
-        config = dataclasses.replace(defaults, **found)
-        if config.has_own_data and "batch_size" not in given:
-            config = config.replace(batch_size=0)
-        if config.has_own_data and "train_samples" not in asked:  # A preset's is of its dataset.
-            config = config.replace(train_samples=None)
+        resolved, given = _merge(given_settings(values, names), values.preset, defaults)
+        config = dataclasses.replace(defaults, **resolved.settings)
+        if values.explain:
+            print(f"{resolved.explain()}\n\nAll other settings have the command's defaults.")
+            return
         trackers.check_installed(config.track)
         if values.slurm is not None:
             _submit(config, values)
@@ -84,6 +69,37 @@ def run_main(
         main(config, given)
 
     return guard(body)
+
+
+def resolve(layers: Sequence[Layer]) -> resolver.Resolved:
+    """Merges layers of settings, and prints a note for each value that is removed."""
+    resolved = resolver.resolve(layers)
+    for note in resolved.notes:
+        hosts.note(f"note: {note}")
+    return resolved
+
+
+def _merge(
+    passed: dict[str, Any], preset: str | None, defaults: Config
+) -> tuple[resolver.Resolved, frozenset[str]]:
+    """Merges a preset, flags and saved settings. Also returns the names that any of them sets."""
+    saved = _stored_settings(passed.get("workdir"), defaults) if passed.get("resume") else {}
+    restored = {name: value for name, value in saved.items() if name not in passed}
+    layers = [Layer("flags", passed), Layer("the resumed run", restored)]
+    if preset is not None:
+        from experiments import presets  # Only who asks for one pays for loading it.
+
+        layer = presets.layer_for_command(preset, defaults.dataset, passed, saved)
+        if "hparam" in restored:  # The preset may have gained entries since the run was saved.
+            layer = layer._replace(settings={**layer.settings, "hparam": ()})
+        layers.insert(0, layer)
+    given = frozenset(name for layer in layers for name in layer.settings)
+    if defaults.replace(**resolver.resolve(layers).settings).has_own_data:
+        adapted: dict[str, Any] = {} if "batch_size" in given else {"batch_size": 0}
+        if "train_samples" not in passed | saved:  # A preset's number is for its own dataset.
+            adapted["train_samples"] = None
+        layers.append(Layer("the defaults for your own data", adapted))
+    return resolve(layers), given
 
 
 def _stored_settings(workdir: str | None, defaults: Config) -> dict[str, Any]:
@@ -115,6 +131,8 @@ def define(defaults: Config) -> flags.FlagValues:
     values = FlagValues()
     define_common(values)
     flags.DEFINE_bool("helpfull", False, "show all flags", flag_values=values)
+    explain = "print each setting with its source; train nothing"
+    flags.DEFINE_bool("explain", False, explain, flag_values=values)
     values.define_texts(
         flagfile="read flags from this file",
         preset="quick, recommended, or a tuned or published setting such as ring16/0.01",
@@ -180,5 +198,6 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     last = f"""\
 Defaults are in brackets. --noNAME turns off a flag whose default is True.
 --preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists all presets.
---flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset."""
+--flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset.
+--explain prints each setting with its source, and trains nothing."""
     return "\n\n".join([*parts, last if full else f"--helpfull shows all flags.\n{last}"])

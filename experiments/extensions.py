@@ -16,6 +16,8 @@ LOADED: list[str] = []
 
 def load(file: str) -> None:
     """Runs a Python file as a module; an error in it is a ValueError with its line."""
+    from experiments._support import user_code  # It imports all registries, which is slow.
+
     path = Path(file).absolute()
     if path.suffix != ".py" or not path.is_file():
         raise ValueError(
@@ -41,7 +43,8 @@ def load(file: str) -> None:
     spec = importlib.util.spec_from_file_location(name, path)
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     try:
-        spec.loader.exec_module(module)
+        with user_code.registering(path):
+            spec.loader.exec_module(module)
     except BrokenPipeError:  # Of what it prints; no error in it.
         raise
     except SystemExit as error:

@@ -22,11 +22,12 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ccl_jax import algorithms, graphs, models, signatures
+from ccl_jax import graphs, models
+from ccl_jax.devices import hosts
 from ccl_jax.names import look_up
 from ccl_jax.runs.reporting import console
 from experiments import flops
-from experiments._support import commands, published, recommended_preset, tuned_presets
+from experiments._support import commands, published, recommended_preset, resolver, tuned_presets
 from experiments._support.commands import FlagValues
 
 EPOCHS, BATCH_SIZE = 200, 32
@@ -46,8 +47,12 @@ QUICK: dict[str, Any] = {
 }
 """QG-DSGDm-N with and without CCL in a few minutes on two cores; the published settings take hours."""
 
-# Hyper-parameters with flags of their own, which not every method has.
-_HYPERPARAMETERS = frozenset(["momentum", "weight_decay", "gossip_rate"])
+_DROPPED_FROM_QUICK = {
+    "algorithm": ("its settings for CCL", ("lambda_m", "lambda_d", "baseline")),
+    "model": ("its normalisation", ("norm",)),
+    "dataset": ("its limits on the number of images", ("train_samples", "test_samples")),
+    "validation": ("its limits on the number of images", ("train_samples", "test_samples")),
+}
 
 
 class Setting(NamedTuple):
@@ -137,37 +142,36 @@ def load(name: str, main: str) -> dict[str, Any]:
     return settings
 
 
+def layer_for_command(
+    name: str, main: str, given: dict[str, Any], saved: dict[str, Any]
+) -> resolver.Layer:
+    """Returns a preset, adapted to the `given` flags and to the `saved` settings of a resumed run."""
+    preset = load(name, main)
+    if name == "quick":
+        preset = _adapt_quick(preset, given)
+    elif name == recommended_preset.NAME:
+        preset = recommended_preset.for_command(given, saved)
+    return resolver.Layer(f"preset {name}", preset, is_preset=True)
+
+
 def _adapt_quick(preset: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
     """Drops the values of the quick preset that may not suit the method, model or data of a user."""
-    dropped = set()
-    if "algorithm" in given:
-        dropped |= {"lambda_m", "lambda_d", "baseline"}
-    if "model" in given:
-        dropped.add("norm")
-    if given.keys() & {"dataset", "validation"}:
-        dropped |= {"train_samples", "test_samples"}
-    return {name: value for name, value in preset.items() if name not in dropped}
+    preset = dict(preset)
+    for flag, (subject, names) in _DROPPED_FROM_QUICK.items():
+        if flag not in given:
+            continue
+        if dropped := {x: preset.pop(x) for x in names if preset.get(x) and x not in given}:
+            hosts.note(
+                f"note: With --{flag}, --preset=quick omits {subject}. To keep the preset's values, "
+                f"add {published.as_flags(dropped)}."
+            )
+    return preset
 
 
 def override(preset: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
-    """A preset with other settings beside it, which are stronger.
-
-    Each hyper-parameter in `hparam` is a setting of its own. Another method takes none of the preset's,
-    and of those with flags of their own the ones that it has. The paper's name of a method goes with
-    either, as it may no longer be true.
-    """
-    if {"algorithm", "hparam"} & given.keys():
-        preset = {name: value for name, value in preset.items() if name != "method_name"}
-    hparams, method = given.get("hparam", ()), given.get("algorithm", preset.get("algorithm"))
-    if method == preset.get("algorithm"):
-        names = {text.partition("=")[0] for text in hparams}
-        kept = (text for text in preset.get("hparam", ()) if text.partition("=")[0] not in names)
-        hparams = (*kept, *hparams)
-    elif (own := algorithms.REGISTRY.get(method or "")) and not signatures.takes_any(own.build):
-        # Otherwise DSGD would be refused for a momentum that nobody gave.
-        lacking = _HYPERPARAMETERS - own.hyperparameters.keys()
-        preset = {name: value for name, value in preset.items() if name not in lacking}
-    return preset | given | ({"hparam": hparams} if "hparam" in preset or hparams else {})
+    """Merges a preset with settings that take precedence, by the rules of `resolver`."""
+    layers = [resolver.Layer("the preset", preset, is_preset=True), resolver.Layer("flags", given)]
+    return resolver.resolve(layers).settings
 
 
 def describe(name: str) -> str:

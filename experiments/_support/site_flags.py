@@ -11,7 +11,8 @@ from ccl_jax.settings import listed
 from ccl_jax.sites.images import site_runs
 from ccl_jax.training import schedules
 from experiments import cli, presets
-from experiments._support import connection_flags, recommended_preset, saved_flags
+from experiments._support import connection_flags, saved_flags
+from experiments._support.resolver import Layer
 
 # The help of the settings that `site_runs` chooses.
 _HELP = {
@@ -55,10 +56,10 @@ def given_settings(values: flags.FlagValues, names: Collection[str]) -> dict[str
     given = cli.given_settings(values, names)
     if values.preset is None:
         return given
-    preset = presets.load(values.preset, "sites")
-    if values.preset == recommended_preset.NAME:
-        preset = recommended_preset.for_command(given, _saved_settings(values, given))
-    return presets.override(preset, given)
+    preset = presets.layer_for_command(
+        values.preset, "sites", given, _saved_settings(values, given)
+    )
+    return cli.resolve([preset, Layer("flags", given)]).settings
 
 
 def _saved_settings(values: flags.FlagValues, given: dict[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import programs
 from experiments import flops
-from experiments.study import command, records, tuning, wall_clock
+from experiments.study import command, inputs, reuse, tuning, wall_clock
 from experiments.study.plan import Job, Study
 
 # Steps are timed until this many seconds have passed, and at least one chunk of steps has run.
@@ -35,11 +35,13 @@ def missing_jobs(study: Study, results: Path) -> list[Job]:
 
     Runs that wait for tuning have the plan's learning rate, which does not affect their time.
     """
-    known = records.current(results)
+    known = reuse.preview(study, results)
     jobs = list(itertools.chain(*command.called_for(study, results, known).values()))
     if study.tune is not None:
         chosen = tuning.choices(study, known)
-        jobs += [x for x in study.jobs() if (x.method, study.tuning_cell(x.cell)) not in chosen]
+        jobs += [
+            x for x in study.jobs() if (x.method, study.tuning_cell(x.cell, x.method)) not in chosen
+        ]
     return list({job.identity: job for job in jobs if job.identity not in known}.values())
 
 
@@ -64,7 +66,7 @@ def seconds(jobs: Sequence[Job]) -> float:
 
 def _prepare(config: Config, directory: str) -> Run:
     config = config.replace(workdir=directory, quiet=True)
-    return preparation.prepare(config, records.dataset(config))
+    return preparation.prepare(config, inputs.dataset(config))
 
 
 def _step_flops(run: Run) -> float:

@@ -34,7 +34,7 @@ from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments._support import commands
 from experiments.paper import _estimate, _verdict
-from experiments.study import catalogue, command, grid, records, report, table_formats
+from experiments.study import catalogue, command, grid, inputs, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale
 from experiments.study.plan import Cell, Job, Study
 
@@ -137,7 +137,7 @@ def _check_data(missing: dict[str, list[Job]], rows: Sequence[str]) -> None:
     """A dataset that is missing must not stop the command only after hours."""
     for row, jobs in missing.items():
         try:
-            records.dataset(jobs[0].config)
+            inputs.dataset(jobs[0].config)
         except ValueError as error:
             others = ",".join(other for other in rows if other != row)
             remedy = f" To skip this row, pass --row={others}." if others else ""
@@ -194,6 +194,8 @@ def recompute(outcomes: Sequence[Outcome]) -> None:
         for name, record in (("recorded", recorded), ("repeated", repeated))
     ]
     print(text_table(["", *map(heading, study.metrics)], rows))
+    if changed := inputs.differences(recorded.get("inputs", {}), repeated.get("inputs", {})):
+        print(f"These inputs differ from those of the record: {'; '.join(changed)}.")
     print("Rounding differs between devices, and can change the accuracy by a few points.")
 
 

@@ -19,6 +19,7 @@ from ccl_jax.names import check_distinct, look_up, look_up_own
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from experiments import extensions
+from experiments._support.resolver import Layer, resolve
 from experiments.study import figures
 from experiments.study.plan import METRICS, Job, Settings, Study, Tune, comparable, default_of
 
@@ -112,7 +113,11 @@ def _study(
     look_up("main", main, dict.fromkeys(MAINS))
     defaults: Config = importlib.import_module(f"experiments.{main}").DEFAULTS
     every = {"eval_every": default_of("eval_every")}  # Whatever the mains' is, now or later.
-    base = every | table.get("settings", {}) | own.get("settings", {})
+    layers = (
+        Layer("[settings]", _settings("settings", table.get("settings", {}))),
+        Layer(f"[data.{data}]", _settings("settings", own.get("settings", {}))),
+        Layer("flags", changes),
+    )
     shown = {"progress": False, "figures": False}
     axes = {axis: _labels(f"axes.{axis}", x, "preset") for axis, x in whole.get("axes", {}).items()}
     methods = _labels("methods", whole.get("methods"), "preset")
@@ -126,7 +131,7 @@ def _study(
     study = Study(
         name,
         data,
-        defaults.replace(**_settings("settings", base) | shown | changes),
+        defaults.replace(**every | shown | resolve(layers).settings),
         reference,
         against,
         axes,
@@ -144,6 +149,7 @@ def _study(
         budgets=_fractions("budgets", whole.get("budgets", [])),
         overrides=_overrides(whole.get("overrides", {}), axes, methods),
         ranking=whole.get("ranking", False),
+        layers=layers,
     )
     for metric in study.metrics:
         look_up_own("metric", str(metric), dict.fromkeys(comparable()))
@@ -162,6 +168,22 @@ def _study(
     )
     _any_jobs(study)  # Building their Configs has checked them.
     return study
+
+
+def _check_inherited_rates(study: Study) -> None:
+    """Raises ValueError if a skipped run would leave a planned run without its learning rate."""
+    controls = study.tune.same_lr if study.tune else {}
+    for method, cell in study.planned_pairs():
+        if (source := controls.get(method)) is None:
+            continue
+        tuned_at = study.tuning_cell(cell, method)
+        is_checked = method in study.checked_controls(source)
+        for needed in [source, method] if is_checked else [source]:
+            if not study.applies(needed, tuned_at):
+                raise ValueError(
+                    f"The learning rate of {method} is chosen at {', '.join(tuned_at)}, but {needed} "
+                    "is skipped there. Remove the skip, or change tune.at or tune.each."
+                )
 
 
 def add_methods(study: Study, texts: Sequence[str]) -> Study:
@@ -204,6 +226,7 @@ def _from_text(text: str, kinds: Sequence[Any]) -> Any:
 
 def check(study: Study) -> None:
     """Checks what can be known of a study's runs before the first one; ValueError names a wrong one."""
+    _check_inherited_rates(study)
     for job in _any_jobs(study):
         try:
             preparation.check_settings(job.config)

@@ -37,7 +37,6 @@ from ccl_jax import launcher
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs import pool, trackers
 from ccl_jax.runs.checkpoints import Stopped
-from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.signals import stop_signals
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
@@ -47,10 +46,15 @@ from experiments._support.commands import FlagValues
 from experiments.study import (
     catalogue,
     claims,
+    explanation,
+    findings,
     grid,
+    inputs,
     ranking,
     records,
+    reuse,
     search,
+    stored_plan,
     table_formats,
     tuning,
 )
@@ -76,7 +80,7 @@ def results_flag(results: Path) -> str:
 
 def folder(study: Study, results: Path) -> Path:
     """Where a study's results lie."""
-    return results / f"{study.name}-{study.label}"
+    return records.study_folder(study, results)
 
 
 def called_for(study: Study, results: Path, known: tuning.Known) -> dict[str, list[Job]]:
@@ -90,6 +94,11 @@ def called_for(study: Study, results: Path, known: tuning.Known) -> dict[str, li
         "runner-up": tuning.runner_up_jobs(study, known),
         "": study.jobs(tuning.choices(study, known)),
     }
+
+
+def all_jobs(study: Study, results: Path, known: tuning.Known) -> list[Job]:
+    """Returns the runs of `called_for` as one list."""
+    return list(itertools.chain(*called_for(study, results, known).values()))
 
 
 def run(
@@ -107,7 +116,7 @@ def run(
     pool.check_workers(workers)
     if study.tune is not None and study.tune.trials:
         search.check_installed()
-    _tell_what_is_there(study, results)
+    _begin(study, results)
     try:
         while any(missing := _missing(study, results, tune_only)):
             free, others = missing
@@ -115,7 +124,7 @@ def run(
                 _run_all(study, free, results, workers)
             else:
                 _wait(others, results)
-        if failures := tuning.failures(study, records.current(results)):
+        if failures := tuning.failures(study, reuse.current(study, results)):
             raise ValueError(f"{' '.join(failures)} Add lower rates to [tune] in the plan.")
     except Stopped as stopped:
         stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
@@ -130,7 +139,7 @@ def run(
 
 def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], list[Job]]:
     """Missing runs of one kind that can be made now; without any, those that others are at work on."""
-    known, others = records.current(results), []
+    known, others = reuse.current(study, results), []
     for part in study.stages():
         tuning.propose(part, known, folder(study, results))
         # First what needs no tuning, or no more.
@@ -154,6 +163,7 @@ def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> 
             continue
         records.append(folder(study, results) / "runs.jsonl", _lean(study, record))
         records.replaced(job.identity, results)
+        _check_inputs(study, results, record)
         count += 1
         left = duration((time.monotonic() - began) / count * (len(jobs) - count))
         number = record["summary"].get(study.metrics[0], math.nan)
@@ -176,7 +186,10 @@ def _make(job: Job, results: Path) -> Record | None:
     """The record of a run; None if another process is at work on it. An error names the run."""
     try:
         with claims.take(records.folder(job.identity, results)) as mine:
-            return records.run(job.config, results) if mine else None
+            if not mine:
+                return None
+            records.set_aside_unverified(job.config, results)
+            return records.run(job.config, results)
     except Stopped:
         raise
     except Exception as error:
@@ -198,7 +211,7 @@ def _load(files: Iterable[str]) -> None:
 def rerun(study: Study, results: Path, methods: Sequence[str]) -> None:
     """Has `run` make the runs of some methods again; their records stay until new ones are there.
 
-    After an interruption only those are left that have not been made since, or with other code.
+    After an interruption only those are left that have not been made since.
     """
     _rerun([study], results, methods)
 
@@ -207,34 +220,43 @@ def _rerun(studies: Sequence[Study], results: Path, methods: Sequence[str]) -> N
     """Marks the runs of all studies at once, so that a run that they share is repeated only once."""
     # Of several processes that begin with it, the first one names the runs.
     with records.changing(folder(studies[0], results) / "runs.jsonl"):
-        known, waiting = records.known(results), records.to_replace(results)
-        kinds = (jobs for study in studies for jobs in called_for(study, results, known).values())
-        jobs = itertools.chain.from_iterable(kinds)
-        there = {j.identity: j for j in jobs if j.method in methods and j.identity in known}
-        if waiting & there.keys():
-            there = {name: job for name, job in there.items() if _other_code(job, known)}
-        records.make_again(there.keys() - waiting, results)
+        finished = set()
+        for study in studies:
+            known = reuse.check(study, results).known
+            jobs = all_jobs(study, results, known)
+            finished |= {job.identity for job in jobs if job.method in methods} & known.keys()
+        if not finished & records.to_replace(results):
+            records.make_again(finished, results)
 
 
-def _other_code(job: Job, known: Mapping[str, Record]) -> list[str]:
-    """The user's own files that have changed since a run was made: settings alone name a run."""
-    before = known[job.identity].get("made_with", {}).get("own_code", {})
-    now = provenance.extension_checksums(job.config) if before else {}
-    return [file for file, checksum in before.items() if now.get(file, checksum) != checksum]
+def _begin(study: Study, results: Path) -> None:
+    """Stores the plan with its current inputs, and reports which runs can be reused."""
+    where = folder(study, results)
+    measured, unreadable = stored_plan.measure(study)
+    findings.bind(study, stored_plan.read(study, where), where)
+    stored_plan.update(study, where, measured)
+    known = reuse.current(study, results)
+    jobs = all_jobs(study, results, known)
+    notes = reuse.check(study, results).notes(jobs)
+    if used := [known[job.identity] for job in jobs if job.identity in known]:
+        _tell(f"{len(used)} of {len(jobs)} runs are already finished")
+        notes += reuse.notes_on_age(used)
+        notes += [f"The {name} cannot be read, so changes are not detected." for name in unreadable]
+    for note in notes:
+        _tell(f"note: {note}")
 
 
-def _tell_what_is_there(study: Study, results: Path) -> None:
-    """Says how many runs are there, and which methods have some of another version of a user's file."""
-    known = records.current(results)
-    jobs = list(itertools.chain(*called_for(study, results, known).values()))
-    if there := [job for job in jobs if job.identity in known]:
-        _tell(f"{len(there)} of {len(jobs)} runs are already finished")
-    others = dict.fromkeys((job.method, file) for job in there for file in _other_code(job, known))
-    for method, file in others:
-        _tell(
-            f"note: {file} has changed since {method} was run. "
-            f"Pass --rerun={shlex.quote(method)} to repeat its runs."
+def _check_inputs(study: Study, results: Path, record: Record) -> None:
+    """Stops if a new record does not belong to the stored plan, which would repeat it forever."""
+    where, recorded = folder(study, results), record.get("inputs", {})
+    expected = stored_plan.read(study, where).expected(study)
+    if changed := inputs.differences(recorded, expected):
+        raise ValueError(
+            f"These inputs changed while the study was running: {'; '.join(changed)}. Run the same "
+            "command again to continue with the current inputs."
         )
+    if recorded.keys() - expected.keys():  # For example, the run has downloaded its dataset.
+        stored_plan.update(study, where, recorded)
 
 
 def _lean(study: Study, record: Record) -> Record:
@@ -249,20 +271,21 @@ def collect(study: Study, results: Path) -> list[tuple[Job, Record]]:
 
     Records that are there already and not asked for now, as those of other seeds, stay.
     """
-    known, file = records.known(results), folder(study, results) / "runs.jsonl"
+    known, file = reuse.check(study, results).known, folder(study, results) / "runs.jsonl"
     asked = called_for(study, results, known)
     found = [known[x.identity] for x in itertools.chain(*asked.values()) if x.identity in known]
     if found or file.exists():
         with records.changing(file):
-            unique = {record["id"]: _lean(study, record) for record in found}
-            others = {r["id"]: r for r in records.read(file) if r["id"] not in unique}
-            records.write(file, (unique | others).values())
+            unique = {records.version_key(record): _lean(study, record) for record in found}
+            stored = {records.version_key(record): record for record in records.read(file)}
+            others = [record for key, record in stored.items() if key not in unique]
+            records.write(file, [*unique.values(), *others])
     return [(job, known[job.identity]) for job in asked[""] if job.identity in known]
 
 
 def listing(study: Study, results: Path) -> str:
     """What a study's runs are, and which of them have been made."""
-    known = records.current(results)
+    known = reuse.preview(study, results)
     asked = called_for(study, results, known)
     lines = [f"{study.name} on {study.label}: {study.title}"]
     for kind, job in ((kind, job) for kind, jobs in asked.items() for job in jobs):
@@ -307,6 +330,7 @@ def define() -> flags.FlagValues:
         FlagValues(),
         (flags.DEFINE_string, "study", None, "name of a built-in study, or path to a .toml plan"),
         (flags.DEFINE_string, "data", "digits", data),
+        (flags.DEFINE_string, "data_dir", None, "dataset directory; a report does not read it"),
         (flags.DEFINE_list, "seeds", [], seeds),
         (flags.DEFINE_integer, "epochs", None, epochs, 1),
         (flags.DEFINE_multi_string, "only", [], only),
@@ -349,29 +373,33 @@ def _study_name(values: flags.FlagValues) -> str:
 
 def _requested(values: flags.FlagValues, data: str, changes: Mapping[str, Any]) -> Study:
     seeds = tuple(map(literal, values["seeds"].value))
+    if (data_dir := values["data_dir"].value) is not None:
+        changes = {"data_dir": data_dir, **changes}
     study = catalogue.load(_study_name(values), data, seeds, **changes)
     study = catalogue.add_methods(study, values["add"].value)
     epochs = values["epochs"].value
     study = study if epochs is None else study.of_length(epochs)
-    study = dataclasses.replace(study, extensions=tuple(values["extension"].value))
+    study = dataclasses.replace(
+        study, extensions=tuple(values["extension"].value), data_dir=data_dir
+    )
     return study.part(values["only"].value)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs or lists studies; returns the exit code."""
-    again = "repeat the runs of the method with this label, e.g. after its code changed; repeatable"
+    again = "repeat the runs of the method with this label, e.g. after an upgrade; repeatable"
     track = f"log to an experiment tracker: {', '.join(trackers.REGISTRY)}; repeatable"
     options = 'submit the study to Slurm with these sbatch options, e.g. "--gpus=1 --time=4:00:00"'
     hours = "save and stop after this many hours; run the same command to continue"
     values = _add(
         define(),
         (flags.DEFINE_bool, "list", False, "list all studies, or the runs of --study"),
+        (flags.DEFINE_bool, "explain", False, "print each setting with its source; train nothing"),
         (flags.DEFINE_integer, "workers", 1, "number of parallel runs", 1),
         (flags.DEFINE_float, "hours", None, hours, 1e-6),
         (flags.DEFINE_bool, "pack_seeds", False, "deprecated; has no effect"),
         (flags.DEFINE_bool, "tune_only", False, "stop after hyperparameter tuning"),
         (flags.DEFINE_multi_string, "rerun", [], again),
-        (flags.DEFINE_string, "data_dir", None, "dataset directory"),
         (flags.DEFINE_integer, "devices", None, "devices per run; default: as in the plan"),
         (flags.DEFINE_multi_string, "track", [], track),
         (flags.DEFINE_string, "slurm", None, options),
@@ -384,7 +412,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(overview(catalogue.names()))
             return
         results, workers = Path(given["results"]), given["workers"]
-        changes = {name: given[name] for name in ("data_dir", "devices") if given[name] is not None}
+        changes = {} if given["devices"] is None else {"devices": given["devices"]}
         # Bars of several runs at a time, or in a log, would be a mess.
         progress = workers == 1 and sys.stderr.isatty()
         track = tuple(given["track"])
@@ -393,6 +421,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         for study in studies:
             catalogue.check(study)
             trackers.check_installed(study.defaults.track)
+            # The included plans replace some of their own values on purpose.
+            if study.file or study.added or given["explain"]:
+                for note in explanation.notes(study.whole):
+                    _tell(f"note: {note}")
+        if given["explain"]:
+            print("\n\n".join(_explain(study, results) for study in studies))
+            return
         if given["list"]:
             print("\n".join(listing(study, results) for study in studies))
             return
@@ -419,6 +454,12 @@ def main(argv: Sequence[str] | None = None) -> int:
                     print(_summary(Outcome(study, found)))
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _explain(study: Study, results: Path) -> str:
+    known = reuse.current(study, results)
+    called_for(study, results, known)  # This restores the trials and the extended grids.
+    return explanation.explain(study, tuning.choices(study, known) if study.tune else None)
 
 
 def _summary(outcome: Outcome) -> str:

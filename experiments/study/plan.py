@@ -15,7 +15,8 @@ from ccl_jax.runs.directory import plain
 from ccl_jax.settings import AUTO
 from ccl_jax.training import metrics
 from experiments import presets
-from experiments._support import recommended_preset
+from experiments._support import recommended_preset, resolver
+from experiments._support.resolver import HPARAM, Layer
 from experiments.study.search import Space, Trial
 
 METRICS = ("consensus_accuracy", "local_accuracy_mean", "local_accuracy_min")
@@ -40,8 +41,8 @@ Cell = tuple[str, ...]
 Choices = Mapping[tuple[str, Cell], Settings]
 """What tuning has chosen for each method and tuning cell: a trial, with its learning rate at least."""
 
-# Begins the name of a method's own hyper-parameter in a search.
-_HPARAM = "hparam."
+NO_EFFECT = MAY_DIFFER - {"labels", "label_column", "on_divergence"}
+"""The settings that are not part of a run's identity. `inputs` compares the content of `data_dir`."""
 
 # A run is known by what differs from a plain Config. Where a default has changed since runs were made,
 # what it was.
@@ -121,6 +122,9 @@ class Study:
       overrides: By method and axis label, the settings of that method there; None if it is skipped.
       ranking: Whether the report opens with a ranking of the methods.
       added: The values of `--add`.
+      layers: The tables and flags that were merged into `defaults`.
+      data_dir: The value of `--data_dir`.
+      parent: The study of which this one is a `part`.
     """
 
     name: str
@@ -149,6 +153,16 @@ class Study:
     overrides: dict[str, dict[str, Settings | None]] = dataclasses.field(default_factory=dict)
     ranking: bool = False
     added: tuple[str, ...] = ()
+    layers: tuple[Layer, ...] = ()
+    data_dir: str | None = None
+    parent: "Study | None" = dataclasses.field(default=None, repr=False, compare=False)
+
+    @property
+    def whole(self) -> "Study":
+        """The study with all methods and grid points, regardless of `--only`."""
+        if self.parent is None:
+            return self
+        return dataclasses.replace(self.parent, defaults=self.defaults)
 
     @property
     def target(self) -> float | None:
@@ -165,6 +179,7 @@ class Study:
         """The flags that ask for this study on a command line, with the users' own files."""
         words = [f"--study={self.file or self.name}"]
         words += [f"--data={self.data}"] * (self.data != "digits")
+        words += [f"--data_dir={self.data_dir}"] * (self.data_dir is not None)
         words += [f"--epochs={self.epochs}"] * (self.epochs is not None)
         words += [f"--seeds={','.join(map(str, self.seeds))}"] * (self.seeds != self.own_seeds)
         words += [f"--add={text}" for text in self.added]
@@ -174,7 +189,8 @@ class Study:
     def of_length(self, epochs: int) -> "Study":
         """The study with so many epochs in every run, evaluated as many times, or every epoch."""
         default, tune = self.defaults, self.tune
-        for labels in (*self.axes.values(), self.methods, *(tune.options.values() if tune else ())):
+        options = tune.options.values() if tune else ()
+        for labels in (*self.axes.values(), self.methods, *options):
             if own := [label for label, settings in labels.items() if "epochs" in settings]:
                 raise ValueError(
                     f"--epochs={epochs} applies to all runs, but {own[0]} in study {self.name} sets "
@@ -186,7 +202,8 @@ class Study:
         if tune is not None and tune.epochs is not None:
             tune = dataclasses.replace(tune, epochs=min(tune.epochs, epochs))
         default = default.replace(epochs=epochs, eval_every=every)
-        return dataclasses.replace(self, defaults=default, epochs=epochs, tune=tune)
+        layers = (*self.layers, Layer("--epochs", {"epochs": epochs, "eval_every": every}))
+        return dataclasses.replace(self, defaults=default, epochs=epochs, tune=tune, layers=layers)
 
     def part(self, only: Sequence[str]) -> "Study":
         """The study in the cells and with the methods that have these texts in their labels.
@@ -209,7 +226,9 @@ class Study:
         while more := {other for method in methods for other in self._needs(method)} - methods:
             methods |= more
         left = {m: s for m, s in self.methods.items() if m in methods or not methods}
-        part = dataclasses.replace(self, methods=left, only=tuple(only), terms=tuple(terms))
+        part = dataclasses.replace(
+            self, methods=left, only=tuple(only), terms=tuple(terms), parent=self.whole
+        )
         if not part.cells:
             raise ValueError(
                 f"No grid point of {self.name} matches all --only filters ({'; '.join(only)}). "
@@ -250,49 +269,88 @@ class Study:
 
     def preset(self, method: str, cell: Cell) -> str:
         """The name of the preset that a method has in a cell; "" without one."""
-        return "/".join(part["preset"] for part in self._parts(method, cell) if "preset" in part)
+        tables = [layer.settings for layer in self._layers_of(method, cell)]
+        return "/".join(table["preset"] for table in tables if "preset" in table)
 
-    def _parts(self, method: str, cell: Cell) -> list[Settings]:
-        """The settings of a cell's labels and of a method, the strongest last."""
-        of_cell = zip(self.axes.values(), cell, strict=True)
-        overrides = filter(None, map(self.overrides.get(method, {}).get, cell))
-        return [*(labels[label] for labels, label in of_cell), self.methods[method], *overrides]
+    def _layers_of(self, method: str, cell: Cell) -> list[Layer]:
+        """Returns the settings of a grid point and a method, in ascending precedence."""
+        layers = [
+            Layer(f"axes.{axis}.{label}", self.axes[axis][label])
+            for axis, label in zip(self.axes, cell, strict=True)
+        ]
+        layers.append(Layer(f"methods.{method}", self.methods[method]))
+        for label in cell:
+            if override := self.overrides.get(method, {}).get(label):
+                layers.append(Layer(f"overrides.{method}.{label}", override))
+        return layers
 
     def applies(self, method: str, cell: Cell) -> bool:
         """Whether a method runs in a cell, or is skipped there."""
         overrides = self.overrides.get(method, {})
         return all(overrides.get(label, {}) is not None for label in cell)
 
-    def config(self, method: str, cell: Cell, **changes: Any) -> Config:
-        """The settings of a method in a cell, with changes: settings, or a trial of tuning."""
-        if option := changes.pop("option", ""):
-            changes = self.tune.options[method][option] | changes
-        numbers = [name for name in changes if name.startswith(_HPARAM)]
-        if hparam := [f"{x.removeprefix(_HPARAM)}={changes.pop(x)}" for x in numbers]:
-            changes["hparam"] = (*changes.get("hparam", ()), *hparam)
-        if "hparam" in changes:  # Beside those that the method has.
-            own = self.config(method, cell)
-            changes = presets.override({"algorithm": own.algorithm, "hparam": own.hparam}, changes)
-        parts = [*self._parts(method, cell), changes]
-        changed = {k: v for part in parts for k, v in part.items() if k != "preset"}
+    def planned_pairs(self) -> list[tuple[str, Cell]]:
+        """Returns each method with each grid point at which it runs."""
+        return [(m, cell) for cell in self.cells for m in self.methods if self.applies(m, cell)]
+
+    def resolve(self, method: str, cell: Cell, trial: Trial) -> resolver.Resolved:
+        """Merges all settings of a method at a grid point. Those of `trial` take precedence."""
+        layers = [
+            Layer(source, {name: value for name, value in table.items() if name != "preset"})
+            for source, table, _ in self._layers_of(method, cell)
+        ]
+        tuned = dict(trial)
+        if option := tuned.pop("option", ""):
+            options = self.tune.options[method]
+            layers.append(Layer(f"tune.options.{method}.{option}", options[option]))
+        for key in [key for key in tuned if key.startswith(HPARAM)]:
+            entry = f"{key.removeprefix(HPARAM)}={tuned.pop(key)}"
+            tuned["hparam"] = (*tuned.get("hparam", ()), entry)
+        layers.append(Layer("tuning", tuned))
         if name := self.preset(method, cell):
             preset = presets.load(name, self.defaults.dataset)
             if name == recommended_preset.NAME:
-                preset = recommended_preset.suited_to(changed)
+                preset = recommended_preset.suited_to(resolver.resolve(layers).settings)
             if self.epochs is not None:
-                preset["epochs"] = self.epochs
-            changed = presets.override(preset, changed)
+                preset.pop("epochs", None)
+            layers.insert(0, Layer(f"preset {name}", preset, is_preset=True))
+        return resolver.resolve([*self._default_layers(), *layers])
+
+    def _default_layers(self) -> list[Layer]:
+        """Returns `layers`, followed by those of their values that were replaced in `defaults`."""
+        merged = resolver.resolve(self.layers).settings
+        current = vars(self.defaults)
+        replaced = {name: current[name] for name, value in merged.items() if current[name] != value}
+        return [*self.layers, Layer("flags", replaced)]
+
+    def config(self, method: str, cell: Cell, **changes: Any) -> Config:
+        """The settings of a method in a cell, with changes: settings, or a trial of tuning."""
+        changed = self.resolve(method, cell, changes).settings
         if self.defaults.track:
             changed |= {"track_project": f"{self.name}-{self.label}", "track_group": method}
         return self.defaults.replace(**changed)
 
-    def tuning_cell(self, cell: Cell) -> Cell:
-        """Returns the cell whose tuned settings a cell uses."""
+    def tuning_cell(self, cell: Cell, method: str = "") -> Cell:
+        """Returns the grid point whose tuned settings a method uses at `cell`.
+
+        A method is not tuned at a label at which it is skipped.
+        """
+        tuned_method = self.tune.same_lr.get(method, method)
         tuned_at = []
         for (axis, labels), label in zip(self.axes.items(), cell, strict=True):
-            requested = [each for each in labels if each in self.tune.at]
-            tuned_at.append(label if axis in self.tune.each else [*requested, *labels][0])
+            usable = [each for each in labels if self.applies(tuned_method, (each,))]
+            requested = [each for each in usable if each in self.tune.at]
+            tuned_at.append(label if axis in self.tune.each else [*requested, *usable, label][0])
         return tuple(tuned_at)
+
+    def example_trials(self, method: str, cell: Cell) -> list[Trial]:
+        """Returns trials that cover every setting and option that tuning may choose for a method."""
+        if self.tuned(method):
+            return self.space(method, self.tuning_cell(cell, method)).ends()
+        if self.tune is not None and method in self.tune.same_lr:
+            inherited = self.example_trials(self.tune.same_lr[method], cell)
+            return [{"lr": trial["lr"]} for trial in inherited]
+        return [{}]
 
     def tuned(self, method: str) -> bool:
         """Whether tuning chooses the settings of a method; not of a control."""
@@ -339,8 +397,10 @@ class Study:
         """The methods and cells for which tuning chooses."""
         if self.tune is None:
             return []
-        cells = dict.fromkeys(map(self.tuning_cell, self.cells))
-        pairs = [(m, cell) for cell in cells for m in self.methods]
+        pairs = dict.fromkeys(
+            (self.tune.same_lr.get(method, method), self.tuning_cell(cell, method))
+            for method, cell in self.planned_pairs()
+        )
         return [(m, cell) for m, cell in pairs if self.tuned(m) and self.applies(m, cell)]
 
     def tuning_jobs(self) -> list[Job]:
@@ -357,7 +417,7 @@ class Study:
 
         With what tuning has chosen, those for which it has; else with the settings as they are.
         """
-        own = lambda m, cell: {} if choices is None else choices.get((m, self.tuning_cell(cell)))
+        own = lambda m, cell: {} if choices is None else choices.get((m, self.tuning_cell(cell, m)))
         return [
             Job(method, cell, self.config(method, cell, seed=seed, **changes))
             for seed in self.seeds
@@ -369,9 +429,7 @@ class Study:
     @property
     def total(self) -> int:
         """How many runs the study has, without those of tuning."""
-        return len(self.seeds) * sum(
-            self.applies(m, cell) for m in self.methods for cell in self.cells
-        )
+        return len(self.seeds) * len(self.planned_pairs())
 
 
 def _matching(text: str, labels: Iterable[str]) -> set[str]:
@@ -381,7 +439,7 @@ def _matching(text: str, labels: Iterable[str]) -> set[str]:
 
 def label_of(trial: Trial) -> str:
     """What a candidate of tuning is called, as "mse, lr 0.1"."""
-    numbers = [f"{k.removeprefix(_HPARAM)} {v:g}" for k, v in trial.items() if k != "option"]
+    numbers = [f"{k.removeprefix(HPARAM)} {v:g}" for k, v in trial.items() if k != "option"]
     return ", ".join(filter(None, [trial.get("option"), *numbers]))
 
 
@@ -405,6 +463,11 @@ def default_of(name: str) -> Any:
     return _DEFAULTS_OF_IDENTITY.get(name)
 
 
+def with_defaults(settings: Settings) -> Settings:
+    """Completes the settings of a record."""
+    return _DEFAULTS_OF_IDENTITY | settings
+
+
 def identity(config: Config) -> str:
     """Names a run by what it computes: 12 hexadecimal digits of a hash of its settings."""
     return identity_of(settings_of(config))
@@ -422,14 +485,26 @@ def settings_of(config: Config) -> Settings:
     A setting that is new to the project, at its default, therefore changes no identity; nor does a
     default that has changed since.
     """
-    return {
-        field.name: plain(getattr(config, field.name))
-        for field in dataclasses.fields(config)
-        if field.name not in MAY_DIFFER and getattr(config, field.name) != default_of(field.name)
-    } | own_data(vars(config))
+    return (
+        {
+            field.name: plain(getattr(config, field.name))
+            for field in dataclasses.fields(config)
+            if field.name not in NO_EFFECT and getattr(config, field.name) != default_of(field.name)
+        }
+        | own_data(vars(config))
+        | label_settings(vars(config))
+    )
 
 
 def own_data(settings: Settings) -> Settings:
     """What tells a user's own data from others: the name of their folder or file, as they may move."""
     place = settings["data_dir"] if settings["dataset"] in OWN else None
     return {"data_dir": Path(place).absolute().name} if place else {}
+
+
+def label_settings(settings: Settings) -> Settings:
+    """Returns the settings that select the labels. An absolute path is reduced to its file name."""
+    selected = {name: settings[name] for name in ("labels", "label_column") if settings.get(name)}
+    if (path := Path(selected.get("labels", ""))).is_absolute():
+        selected["labels"] = path.name
+    return selected

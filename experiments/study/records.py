@@ -3,6 +3,7 @@
     id         of its settings, `plan.identity`
     settings   those that differ from a plain Config, where a missing `model` is lenet5 and a missing
                `eval_every` is 1 (see `value`); tuning runs have a `validation`
+    inputs     checksums of the data and the user's code, see `inputs`; since format 6
     seed       of all that is random
     classes    how many there are, which makes chance; older records have none
     status     "done", or "diverged" with `step` and `reason`
@@ -16,7 +17,8 @@
 
 A results directory has runs/ID/ (working files of runs, not kept for good) and STUDY-DATA/runs.jsonl
 (the records of a study). A run that is in any of them is not run again, unless there is runs/ID.old/.
-Several processes, also on several hosts, may write at the same time.
+Records with one id can have different inputs; `reuse` selects among them, and runs/ID.SUFFIX/ keeps the
+files of the earlier ones. Several processes, also on several hosts, may write at the same time.
 """
 
 import contextlib
@@ -39,12 +41,12 @@ import jax
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.runs import preparation, trainer
-from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain, write_through
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
 from ccl_jax.training.loop import Diverged
-from experiments.study import claims, plan, wall_clock
+from experiments.study import claims, inputs, plan, wall_clock
 
 Record = dict[str, Any]
 
@@ -53,6 +55,8 @@ _NOT_KEPT = ("command", "data", "own_cells")
 
 # Ends the name of a run's directory that waits for a new one.
 _OLD = ".old"
+
+_INPUTS = "inputs.json"
 
 # Compiled programs of earlier runs stay in memory until they are let go.
 _RUNS_BETWEEN_CLEARING = 20
@@ -65,15 +69,21 @@ def run(config: Config, results: Path) -> Record:
     A run that diverges has a record like any other. Where files go is decided here.
     """
     global _runs_done
+    directory = RunDirectory(folder(plan.identity(config), results))
+    checksums = inputs.of(config)
+    has_inputs = (directory.path / _INPUTS).exists()
+    if has_inputs and inputs.differences(directory.read_json(_INPUTS), checksums):
+        _set_aside(directory.path)
     if (record := made(config, results)) is not None:
         return record
-    directory = RunDirectory(folder(plan.identity(config), results))
     own = config.replace(
         workdir=str(directory.path),
         resume=(directory.path / "config.json").exists(),
         figures=False,
     )
-    prepared = preparation.prepare(own, dataset(config))
+    prepared = preparation.prepare(own, inputs.dataset(config))
+    directory.path.mkdir(parents=True, exist_ok=True)
+    directory.write_json(_INPUTS, checksums)
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
@@ -83,6 +93,26 @@ def run(config: Config, results: Path) -> Record:
     if _runs_done % _RUNS_BETWEEN_CLEARING == 0:
         jax.clear_caches()
     return record
+
+
+def set_aside_unverified(config: Config, results: Path) -> None:
+    """Moves a run of a format before 6 out of the way, unless it can safely be resumed."""
+    directory = RunDirectory(folder(plan.identity(config), results))
+    if (directory.path / _INPUTS).exists() or not (directory.path / "config.json").exists():
+        return
+    code = provenance.extension_checksums(config)
+    has_other_code = directory.made_with().get("own_code", code) != code
+    if has_other_code or made(config, results) is not None:
+        _set_aside(directory.path)
+
+
+def _set_aside(path: Path) -> None:
+    """Moves the files of a run to a new folder. Claims stay, because they must never be deleted."""
+    target = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}")
+    target.mkdir()
+    # The checksums move last, so that an interruption leaves no file without them.
+    for entry in sorted(path.glob("[!.]*"), key=lambda entry: entry.name == _INPUTS):
+        entry.rename(target / entry.name)
 
 
 def of(directory: RunDirectory, config: Config) -> Record:
@@ -114,10 +144,12 @@ def of(directory: RunDirectory, config: Config) -> Record:
         cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
     split = directory.read_json("partition.json")
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
+    has_inputs = (directory.path / _INPUTS).exists()
     return plain(
         {
             "id": plan.identity(config),
             "settings": plan.settings_of(config),
+            **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
             "classes": info.num_classes,
             "status": "diverged" if diverged else "done",
@@ -155,7 +187,7 @@ def made(config: Config, results: Path) -> Record | None:
 def _read(file: Path) -> Record:
     """The record in a run's own directory, which has its id: some of 66217f7 have another."""
     record = _parse(file.read_bytes(), file, f"Delete {file.parent}")
-    return record | {"id": file.parent.name.removesuffix(_OLD)}
+    return record | {"id": file.parent.name.partition(".")[0]}
 
 
 def _parse(text: bytes, where: object, remedy: str) -> Record:
@@ -175,34 +207,59 @@ def folder(identity: str, results: Path) -> Path:
     return results / "runs" / identity
 
 
-def known(results: Path) -> dict[str, Record]:
-    """All records of a results directory, by id; those of a run's own files come first."""
-    found = {}
-    for file in sorted(results.glob("*/runs.jsonl")):
-        found |= {record["id"]: record for record in read(file)}
+def study_folder(study: plan.Study, results: Path) -> Path:
+    """Returns the folder of a study's records, stored plan and report."""
+    return results / f"{study.name}-{study.label}"
+
+
+def version_key(record: Record) -> tuple[str, str]:
+    """Identifies a record by its settings and its inputs."""
+    return record["id"], inputs.digest(record.get("inputs"))
+
+
+def versions(results: Path) -> list[Record]:
+    """Returns all records of a results directory. A later one takes precedence over an earlier one."""
+    found = [record for file in sorted(results.glob("*/runs.jsonl")) for record in read(file)]
     # Backwards, so that a new record comes after the one that it replaces.
     for file in sorted(results.glob("runs/*/record.json"), reverse=True):
         with contextlib.suppress(FileNotFoundError):  # Another process has let go of an old one.
-            record = _read(file)
-            found[record["id"]] = record
-    return _as_asked_today(found, results) | found
+            found.append(_read(file))
+    return sorted(found, key=lambda record: ("inputs" in record, formats.of(record) > 1))
 
 
-def _as_asked_today(found: dict[str, Record], results: Path) -> dict[str, Record]:
-    """Records that earlier releases filed otherwise, by the ids that the same studies ask for today."""
-    others = {}
-    for name, record in found.items():
-        settings, file = dict(record["settings"]), folder(name, results) / "config.json"
-        if formats.of(record) == 1:
-            # 2e3e69d had other defaults of how often to evaluate, of which results do not depend.
-            settings.pop("eval_every", None)
-            others[plan.identity_of(settings)] = record
-        if settings.get("dataset") in OWN:
-            # A report need not be told --data_dir, and 66217f7 did not tell users' own data apart.
-            if settings.pop("data_dir", None) is None and file.exists():
-                settings |= plan.own_data(json.loads(file.read_bytes()))
-            others[plan.identity_of(settings)] = record
-    return others
+def known(results: Path) -> dict[str, Record]:
+    """Returns one record for each run, whatever its inputs. Studies use `reuse.check` instead."""
+    return {
+        identity: record
+        for record in versions(results)
+        for identity in filed_under(record, results, {})
+    }
+
+
+def filed_under(
+    record: Record, results: Path, assumed_labels: plan.Settings | None
+) -> dict[str, plan.Settings]:
+    """Returns the identities and settings of the planned runs to which a record can belong.
+
+    Before format 6, the settings of a record omit its labels. They are read from the run's directory if
+    it still exists. Otherwise they are `assumed_labels`; None makes the record unusable.
+    """
+    settings = record["settings"]
+    if "inputs" in record:
+        return {record["id"]: settings}
+    file = folder(record["id"], results) / "config.json"
+    labels, own_data = assumed_labels, {}
+    if file.exists() and not file.with_name(_INPUTS).exists():
+        config = json.loads(file.read_bytes())
+        labels, own_data = plan.label_settings(config), plan.own_data(config)
+    if labels is None:
+        return {}
+    # 66217f7 did not record the name of a user's data.
+    variants = [labels | settings, own_data | labels | settings]
+    if formats.of(record) == 1:
+        # 2e3e69d had other defaults of how often to evaluate, of which results do not depend.
+        variants += [{k: v for k, v in each.items() if k != "eval_every"} for each in variants]
+    return {record["id"] if each == settings else plan.identity_of(each): each for each in variants}
 
 
 def current(results: Path) -> dict[str, Record]:
@@ -292,18 +349,6 @@ def value(record: Record, name: str) -> Any:
     if name in record["summary"]:
         return record["summary"][name]
     return record["settings"].get(name, plan.default_of(name))
-
-
-_first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
-
-
-def dataset(config: Config) -> Any:
-    """Returns the dataset of a run, which is read once for many runs."""
-    read_by = ("dataset", "data_dir", "image_size", "domain", "skip")
-    read_by += ("group_column", "site_column", "verify_checksums", "download", "mirror")
-    # These select the labels and sites of a folder, the default image size and the normalisation.
-    read_by += ("labels", "label_column", "partition", "model", "dp_epsilon")
-    return _first_set(Config(**{name: getattr(config, name) for name in read_by}))
 
 
 @functools.cache

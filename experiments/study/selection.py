@@ -106,6 +106,8 @@ class _Selector:
     def _passes_check(self, label: str) -> bool:
         """Runs the methods that inherit a candidate's rate, and rejects it if one of them fails."""
         for control in self.study.checked_controls(self.method):
+            if not self.study.applies(control, self.cell):
+                continue
             records = [self._records(control, [label], seed)[0] for seed in self.tune.seeds]
             total = sum(score(record, self.study.metrics[0]) for record in records)
             if any(record["status"] == "diverged" for record in records):

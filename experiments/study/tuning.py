@@ -9,6 +9,7 @@ ones, a few at a time. Which ones it proposes does not depend on who runs them. 
 records, so that a report needs no Optuna, and another version of it continues the search.
 """
 
+import dataclasses
 import itertools
 import json
 from collections.abc import Mapping
@@ -18,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import records, search
+from experiments.study import inputs, plan, records, search, stored_plan
 from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
@@ -85,8 +86,10 @@ def recall(study: Study, folder: Path) -> None:
     if study.tune is None or not study.tune.trials:
         return
     kept = _kept(folder / _TRIALS)
-    for pair in study.tuning_pairs():
-        trials = filter(study.space(*pair).holds, kept.get(pair, []))
+    for pair, space in _spaces(study, folder).items():
+        # Before format 6, trials did not name their space.
+        earlier = filter(study.space(*pair).holds, kept.get((*pair, ""), []))
+        trials = kept.get((*pair, space), earlier)
         study.tune.proposed[pair] = list(itertools.islice(trials, study.tune.trials))
 
 
@@ -105,19 +108,38 @@ def propose(study: Study, known: Known, folder: Path) -> None:
                 scores = [score(known[run], study.metrics[0]) for run in runs]
                 tried = zip(trials, scores, strict=True)
                 new[pair] = trials + study.space(*pair).propose(tried, left, seed + len(trials))
-        if new:
-            study.tune.proposed.update(new)
-            kept = [
-                {"method": method, "cell": cell, "trials": trials}
-                for (method, cell), trials in (_kept(folder / _TRIALS) | new).items()
-            ]
-            records.replace(folder / _TRIALS, json.dumps(kept, indent=1) + "\n")
+        study.tune.proposed.update(new)
+        kept = _kept(folder / _TRIALS)
+        for pair, space in _spaces(study, folder).items():
+            earlier = kept.pop((*pair, ""), None)
+            if earlier is not None or pair in new:
+                kept[*pair, space] = study.tune.proposed[pair]
+        entries = [
+            {"method": method, "cell": cell, "space": space, "trials": trials}
+            for (method, cell, space), trials in kept.items()
+        ]
+        records.replace(folder / _TRIALS, json.dumps(entries, indent=1) + "\n")
 
 
-def _kept(file: Path) -> dict[tuple[str, Cell], list[search.Trial]]:
-    """All trials of a study's file, which need not be there."""
+def _spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
+    """Returns a checksum of each search: of its ranges, and of all that determines its scores."""
+    expected = stored_plan.read(study, folder).expected(study)
+    ends = {pair: study.space(*pair).ends() for pair in study.tuning_pairs()}
+    at_ends = dataclasses.replace(study, tune=dataclasses.replace(study.tune, proposed=ends))
+    checksums = {}
+    for pair, trials in ends.items():
+        jobs = [at_ends.tuning_job(*pair, label_of(x), study.tune.seeds[0]) for x in trials]
+        settings = [plan.settings_of(job.config) for job in jobs]
+        names = {name for each in settings for name in inputs.readers(each)}
+        contents = sorted(x for name in names for x in expected.get(name, {}).values())
+        checksums[pair] = inputs.digest([trials, settings, contents, study.metrics[0]])
+    return checksums
+
+
+def _kept(file: Path) -> dict[tuple[str, Cell, str], list[search.Trial]]:
+    """Returns the stored trials by method, grid point and space. The file may be missing."""
     kept = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
-    return {(each["method"], tuple(each["cell"])): each["trials"] for each in kept}
+    return {(x["method"], tuple(x["cell"]), x.get("space", "")): x["trials"] for x in kept}
 
 
 def wanted(study: Study, known: Known) -> list[Job]:
@@ -146,7 +168,8 @@ def chosen(study: Study, known: Known) -> dict[tuple[str, Cell], Choice]:
 def choices(study: Study, known: Known) -> Choices:
     """The settings chosen, those of controls among them; none for a method that is not tuned."""
     found = {pair: choice.settings for pair, choice in chosen(study, known).items()}
-    for method, cell in itertools.product(study.methods, set(map(study.tuning_cell, study.cells))):
+    for method, planned_cell in study.planned_pairs():
+        cell = study.tuning_cell(planned_cell, method)
         other = study.tune.same_lr.get(method)
         if other is None and not study.tuned(method):
             found[method, cell] = {}
@@ -207,7 +230,7 @@ def table_of_runners_up(study: Study, known: Known) -> Table:
         for jobs in (study.jobs(choices(study, known)), runner_up_jobs(study, known))
     )
     for cell, method in second.pairs:
-        choice = picked[method, study.tuning_cell(cell)]
+        choice = picked[method, study.tuning_cell(cell, method)]
         own, other = (found.spread(cell, method, metric) for found in (first, second))
         row = {"chosen": choice.label, "accuracy (%)": show_spread(own, metric)}
         row |= {"runner-up": choice.runner_up, "runner-up accuracy (%)": show_spread(other, metric)}

@@ -229,30 +229,53 @@ def cell_checksums(config: Config) -> dict[str, str]:
     """
     found = {}
     for each in (builder for builder, file in _builders(config) if not file):
-        text = ""
-        for function in vars(each).values() if inspect.isclass(each) else [each]:
-            with contextlib.suppress(OSError, TypeError):  # No function, or none that was typed in.
-                text += inspect.getsource(inspect.unwrap(function))
-        if text:
-            found[f"code of {each.__name__}"] = hashlib.sha256(text.encode()).hexdigest()[:12]
+        found |= source_checksum(each)
     return found
+
+
+def source_checksum(builder: Any) -> dict[str, str]:
+    """Returns the checksum of a function or class in a notebook, or {} if it has no source."""
+    text = ""
+    for function in vars(builder).values() if inspect.isclass(builder) else [builder]:
+        with contextlib.suppress(OSError, TypeError):  # No function, or none that was typed in.
+            text += inspect.getsource(inspect.unwrap(function))
+    if not text:
+        return {}
+    return {f"code of {builder.__name__}": hashlib.sha256(text.encode()).hexdigest()[:12]}
+
+
+def components() -> dict[str, Any]:
+    """Returns the builders of all registered components, by names such as "model lenet5"."""
+    return {
+        **{f"algorithm {name}": entry.build for name, entry in algorithms.base.REGISTRY.items()},
+        **{f"model {name}": build for name, build in models.MODELS.items()},
+        **{f"model source {name}": read for name, (read, _) in pretrained.REGISTRY.items()},
+        **{f"loss {name}": entry.loss for name, entry in losses.base.REGISTRY.items()},
+        **{f"dataset {name}": entry.load for name, entry in datasets.REGISTRY.items()},
+        **{f"graph {name}": entry.build for name, entry in graphs.GRAPHS.items()},
+        **{f"metric {name}": metric for name, metric in metrics.REGISTRY.items()},
+    }
+
+
+def component_names(settings: Mapping[str, Any]) -> list[str]:
+    """Returns the names under which `components` may have the builders of a run."""
+    source = pretrained.source_of(settings["model"])
+    sets = [settings["dataset"], *settings["domain"]]
+    return [
+        f"algorithm {settings['algorithm']}",
+        f"model source {source}" if source else f"model {settings['model']}",
+        *(f"loss {text.partition(':')[0]}" for text in settings["feature_loss"]),
+        *(f"dataset {text.partition(':')[0]}" for text in sets),
+        # A graph may be made of others: alternating:ring+mine.
+        *(f"graph {name}" for name in re.split(r"[:+]", settings["topology"])),
+        *(f"metric {name}" for name in metrics.REGISTRY),
+    ]
 
 
 def _builders(config: Config) -> list[tuple[Any, str | None]]:
     """What makes a run's method, model, losses, graph, data and metrics, each with its file if any."""
-    # A graph may be made of others: alternating:ring+mine.
-    graph_names = re.split(r"[:+]", config.topology)
-    source = pretrained.source_of(config.model)
-    sets = [config.dataset, *(text.partition(":")[0] for text in config.domain)]
-    used = [
-        algorithms.get(config.algorithm).build,
-        *(build for name, build in models.MODELS.items() if name == config.model),
-        *(read for name, (read, _) in pretrained.REGISTRY.items() if name == source),
-        *(losses.get(name).loss for name, _ in config.feature_losses()),
-        *(datasets.REGISTRY[name].load for name in sets if name in datasets.REGISTRY),
-        *(graphs.GRAPHS[name].build for name in graph_names if name in graphs.GRAPHS),
-        *metrics.REGISTRY.values(),
-    ]
+    registered = components()
+    used = [registered[name] for name in component_names(vars(config)) if name in registered]
     used = [each.func if isinstance(each, functools.partial) else each for each in used]
     modules = [sys.modules.get(getattr(each, "__module__", None) or "") for each in used]
     return [(each, getattr(of, "__file__", None)) for each, of in zip(used, modules, strict=True)]

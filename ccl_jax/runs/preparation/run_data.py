@@ -174,11 +174,8 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
     The first `dataset` may be loaded already. Runs of `format` 1 split all domains by one draw.
     """
     shifts, rates = check_data_settings(config)
-    sources = list_sources(config)
-    names = [source_name(*source) for source in sources]
-    first = dataset or read_source(config, sources[0])
-    side = first.image_shape[0]
-    sets: list[Any] = [first, *(read_source(config, source, side) for source in sources[1:])]
+    names = [source_name(*source) for source in list_sources(config)]
+    sets: list[Any] = all_sets(config, dataset)
     if config.renumber_labels:
         sets = [renumber(each) for each in sets]
     sets = [
@@ -316,6 +313,13 @@ def first_set(config: Config) -> AnyDataset:
     """The dataset that `load` can be given, for several runs; reads it if the settings fit."""
     check_data_settings(config)
     return read_source(config, list_sources(config)[0])
+
+
+def all_sets(config: Config, first: AnyDataset | None = None) -> list[AnyDataset]:
+    """Reads the dataset of each domain. The `first` one may be loaded already."""
+    sources = list_sources(config)
+    first = first or read_source(config, sources[0])
+    return [first, *(read_source(config, source, first.image_shape[0]) for source in sources[1:])]
 
 
 def _notes(name: str, dataset: AnyDataset) -> list[str]:

@@ -11,6 +11,9 @@
     5  f8f7ed5c           stricter rules for folders of images; earlier runs keep their reading;
                           a real site's program.json has `local` and `changes`, and its checkpoints
                           record a request to stop
+    6                     study records have `inputs`, and their settings include the labels; plan.json,
+                          finding.json, and `space` in trials.json. `records.filed_under`, `reuse` and
+                          `tuning` in experiments/study migrate earlier records and trials
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -23,7 +26,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 5
+FORMAT = 6
 
 Arrays = dict[str, np.ndarray]
 

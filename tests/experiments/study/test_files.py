@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from experiments._support import commands
-from experiments.study import catalogue, command, plan, records
+from experiments.study import catalogue, command, inputs, plan, records
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL
 
@@ -170,36 +170,6 @@ def test_epochs_of_ones_own_are_not_those_of_all_runs(write, capsys):
     assert re.search(r"--epochs=3.* short .* mine ", capsys.readouterr().err)
 
 
-@pytest.mark.slow
-def test_runs_of_another_version_of_ones_own_file_are_said(write, tmp_path, capsys, registries):
-    file = tmp_path / "mine.py"
-    file.write_text(
-        "from ccl_jax import algorithms\n"
-        "@algorithms.register('own-dsgd', summary='x', reference='x', "
-        "capabilities=algorithms.base.GOSSIP)\n"
-        "def own():\n    return algorithms.make('dsgd')\n"
-    )
-    path = write(SMALL.replace('algorithm = "dsgdm-n" }', 'algorithm = "own-dsgd" }', 1))
-    argv = ["study", f"--study={path}", f"--results={tmp_path}/r", "--seeds=0", "--only=plain"]
-    argv += [f"--extension={file}"]
-    assert command.main(argv) == 0
-    assert command.main(argv) == 0
-    assert "has changed since" not in capsys.readouterr().err
-    (found,) = records.read(tmp_path / "r" / "mine-digits" / "runs.jsonl")
-    assert found["made_with"]["own_code"].keys() == {"mine.py", "tiny_main.py"}
-    file.write_text(file.read_text() + "# changed\n")
-    assert command.main(argv) == 0
-    assert (
-        "note: mine.py has changed since plain was run. Pass --rerun=plain"
-        in capsys.readouterr().err
-    )
-    before = found["made_with"]["own_code"]["mine.py"]
-    assert command.main([*argv, "--rerun=plain"]) == 0
-    (found,) = records.read(tmp_path / "r" / "mine-digits" / "runs.jsonl")
-    assert found["made_with"]["own_code"]["mine.py"] != before
-    assert "has changed since" not in capsys.readouterr().err
-
-
 def test_the_command_of_ones_own_study_names_its_files(write, tmp_path, registries):
     (tmp_path / "my model.py").touch()
     path = write(SMALL.replace('"ccl" =', "'c\"cl' ="))
@@ -255,7 +225,12 @@ def test_runs_on_ones_own_data_are_told_apart_by_its_name(write, tmp_path, capsy
     assert (states("--data=my cats"), states("--data=dogs")) == ("done", "missing")
     # It may lie elsewhere by now, and who reports it need not say where.
     assert states("--data=my cats", "--data_dir=/scratch/7/cats/") == "done"
-    assert states("--data_dir=/scratch/7/dogs") == "missing" and states() == "done"
+    assert states("--data_dir=/scratch/7/dogs") == "missing" and states() == "missing"
+    assert command.main([*argv, "--data_dir=/scratch/7/cats"]) == 0
+    assert states() == "done"
+    assert command.main([*argv, "--data_dir=/scratch/7/dogs"]) == 0
+    assert command.main([*argv, "--list"]) == 2
+    assert "several datasets: cats, dogs. Select one with --data_dir" in capsys.readouterr().err
 
 
 def test_runs_of_66217f7_on_ones_own_data_are_known(write, tmp_path):
@@ -290,9 +265,9 @@ def test_a_run_that_finds_its_batch_size_is_known_by_what_was_asked(write, tmp_p
 
 def test_its_data_are_downloaded_as_it_says(write, monkeypatch):
     asked = []
-    monkeypatch.setattr(records, "_first_set", asked.append)
+    monkeypatch.setattr(inputs, "_first_set", asked.append)
     text = SMALL.replace("alpha = 1.0", 'download = false\nmirror = "https://files.example"')
-    records.dataset(catalogue.load(write(text)).jobs()[0].config)
+    inputs.dataset(catalogue.load(write(text)).jobs()[0].config)
     assert (asked[0].download, asked[0].mirror) == (False, "https://files.example")
 
 
@@ -306,7 +281,7 @@ def test_a_folder_is_read_with_the_labels_and_the_partition_of_the_plan(write, t
     folder = f'dataset = "folder"\ndata_dir = "{tmp_path / "photos"}"\n'
     for setting, classes in [('partition = "sites"', 3), ('labels = "class/part"', 2)]:
         study = catalogue.load(write(SMALL.replace("alpha = 1.0", folder + setting)))
-        assert records.dataset(study.jobs()[0].config).num_classes == classes
+        assert inputs.dataset(study.jobs()[0].config).num_classes == classes
 
 
 def test_one_value_of_a_repeatable_setting_needs_no_list(write):

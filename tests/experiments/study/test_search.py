@@ -74,12 +74,33 @@ def test_what_it_proposed_is_read_without_optuna(write, tmp_path, monkeypatch):
     head, rows = tuning.table_of_tuning(later, known)
     assert head == ["method", "candidate", "accuracy (%)", "runs", "chosen"]
     assert [row[0] for row in rows] == ["plain"] * 8 + ["ccl"] * 8
-    best = [row[1] for row in rows if row[-1]]
+    best = [row[1] for row in rows if row[-1].startswith("yes")]
     assert best == [choice.label for choice in tuning.chosen(later, known).values()]
-    # Another range: trials outside of it no longer count, and the search goes on.
-    narrow = catalogue.load(write(SMALL + FEW.replace("10.0]", "0.05]")))
-    tuning.recall(narrow, tmp_path)
-    assert 0 < len(narrow.candidates("plain", ())) < 8 and not tuning.choices(narrow, known)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("10.0]", "100.0]"), ("10.0]", "0.05]"), ("agents = 3", "agents = 4")]
+)
+def test_trials_belong_to_their_search_space(write, tmp_path, old, new):
+    def recalled(text):
+        study = catalogue.load(write(text))
+        tuning.recall(study, tmp_path)
+        return study
+
+    run(recalled(SMALL + FEW), tmp_path)
+    original = recalled(SMALL + FEW).tune.proposed
+    changed = recalled((SMALL + FEW).replace(old, new))
+    assert len(original["plain", ()]) == 8 and changed.tune.proposed["plain", ()] == []
+    run(changed, tmp_path)
+    assert recalled(SMALL + FEW).tune.proposed == original
+
+
+def test_trials_of_format_5_continue_and_are_assigned_to_the_space(write, tmp_path):
+    file = tmp_path / "trials.json"
+    file.write_text(json.dumps([{"method": "plain", "cell": [], "trials": [{"lr": 0.123}]}]))
+    run(catalogue.load(write(SMALL + FEW)).part(["plain"]), tmp_path)
+    (entry,) = json.loads(file.read_text())
+    assert entry["space"] and len(entry["trials"]) == 8 and entry["trials"][0] == {"lr": 0.123}
 
 
 def test_other_parts_of_a_study_keep_their_trials(write, tmp_path):

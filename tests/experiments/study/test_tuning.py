@@ -56,13 +56,11 @@ def test_tuning_takes_the_best_rate_on_held_out_data(load):
     # 0.9 - 0.07 - 0.01 * 8.5, and so on.
     assert [row[3:] for row in rows[:3]] == [
         ["lr 0.03", "74.50 ± 0.71", "2", ""],
-        ["lr 0.1", "81.50 ± 0.71", "2", "yes"],
-        ["lr 10", "0.00 ± 0.00", "2, 2 diverged", ""],
+        ["lr 0.1", "81.50 ± 0.71", "2", "yes: best eligible score"],
+        ["lr 10", "0.00 ± 0.00", "2, 2 diverged", "no: diverged"],
     ]
     lost = {name: record | {"status": "diverged"} for name, record in known.items()}
-    assert {choice["lr"] for choice in tuning.choices(plan, lost).values()} == {0.03}
-    told = tuning.table_of_tuning(plan, lost)[1][0][-1]
-    assert told.startswith("yes; lr is near the end of its range")
+    assert tuning.choices(plan, lost) == {}
 
 
 def test_what_is_tuned_in_part_has_a_table_already(load):
@@ -158,7 +156,10 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     assert {(job.method, job.config.lr) for job in jobs} == {("plain", 0.1), ("ccl", 0.1)}
     assert len(jobs) == 4 and {job.config.validation for job in jobs} == {0.0}
     told = tuning.table_of_tuning(plan, close)[1][1][-1]
-    assert told == "yes; not clearly ahead of lr 0.1 (1.50 points, standard deviation 12.02)"
+    assert (
+        told
+        == "yes: best eligible score; not clearly ahead of lr 0.1 (1.50 points, standard deviation 12.02)"
+    )
     both = [*plan.jobs(tuning.choices(plan, close)), *jobs]
     close |= {job.identity: fake_record(job.config) for job in both}
     header, rows = tuning.table_of_runners_up(plan, close)
@@ -213,7 +214,10 @@ def test_multiples_of_the_rate_that_a_method_has_and_methods_that_are_not_tuned(
     _, rows = tuning.table_of_tuning(plan, known)
     # 0.9 - |0.03 - 0.1| - 0.01 * 8.5.
     assert rows[4][:4] == ["10", "tuned", "lr 0.03", "74.50 ± 0.71"]
-    assert rows[4][-1] == "yes; lr is near the end of its range" and rows[5][-1] == ""
+    assert (
+        rows[4][-1] == "yes: best eligible score; lr is near the end of its range"
+        and rows[5][-1] == ""
+    )
     assert {job.method for job in tuning.runner_up_jobs(plan, known)} <= {"tuned", "ccl"}
 
 

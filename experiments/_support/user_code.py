@@ -1,0 +1,118 @@
+"""Checksums of the user's code behind each registered component, including the modules it imports.
+
+Imports are found by parsing, so that those inside functions count before they have run. The standard
+library, installed packages and ccl_jax are not the user's code, but an editable installation is.
+"""
+
+import ast
+import contextlib
+import functools
+import importlib.util
+import sys
+import sysconfig
+from collections.abc import Iterator, Sequence
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Any
+
+from ccl_jax.data import fetch
+from ccl_jax.names import shortest_ends
+from ccl_jax.runs.preparation import provenance
+
+_OUR_PACKAGES = ("ccl_jax", "experiments")
+
+# A process keeps running the code that it has loaded, so later edits must not change these checksums.
+_loaded: dict[str, tuple[Any, dict[str, str]]] = {}
+
+
+@contextlib.contextmanager
+def registering(extension: Path) -> Iterator[None]:
+    """Attributes the components that are registered inside this context to an extension file."""
+    before = provenance.components()
+    yield
+    file_checksums = _with_imports(extension)
+    for name, builder in provenance.components().items():
+        if before.get(name) is not builder:
+            _loaded[name] = builder, file_checksums
+
+
+def checksums(component: str) -> dict[str, str]:
+    """Returns checksums by file name for a component such as "model mine"; {} for a built-in one."""
+    builder = provenance.components().get(component)
+    if builder is None:
+        return {}
+    if component not in _loaded or _loaded[component][0] is not builder:
+        _loaded[component] = builder, _of_builder(builder)
+    return _loaded[component][1]
+
+
+def _of_builder(builder: Any) -> dict[str, str]:
+    if isinstance(builder, functools.partial):
+        builder = builder.func
+    module = getattr(builder, "__module__", None) or ""
+    file = getattr(sys.modules.get(module), "__file__", None)
+    if module.partition(".")[0] in _OUR_PACKAGES:
+        return {}
+    if file is None or not Path(file).is_file():
+        return provenance.source_checksum(builder)
+    return _with_imports(Path(file))
+
+
+def _with_imports(entry: Path) -> dict[str, str]:
+    files = {entry.resolve()}
+    pending = [entry]
+    while pending:
+        for file in _imported_files(pending.pop()):
+            if file.resolve() not in files:
+                files.add(file.resolve())
+                pending.append(file)
+    ordered = sorted(files)
+    digests = [fetch.sha256(file)[:12] for file in ordered]
+    return dict(zip(shortest_ends(ordered), digests, strict=True))
+
+
+def _imported_files(file: Path) -> Iterator[Path]:
+    try:
+        tree = ast.parse(file.read_bytes())
+    except (SyntaxError, ValueError):  # A compiled module, or a broken one that is never imported.
+        return
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(names=aliases):
+                for alias in aliases:
+                    yield from _files_of(alias.name, None)
+            case ast.ImportFrom(module=module, names=aliases, level=level):
+                package = [str(parent) for parent in file.parents[level - 1 : level]] or None
+                for alias in aliases:
+                    yield from _files_of(f"{module or ''}.{alias.name}", package)
+            case ast.Call(func=function, args=[ast.Constant(value=str(name)), *_]):
+                if ast.unparse(function).endswith("import_module"):
+                    yield from _files_of(name, None)
+
+
+def _files_of(module: str, folders: Sequence[str] | None) -> Iterator[Path]:
+    """Yields the user's files that importing a dotted name would run, without running them."""
+    for part in filter(None, module.split(".")):
+        if folders is None and part in _OUR_PACKAGES:
+            return
+        try:
+            spec = (
+                PathFinder.find_spec(part, folders) if folders else importlib.util.find_spec(part)
+            )
+        except ValueError:  # A module without a specification, such as __main__.
+            return
+        if spec is None:
+            return
+        if spec.has_location and spec.origin:
+            if not _is_users(Path(spec.origin)):
+                return
+            yield Path(spec.origin)
+        folders = list(spec.submodule_search_locations or ())
+        if not folders:
+            return
+
+
+def _is_users(file: Path) -> bool:
+    is_installed = {"site-packages", "dist-packages"} & set(file.parts)
+    is_standard = file.is_relative_to(sysconfig.get_path("stdlib"))
+    return file.is_file() and not is_installed and not is_standard

@@ -1,0 +1,60 @@
+"""Ties a written finding.md to the plan and the inputs that it describes.
+
+When a new or edited finding is first seen, finding.json stores checksums of its text, of the plan that
+last ran, and of that plan's inputs. A report of another plan or other inputs omits the finding.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from experiments.study import inputs, records, stored_plan
+from experiments.study.plan import Study
+from experiments.study.stored_plan import StoredPlan
+
+FILE = "finding.md"
+_BINDING = "finding.json"
+
+
+def bind(study: Study, stored: StoredPlan, folder: Path) -> dict[str, Any] | None:
+    """Returns the checksums of a folder's finding, and stores them if it is new. None if it has none."""
+    finding, file = folder / FILE, folder / _BINDING
+    if not finding.exists():
+        return None
+    # Line endings and a byte order mark do not make a new finding.
+    text = inputs.digest(finding.read_text(encoding="utf-8-sig", errors="replace").split())
+    try:
+        previous = json.loads(file.read_bytes()) if file.exists() else {}
+    except ValueError as error:
+        raise ValueError(f"{file} is corrupt ({error}). Delete it.") from error
+    if previous.get("text") == text:
+        return previous
+    resolved = stored.resolved or stored_plan.describe(study)
+    binding = {"text": text, "plan": _digests(resolved), "inputs": stored.inputs}
+    records.replace(file, json.dumps(binding, indent=1) + "\n")
+    return binding
+
+
+def objection(study: Study, results: Path, folder: Path) -> str:
+    """Returns the reason why the finding in a folder does not describe the study, or ""."""
+    stored = stored_plan.read(study, records.study_folder(study, results))
+    binding = bind(study, stored, folder)
+    if binding is None:
+        return ""
+    resolved = stored_plan.describe(study)
+    digests = _digests(resolved)
+    changed = [part for part in digests if digests[part] != binding["plan"][part]]
+    # The stored plan also has the inputs of added and of removed methods.
+    used = {name for settings in resolved["settings"].values() for name in inputs.readers(settings)}
+    first = {name: parts for name, parts in stored.first_inputs.items() if name in used}
+    changed += inputs.differences(first | binding["inputs"], stored.expected(study))
+    if not changed:
+        return ""
+    return (
+        f"{FILE} is omitted, because it was written before these changed: {'; '.join(changed)}. "
+        f"Run the study, then edit the finding, or delete {_BINDING} if the finding still holds."
+    )
+
+
+def _digests(resolved: dict[str, Any]) -> dict[str, str]:
+    return {part: inputs.digest(value) for part, value in resolved.items()}

@@ -1,0 +1,170 @@
+"""Checksums of everything that a run reads besides its settings: data, code, graphs and weights.
+
+Each input has a name that follows from the settings, and a checksum for each of its parts:
+
+    {"data own.npz": {"images": ..., "labels": ...}, "model mine": {"mine.py": ..., "layers.py": ...}}
+"""
+
+import functools
+import hashlib
+import json
+import weakref
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from tqdm import tqdm
+
+from ccl_jax.data import fetch
+from ccl_jax.data.dataset import Dataset, ImageStore
+from ccl_jax.models import pretrained
+from ccl_jax.runs import preparation
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import provenance, run_data
+from ccl_jax.runs.preparation.model_kinds import kind_of
+from experiments._support import user_code
+from experiments.study import plan
+
+Parts = dict[str, str]
+Inputs = dict[str, Parts]
+
+DATA = "data "
+"""The beginning of the name of a dataset."""
+
+# These settings select the images, labels and sites that are read from the same files.
+_READING = ("image_size", "domain", "skip", "labels", "label_column", "group_column", "site_column")
+
+_first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
+_parts_by_dataset: weakref.WeakKeyDictionary[run_data.AnyDataset, Parts] = (
+    weakref.WeakKeyDictionary()
+)
+
+
+def dataset(config: Config) -> run_data.AnyDataset:
+    """Returns the dataset of a run, which is read once for many runs."""
+    names = ["dataset", "data_dir", "verify_checksums", "download", "mirror", *_READING]
+    # These select the sites of a folder, the default image size and the normalisation.
+    names += ["partition", "model", "dp_epsilon"]
+    return _first_set(Config(**{name: getattr(config, name) for name in names}))
+
+
+def forget_datasets() -> None:
+    """Clears the cache of `dataset`, so that changed files are noticed."""
+    _first_set.cache_clear()
+
+
+def of(config: Config) -> Inputs:
+    """Reads the inputs of a run and returns their checksums."""
+    measured = {name: read(config) for name, read in readers(plan.settings_of(config)).items()}
+    return {name: parts for name, parts in measured.items() if parts}
+
+
+def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
+    """Returns the name of each input of a run, with the function that computes its checksums.
+
+    Args:
+      settings: The settings as in a record, without their defaults.
+    """
+    complete = plan.with_defaults(settings)
+    functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
+    for name in provenance.component_names(complete):
+        functions[name] = functools.partial(_code, name)
+    if "file:" in complete["topology"]:
+        qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
+        functions[f"graph {complete['topology']}{qualifiers}"] = _graph
+    if pretrained.source_of(complete["model"]):
+        functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
+    if complete["init_from"]:
+        functions[f"initial model {complete['init_from']}"] = _initial_model
+    return functions
+
+
+def differences(recorded: Mapping[str, Parts], expected: Mapping[str, Parts]) -> list[str]:
+    """Names the recorded parts that differ. Renamed files and unknown inputs do not count."""
+    names = []
+    for name in sorted(recorded.keys() & expected.keys()):
+        parts = expected[name]
+        for part, checksum in recorded[name].items():
+            if checksum not in ([parts[part]] if part in parts else parts.values()):
+                names.append(f"{part} of {name}")
+    return names
+
+
+def digest(value: Any) -> str:
+    """Returns a short checksum of a JSON value."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def _data_name(settings: plan.Settings) -> str:
+    names = list(_READING)
+    if settings["data_dir"]:
+        names.append("dataset")
+    if settings["partition"] in ("sites", "users"):
+        names.append("partition")
+    if pretrained.source_of(settings["model"]):
+        names.append("model")
+    return f"{DATA}{settings['data_dir'] or settings['dataset']}{_qualifiers(settings, names)}"
+
+
+def _qualifiers(settings: plan.Settings, names: list[str]) -> str:
+    stated = [f"{name}={settings[name]}" for name in names if settings[name]]
+    return f" ({', '.join(stated)})" if stated else ""
+
+
+def _data(config: Config) -> Parts:
+    first = dataset(config)
+    if first not in _parts_by_dataset:
+        _parts_by_dataset[first] = _of_datasets(run_data.all_sets(config, first))
+    return _parts_by_dataset[first]
+
+
+def _of_datasets(sets: list[run_data.AnyDataset]) -> Parts:
+    images: list[Any] = []
+    labels, groups = [], []
+    for each in sets:
+        if isinstance(each, Dataset):
+            images.append(
+                [each.image_shape, provenance.digest(each.train_images, each.test_images)]
+            )
+        else:
+            images.append([_of_stream(each.train), _of_stream(each.test)])
+        labels.append([each.class_names, each.train_labels.tolist(), each.test_labels.tolist()])
+        groups.append([_numbered(each.users), _numbered(each.train_groups)])
+    return {"images": digest(images), "labels": digest(labels), "sites and groups": digest(groups)}
+
+
+def _numbered(names: np.ndarray | None) -> list[int] | None:
+    """The names of groups can contain paths, which change when the data are moved."""
+    return None if names is None else np.unique(names, return_inverse=True)[1].tolist()
+
+
+def _of_stream(store: ImageStore) -> str:
+    checksum = hashlib.sha256()
+    for index in tqdm(range(len(store.labels)), "Computing checksums", unit="image", delay=5):
+        try:
+            checksum.update(store.read(index))
+        except (OSError, ValueError):  # Training skips and reports a few unreadable images.
+            checksum.update(b"unreadable")
+    return checksum.hexdigest()
+
+
+def _code(component: str, config: Config) -> Parts:
+    return user_code.checksums(component)
+
+
+def _graph(config: Config) -> Parts:
+    weights = np.asarray(preparation.make_topology(config.replace(seed=0)).weights)
+    return {"edges and weights": digest(weights.round(6).tolist())}
+
+
+def _checkpoint(config: Config) -> Parts:
+    return kind_of(config.model).identity(config, num_classes=2)
+
+
+def _initial_model(config: Config) -> Parts:
+    # Loading the model would start JAX before the run has requested its devices.
+    path = Path(config.init_from or "")
+    files = [path, Path(f"{path}.json"), *sorted(path.glob("checkpoints/**/*"))]
+    checksums = [fetch.sha256(file) for file in files if file.is_file()]
+    return {"weights": digest(checksums)} if checksums else {}

@@ -1,0 +1,152 @@
+"""plan.json: the resolved plan of a study, and the checksums of the inputs that it last ran with.
+
+The study writes the file before it trains. Both the study and its report select their records by it
+(see `reuse`), so a report reads no data.
+"""
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any
+
+from ccl_jax.data import datasets
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import plain
+from ccl_jax.runs.storage import formats
+from experiments.study import inputs, plan, records
+from experiments.study.inputs import Inputs
+from experiments.study.plan import Study
+
+FILE = "plan.json"
+
+
+@dataclasses.dataclass
+class StoredPlan:
+    """The content of plan.json.
+
+    Attributes:
+      resolved: The result of `describe`.
+      inputs: The latest checksums of each input.
+      data_by_location: The checksums of the data, by a hash of the path in `data_dir`.
+      first_inputs: The first checksums of each input. Records before format 6 have none, and are
+        assumed to belong to these.
+      first_labels: The first label settings, for the same records. None if the plan had several.
+      format: The version of this file's format.
+    """
+
+    resolved: dict[str, Any] = dataclasses.field(default_factory=dict)
+    inputs: Inputs = dataclasses.field(default_factory=dict)
+    data_by_location: dict[str, Inputs] = dataclasses.field(default_factory=dict)
+    first_inputs: Inputs = dataclasses.field(default_factory=dict)
+    first_labels: plan.Settings | None = None
+    format: int = formats.FORMAT
+
+    def expected(self, study: Study) -> Inputs:
+        """Returns the inputs that the study's records must have."""
+        return self.inputs | self.data_by_location.get(_location(study), {})
+
+    def add(self, study: Study, measured: Inputs) -> None:
+        """Makes the measured inputs the expected ones."""
+        self.inputs |= measured
+        self.first_inputs = measured | self.first_inputs
+        data = {name: parts for name, parts in measured.items() if name.startswith(inputs.DATA)}
+        self.data_by_location.setdefault(_location(study), {}).update(data)
+
+
+def read(study: Study, folder: Path) -> StoredPlan:
+    """Reads a study's stored plan, or returns a new one if there is none."""
+    file = folder / FILE
+    if not file.exists():
+        first, *others = (plan.label_settings(vars(config)) for config in _configs(study))
+        return StoredPlan(first_labels=first if all(x == first for x in others) else None)
+    try:
+        return StoredPlan(**json.loads(file.read_bytes()))
+    except (ValueError, TypeError) as error:
+        raise ValueError(
+            f"{file} is corrupt or from a later version ({error}). Delete it and run the study "
+            "again; finished runs are kept."
+        ) from error
+
+
+def update(study: Study, folder: Path, measured: Inputs) -> None:
+    """Stores the study's resolved plan with the measured inputs."""
+    with records.changing(folder / "runs.jsonl"):
+        stored = read(study, folder)
+        stored.resolved = describe(study)
+        stored.add(study, measured)
+        records.replace(folder / FILE, json.dumps(dataclasses.asdict(stored), indent=1) + "\n")
+
+
+def describe(study: Study) -> dict[str, Any]:
+    """Returns the parts of a plan that determine its results, without the methods of `--add`."""
+    study = study.whole
+    methods = [method for method in study.methods if method not in study.added]
+    settings = {
+        ", ".join([method, *cell]): plan.settings_of(study.config(method, cell))
+        for method, cell in study.planned_pairs()
+        if method in methods
+    }
+    tuning = {}
+    if study.tune is not None:
+        tuned = [method for method in methods if study.tuned(method)]
+        rules = dataclasses.replace(study.tune, proposed={}, added={}, methods=tuple(tuned))
+        tuning = {name: value for name, value in vars(rules).items() if value}
+    return plain(
+        {
+            "seeds": sorted({*study.own_seeds, *study.seeds}),
+            "metrics": study.metrics,
+            "methods": {method: study.reference_of(method) for method in methods},
+            "tuning": tuning,
+            "settings": settings,
+        }
+    )
+
+
+def measure(study: Study) -> tuple[Inputs, list[str]]:
+    """Computes the checksums of all inputs of a study, without downloading a dataset.
+
+    Returns:
+      The checksums, and the names of the inputs that could not be read.
+
+    Raises:
+      ValueError: If the plan uses different data under one name.
+    """
+    inputs.forget_datasets()
+    tasks = {
+        (name, config.data_dir, config.labels): (reader, config)
+        for config in _configs(study)
+        for name, reader in inputs.readers(plan.settings_of(config)).items()
+    }
+    measured: Inputs = {}
+    unreadable = []
+    for (name, *_), (reader, config) in tasks.items():
+        may_download = config.dataset in datasets.downloadable() or config.dataset.startswith(
+            "hub:"
+        )
+        try:
+            parts = reader(config.replace(download=False) if may_download else config)
+        except (OSError, ValueError, ImportError):  # A run that needs the input reports the error.
+            unreadable.append(name)
+            continue
+        if parts and measured.setdefault(name, parts) != parts:
+            raise ValueError(
+                f"Study {study.name} reads the {name} from several paths whose contents differ. "
+                "Give each path its own [data.NAME] table."
+            )
+    return measured, unreadable
+
+
+def _configs(study: Study) -> list[Config]:
+    study = study.whole
+    configs = [
+        study.config(method, cell, **trial)
+        for method, cell in study.planned_pairs()
+        for trial in study.example_trials(method, cell)
+    ]
+    return configs or [study.defaults]
+
+
+def _location(study: Study) -> str:
+    """Returns a hash instead of the path, because results are often published."""
+    data_dir = study.defaults.data_dir
+    return inputs.digest(str(Path(data_dir).resolve())) if data_dir else "default"
