@@ -158,7 +158,8 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     told = tuning.table_of_tuning(plan, close)[1][1][-1]
     assert (
         told
-        == "yes: best eligible score; not clearly ahead of lr 0.1 (1.50 points, standard deviation 12.02)"
+        == "yes: best eligible score; not clearly ahead of lr 0.1 "
+        "(1.50 points, standard deviation 12.02)"
     )
     both = [*plan.jobs(tuning.choices(plan, close)), *jobs]
     close |= {job.identity: fake_record(job.config) for job in both}
