@@ -41,6 +41,7 @@ from ccl_jax import (
 )
 from ccl_jax._library.batching import Batch, batches, private_batches
 from ccl_jax._library.equinox_models import from_equinox
+from ccl_jax._library.evaluation import evaluate, evaluation_params
 from ccl_jax._library.flax_models import from_linen, from_nnx
 from ccl_jax._library.functions import (
     CrossFeatures,
@@ -99,6 +100,8 @@ __all__ = [
     "consensus_distance",
     "data",
     "devices",
+    "evaluate",
+    "evaluation_params",
     "execute",
     "from_equinox",
     "from_linen",

@@ -86,7 +86,7 @@ def uses_classes(needs: frozenset[str]) -> bool:
 
 def logits_in(outputs: PyTree) -> jax.Array | None:
     """Returns the second output or the output "logits", if it is an array `[batch, ..., classes]`."""
-    logits = _entry(outputs, "logits", 1)
+    logits = entry(outputs, "logits", 1)
     return logits if getattr(logits, "ndim", 0) >= 2 else None
 
 
@@ -114,7 +114,7 @@ def labels_and_mask(
     row_shape = _features_in(outputs).shape[:-1]
     rows = math.prod(row_shape)
     mask = example_weights.summed_to(mask, row_shape).astype(bool).ravel()
-    labels = targets if hasattr(targets, "dtype") else _entry(targets, "labels")
+    labels = targets if hasattr(targets, "dtype") else entry(targets, "labels")
     is_integer = hasattr(labels, "dtype") and jnp.issubdtype(labels.dtype, jnp.integer)
     if is_integer and _is_prefix(labels.shape, row_shape):
         return _repeat(labels.ravel().astype(jnp.int32), rows), _repeat(mask, rows)
@@ -136,7 +136,7 @@ def as_rows(outputs: PyTree, batch: Batch, needs: frozenset[str]) -> losses.Own:
 
 def _features_in(outputs: PyTree) -> jax.Array:
     """Returns the features as one floating-point array `[batch, ..., F]`."""
-    leaves = jax.tree.leaves(_entry(outputs, "features", 0))
+    leaves = jax.tree.leaves(entry(outputs, "features", 0))
     if not leaves or len({jnp.shape(x)[:1] for x in leaves}) > 1 or jnp.ndim(leaves[0]) == 0:
         raise ValueError(
             f"Feature losses need features, but the model returns {jax.tree.map(trees.form, outputs)}. "
@@ -149,7 +149,7 @@ def _features_in(outputs: PyTree) -> jax.Array:
     return jnp.concatenate([x.reshape(len(x), -1).astype(dtype) for x in leaves], axis=1)
 
 
-def _entry(tree: PyTree, name: str, position: int | None = None) -> Any:
+def entry(tree: PyTree, name: str, position: int | None = None) -> Any:
     """Returns the entry of a container by its name, or else by its position in a pair."""
     if isinstance(tree, Mapping):
         return tree.get(name)

@@ -91,7 +91,7 @@ def _classification(
     per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(own.logits, own.labels)
     hit = (own.logits.argmax(axis=-1).astype(own.labels.dtype) == own.labels) & own.mask
     aux = Seen(losses.masked_mean(per_sample, batch.mask), {}, hit.sum(dtype=jnp.int32), None, {})
-    return _classification_loss(objective, own, per_sample, batch.mask), own, aux
+    return classification_loss(objective, own, per_sample, batch.mask), own, aux
 
 
 def _custom_task(
@@ -108,7 +108,7 @@ def _custom_task(
     return loss, own, Seen(loss, {}, jnp.int32(0), None, {}, metrics)
 
 
-def _classification_loss(
+def classification_loss(
     objective: Objective, outputs: losses.Own, cross_entropies: jax.Array, mask: jax.Array
 ) -> jax.Array:
     """The mean of the per-sample cross-entropies, with class weights and label smoothing."""

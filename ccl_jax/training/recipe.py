@@ -3,7 +3,10 @@
 experiments/results/recommended/README.md shows how they were chosen and tested.
 """
 
+import dataclasses
 from typing import Any
+
+import optax
 
 from ccl_jax import ranges
 from ccl_jax.training import schedules
@@ -19,6 +22,22 @@ HYPERPARAMETERS = {
     "max_precond_dim": 640,
     "block_size": "auto",
 }
+
+
+@dataclasses.dataclass(frozen=True)
+class RequiredDecay:
+    """A schedule whose loss levels off until its final decay, which early stopping must not skip.
+
+    Attributes:
+      schedule: The learning rate as a function of the step.
+      steps: The step at which the decay ends.
+    """
+
+    schedule: optax.Schedule
+    steps: int
+
+    def __call__(self, step: Any) -> Any:
+        return self.schedule(step)
 
 
 def recommended(
@@ -61,8 +80,9 @@ def recommended(
         learning_rate = LEARNING_RATE if options["relative_step"] else ABSOLUTE_LEARNING_RATE
     if warmup_steps is None:
         warmup_steps = steps // 10
+    schedule = schedules.make("late-decay", learning_rate, steps, warmup_steps)
     return {
         "algorithm": "tree-all-reduce",
-        "learning_rate": schedules.make("late-decay", learning_rate, steps, warmup_steps),
+        "learning_rate": RequiredDecay(schedule, steps),
         "hyperparameters": options,
     }

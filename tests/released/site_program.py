@@ -1,6 +1,7 @@
 """The program whose interrupted runs 753723fb/train_at_site.tar.xz holds, one folder per method.
 
-Site a saved after step 8, and site b after step 5. Both failed after step 10.
+Site a saved after step 8, and site b after step 5. Both failed after step 10. In f8f7ed5c's archive,
+the same holds, the runs have the arguments `VALIDATION`, and early stopping is due after step 12.
 """
 
 from pathlib import Path
@@ -18,6 +19,12 @@ METHODS: dict[str, dict[str, Any]] = {
     "qg-dsgdm-n": {},
 }
 PARAMS = {"base": np.eye(3, dtype=np.float32) + 0.5, "head": np.zeros(3, np.float32)}
+# Training increases the loss on this example, so the first validation is the best one.
+VALIDATION = {
+    "validation": (np.float32([[1, -1, 0]]), np.float32([-1])),
+    "validate_every": 2,
+    "early_stopping": 5,
+}
 
 
 def train(method: str, folder: Path, name: str, passes_state: bool = True, **arguments: Any) -> Any:

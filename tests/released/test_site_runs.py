@@ -19,8 +19,9 @@ HEADS = {
 
 
 @pytest.fixture
-def folder(tmp_path):
-    with tarfile.open(Path(__file__).parent / "753723fb/train_at_site.tar.xz") as tar:
+def folder(tmp_path, request):
+    release = getattr(request, "param", "753723fb")
+    with tarfile.open(Path(__file__).parent / release / "train_at_site.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         tar.extractall(tmp_path)
     real_sites.write_site_file(tmp_path, "ab")
@@ -47,3 +48,26 @@ def test_other_initial_parameters_are_still_refused(folder, monkeypatch):
     monkeypatch.setitem(site_program.PARAMS, "base", np.eye(3, dtype=np.float32))
     with pytest.raises(ValueError, match="the initial parameter base is not the same"):
         site_program.train("diloco", folder, "a", passes_state=False)
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("folder", ["f8f7ed5c"], indirect=True)
+@pytest.mark.parametrize(
+    ("method", "steps", "head", "best_loss"),
+    [
+        ("tree-all-reduce", 13, [0.2269865, -0.2485565, 0.1633979], 1.165256),
+        ("diloco", 14, [0.6047671, -0.6885213, 0.2892541], 1.205863),
+        ("qg-dsgdm-n", 13, [1.2148271, -1.3342178, 0.0471915], 1.633484),
+    ],
+)
+def test_a_validated_run_of_f8f7ed5c_stops_at_the_same_step(method, steps, head, best_loss, folder):
+    def train(name):
+        return site_program.train(method, folder, name, False, **site_program.VALIDATION)
+
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(train, "ab"))
+    for (params, _), _, summary in results:
+        np.testing.assert_allclose(params["head"], head, atol=1e-5)
+        assert (summary["steps"], summary["end_reason"]) == (steps, "early_stopping")
+        assert summary["best_validation"]["pooled"]["loss"] == pytest.approx(best_loss)
+        assert summary["complete"] and not summary["restored_models"]

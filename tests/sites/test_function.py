@@ -254,7 +254,8 @@ MISTAKES = {
     "Pass the parameters of one model": lambda *_: {"state": None},
     "model_state cannot be combined": lambda *_: {"model_state": {}},
     "devices is 0": lambda *_: {"devices": 0},
-    "without validation data": lambda *_: {"validate_every": 2},
+    "Add it to validation_metrics": lambda *_: {"validation": (X, Y), "best_metric": "auc"},
+    "Pass 'min' if a lower mae": lambda *_: {"validation": (X, Y), "best_metric": "mae"},
     "Pass validate_every": lambda *_: {"validation": (X, Y), "early_stopping": 2},
     "validation data contain the label 2": lambda *_: {"validation": (X, Y + 1)},
     "share_validation=True": lambda *_: (

@@ -76,7 +76,7 @@ def test_a_request_at_one_site_ends_all_at_the_same_step(algorithm, local_steps,
     wanted = ccl_jax.consensus(simulate(program, end).params)
     for (params, _), state, summary in [*results, train(program, folder, "a")]:
         assert (summary["steps"], summary["planned_steps"], int(state.step)) == (end, STEPS, end)
-        assert summary["complete"]
+        assert summary["complete"] and summary["end_reason"] == "StopTraining"
         assert_close(params, wanted)
 
 

@@ -17,7 +17,7 @@ import ccl_jax
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols
+from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols, reductions
 from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
     RING,
@@ -171,6 +171,34 @@ def test_the_quick_checksum_notices_one_bit(position):
     assert fingerprints.quick_digest([values]) != fingerprints.quick_digest([changed])
 
 
+def test_devices_reduce_a_model_as_the_host_does(monkeypatch):
+    monkeypatch.setattr(reductions, "_MAX_ROWS", 3)
+    arrays = [np.float32(np.random.default_rng(0).normal(size=(n, 2))) for n in (20_001, 4096, 3)]
+    mesh = jax.make_mesh((2,), ("model",), (AxisType.Auto,), devices=jax.devices()[:2])
+    sharded = jax.device_put(arrays, NamedSharding(mesh, P(None, "model")))
+    assert fingerprints.quick_digest(sharded) == fingerprints.quick_digest(arrays)
+    assert reductions.all_finite(sharded)
+    assert not reductions.all_finite([*sharded, sharded[0].at[7, 1].set(jnp.inf)])
+
+
+@slow
+def test_each_of_several_devices_holds_the_frozen_parameters_once(folder):
+    def addresses(params):
+        return [x.data.unsafe_buffer_pointer() for x in params["hidden"].addressable_shards]
+
+    mesh = jax.make_mesh((2,), ("data",), (AxisType.Auto,), devices=jax.devices()[:2])
+    params = jax.device_put(mlp_params(), NamedSharding(mesh, P()))
+    program = classifier(trainable=ONLY_HEAD)
+
+    def run(site):
+        return train(
+            program, folder, site, **{"state": params, "devices": 2} if site == "a" else {}
+        )
+
+    consensus, state, _ = at_all_sites(run)[0]
+    assert addresses(state.params) == addresses(consensus[0]) == addresses(params)
+
+
 def test_sites_with_different_numbers_of_devices_divide_their_batches(folder):
     shards = set()
 
@@ -238,7 +266,9 @@ def test_sources_and_lazy_arrays_yield_the_batches_of_arrays():
     arrays, *others = map(site_data, [({"x": X}, Y), ({"x": lazy}, list(Y)), source])
     lazy.rows_read = 0
     for other in others:
-        found, wanted = (next(x.batches([60, 70], site=0, start=11)) for x in (other, arrays))
+        found, wanted = (
+            next(x.batches([60, 70], site=0, steps=range(11, 12))) for x in (other, arrays)
+        )
         assert_close(found, wanted, atol=0)
         assert other.largest_label == 1
     assert lazy.rows_read == 8 and others[0].digest == arrays.digest
@@ -250,7 +280,7 @@ def test_sources_and_lazy_arrays_yield_the_batches_of_arrays():
     [
         (lambda i: {"x": X[i], "y": Y[i]}, r"data\[0\] is a dict that is not a pair"),
         (lambda i: (X[i, : 10 - i], Y[i]), r"data\[1\] is .*Pad or convert"),
-        (lambda i: (np.random.default_rng().random(3), Y[i]), "changes each time"),
+        (lambda i: (X[i], Y[i], -1), "weights contains a negative"),
         (lambda i: (X[i], "cat"), "Convert it to numbers"),
     ],
 )

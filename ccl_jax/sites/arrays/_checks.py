@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from ccl_jax import graphs, trees
-from ccl_jax._library import arguments
+from ccl_jax._library import arguments, class_metrics, evaluator
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
 from ccl_jax.privacy import Mechanism
@@ -20,6 +20,7 @@ from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.site_file import SiteFile
 from ccl_jax.sites.arrays._data import HeldOutData
 from ccl_jax.sites.arrays._program import Model, UserProgram
+from ccl_jax.sites.arrays._scores import Criterion
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
@@ -160,22 +161,30 @@ def shared_values(shared: Any) -> dict[str, Any]:
     return values
 
 
+def criterion(metric: Any, mode: Any) -> Criterion:
+    """Returns the arguments `best_metric` and `best_mode`."""
+    known = {"loss": "min"} | dict.fromkeys(["accuracy", *class_metrics.NAMES], "max")
+    mode = known.get(str(metric)) if mode is None else mode
+    if mode not in ("min", "max"):
+        raise ValueError(
+            f"best_mode is {mode!r}. Pass 'min' if a lower {metric} is better, and otherwise 'max'."
+        )
+    return Criterion(metric, mode)
+
+
 def validation_options(
-    data: Any, every: Any, early_stopping: Any, is_shared: Any, parts: StepParts
+    data: Any,
+    every: Any,
+    early_stopping: Any,
+    is_shared: Any,
+    metrics: Any,
+    best: Criterion,
+    parts: StepParts,
 ) -> ValidationOptions | None:
-    """Returns the arguments on validation, or None if there is none."""
-    if data is None:
-        given = {
-            "validate_every": every,
-            "early_stopping": early_stopping,
-            "share_validation": is_shared,
-        }
-        for name, value in given.items():
-            if value is not None:
-                raise ValueError(
-                    f"{name} has no effect without validation data. Pass validation=(inputs, targets) "
-                    "at every site, or remove it."
-                )
+    """Returns the arguments on validation, or None if all have their defaults."""
+    metrics = evaluator.class_metric_names(metrics)
+    is_unset = all(value is None for value in (data, every, early_stopping, is_shared))
+    if is_unset and not metrics and best == Criterion():
         return None
     if not isinstance(is_shared, bool | np.bool_ | None):
         raise ValueError(f"share_validation is {is_shared!r}. Pass True or False.")
@@ -196,7 +205,7 @@ def validation_options(
                 "early_stopping needs the validation losses of all sites, which no privacy guarantee "
                 "covers. Pass share_validation=True, or remove early_stopping."
             )
-    return ValidationOptions(HeldOutData(data), every, early_stopping, is_shared)
+    return ValidationOptions(HeldOutData(data), every, early_stopping, is_shared, metrics, best)
 
 
 def check_steps(directory: RunDirectory, steps: int) -> None:

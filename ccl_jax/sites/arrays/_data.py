@@ -1,18 +1,23 @@
 """A site's own examples, and their batches."""
 
+import functools
 import hashlib
-import itertools
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
-from ccl_jax._library import batching
+from ccl_jax import _messages
+from ccl_jax._library import batching, examples, grain_sources
 from ccl_jax.data import feeds
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites.arrays import _examples
+from ccl_jax.sites.arrays import _reading
 from ccl_jax.sites.driver import fingerprints
+
+RANDOM_DIGEST = hashlib.sha256(b"random").hexdigest()
+"""Replaces the digest of data that differ each time they are read."""
 
 FACT_NAMES = {"examples": "the number of examples"}
 
@@ -31,6 +36,7 @@ class SiteData:
       largest_label: The largest integer among the targets.
       facts: Everything that the other sites learn about the data.
       example: A batch with the shapes and dtypes of all batches.
+      reader: Reads the batches ahead.
     """
 
     def __init__(
@@ -41,10 +47,12 @@ class SiteData:
         batch_size: int,
         seed: int,
         privacy: Mechanism | None,
+        read_threads: int = 0,
     ) -> None:
-        self._examples = _examples.of("data", data)
+        self._examples = examples.of("data", data, weights)
         self._size = self._examples.size
-        if privacy is not None and weights is not None:
+        read_first = functools.partial(self._examples.take, np.zeros(1, int))
+        if privacy is not None and (self._examples.weights is not None or len(read_first()) == 3):
             raise ValueError(
                 "weights cannot be combined with privacy, which clips the gradient of each example. "
                 "Pass the weights in the targets, and apply them in loss_fn."
@@ -53,7 +61,19 @@ class SiteData:
             raise ValueError(
                 "groups has no effect without privacy. Remove it, or make the step private."
             )
-        self._weights = None if weights is None else batching.as_weights(weights, self._size)
+        needs_fixed_order = weights is not None or privacy is not None
+        self._repeats_first_epoch = needs_fixed_order and grain_sources.may_reorder(data)
+        if self._repeats_first_epoch:
+            _messages.warn(
+                "Only the first epoch of data is used, because privacy and the argument weights need "
+                "each example at a fixed position. Build it only from source, map and random_map; or, "
+                "without privacy, return (inputs, targets, weights) from the source."
+            )
+        if self._examples.is_in_memory or not (
+            read_threads and _reading.works_in_a_thread(read_first)
+        ):
+            read_threads = 0
+        self.reader = _reading.Reader(read_threads)
         self._groups, self._batch_size, self._seed, self._privacy = (
             groups,
             batch_size,
@@ -62,59 +82,83 @@ class SiteData:
         )
         # The size of a private dataset is secret, and its batches do not depend on other sites.
         self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
-        self.example = next(self.batches([self._size], site=0, start=0))
-        checksum = hashlib.sha256()
-        self.largest_label = self._examples.scan(checksum)
+        self.example = self._batch_function([self._size], site=0)(0)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
-        for array in (self._weights, numbered_groups):
-            if array is not None:
-                fingerprints.update(checksum, array)
-        self.digest = checksum.hexdigest()
+        self.digest, self.largest_label = _scan("data", self._examples, numbered_groups)
 
-    def batches(self, sizes: Sequence[int], site: int, start: int) -> Iterator[Any]:
-        """Yields this site's rows of `ccl_jax.batches` from the step `start` on, `[1, batch, ...]`."""
+    def batches(self, sizes: Sequence[int], site: int, steps: range) -> Iterator[Any]:
+        """Yields this site's rows of `ccl_jax.batches` for some steps, as `[1, batch, ...]`."""
+        return self.reader.map(self._batch_function(sizes, site), steps)
+
+    def _batch_function(self, sizes: Sequence[int], site: int) -> Callable[[int], Any]:
+        """Returns a function from the number of a step to its batch."""
         if self._privacy is not None:
-            numbers = np.arange(self._size)
-            for batch in batching.private_batches(
-                numbers, numbers, [numbers], self._privacy, groups=self._groups
-            ):
-                inputs, targets = self._examples.take(batch.inputs)
-                yield batch._replace(inputs=inputs, labels=targets)
-            return
-        done, position = divmod(start, -(-max(sizes) // self._batch_size))
-        for epoch in itertools.count(done + 1):
-            rows, masks = feeds.order_of_agent(sizes, site, self._batch_size, epoch, self._seed)
-            for step in range(position, len(rows)):
-                yield _batch(self._examples, rows[None, step], masks[None, step], self._weights)
-            position = 0
+            return self._private_batch_function(self._privacy)
+
+        @functools.lru_cache(maxsize=2)
+        def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
+            return feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+
+        def batch_of(step: int) -> batching.Batch:
+            epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
+            rows, mask = (x[None, position] for x in order(epoch))
+            return self._examples.batch(rows, mask, 0 if self._repeats_first_epoch else epoch)
+
+        return batch_of
+
+    def _private_batch_function(self, privacy: Mechanism) -> Callable[[int], Any]:
+        numbers, lock = np.arange(self._size), threading.Lock()
+        samples = batching.private_batches(
+            numbers, numbers, [numbers], privacy, groups=self._groups
+        )
+
+        def batch_of(step: int) -> Any:
+            with lock:  # The samples are independent, so threads may draw them in any order.
+                batch = next(samples)
+            epoch = 0 if self._repeats_first_epoch else step // privacy.steps_per_epoch
+            inputs, targets = self._examples.take(batch.inputs, epoch)
+            return batch._replace(inputs=inputs, labels=targets)
+
+        return batch_of
 
 
 class HeldOutData:
-    """The checked argument `validation`. `SiteData` documents the attributes."""
+    """The checked argument `validation`. `SiteData` documents the other attributes.
+
+    Attributes:
+      examples: The examples, or None if this site has none.
+    """
 
     def __init__(self, data: Any) -> None:
-        weights = None
-        if isinstance(data, tuple | list) and len(data) == 3:
-            data, weights = data[:2], data[2]
-        self._examples = _examples.of("validation", data)
-        self._weights = (
-            None if weights is None else batching.as_weights(weights, self._examples.size)
+        try:
+            self.examples = None if data is None else examples.held_out("validation", data)
+        except examples.NoExamplesError:
+            self.examples = None
+        self.digest, self.largest_label = "", -np.inf
+        if self.examples is not None:
+            self.digest, self.largest_label = _scan("validation", self.examples, None)
+
+
+def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> tuple[str, float]:
+    """Returns the digest of the data, and the largest integer among the targets."""
+
+    def scan_once() -> tuple[str, float]:
+        checksum, largest = hashlib.sha256(), -np.inf
+        for block, is_target in data.blocks():
+            fingerprints.update(checksum, block)
+            if is_target and block.dtype.kind in "iu" and block.size:
+                largest = max(largest, int(block.max()))
+        for array in (data.weights, groups):
+            if array is not None:
+                fingerprints.update(checksum, array)
+        return checksum.hexdigest(), largest
+
+    digest, largest = scan_once()
+    if data.may_be_random and scan_once()[0] != digest:
+        _messages.warn(
+            f"{name} changes each time it is read. The run can resume, but an interruption changes its "
+            "result, and edits to these data are not detected. Seed the random transformations, for "
+            "example with Grain's random_map."
         )
-        checksum = hashlib.sha256()
-        self.largest_label = self._examples.scan(checksum)
-        if self._weights is not None:
-            fingerprints.update(checksum, self._weights)
-        self.digest = checksum.hexdigest()
-
-    def batches(self, batch_size: int) -> Iterator[batching.Batch]:
-        """Yields every example once, in padded batches `[1, batch, ...]`."""
-        size = self._examples.size
-        for start in range(0, size, batch_size):
-            rows = np.arange(start, start + batch_size)[None]
-            yield _batch(self._examples, rows % size, rows < size, self._weights)
-
-
-def _batch(
-    examples: _examples.Examples, rows: np.ndarray, mask: np.ndarray, weights: np.ndarray | None
-) -> batching.Batch:
-    return batching.Batch(*examples.take(rows), batching.select((), (), rows, mask, weights).mask)
+        return RANDOM_DIGEST, largest
+    return digest, largest

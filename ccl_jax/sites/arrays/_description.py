@@ -22,6 +22,7 @@ from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites.arrays import _optimizers
+from ccl_jax.sites.arrays._data import RANDOM_DIGEST
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import fingerprints, run_identity
@@ -34,11 +35,14 @@ Description = dict[str, Any]
 
 _RATE, _OPTIMIZER = "the learning rate", "the Optax optimizer"
 _OPTIMIZER_STATE = "the initial optimizer state"
-_NO_VALIDATION = {
+_NO_VALIDATION: dict[str, Any] = {
     "the use of validation": False,
     "validate_every": None,
     "early_stopping": None,
     "share_validation": None,
+    "validation_metrics": [],
+    "best_metric": "loss",
+    "best_mode": "min",
 }
 
 
@@ -70,9 +74,17 @@ def describe(
     }
     local = {}
     if validation is not None:
-        values = (True, validation.every, validation.early_stopping, validation.is_shared)
+        values = (
+            True,
+            validation.every,
+            validation.early_stopping,
+            validation.is_shared,
+            validation.metrics,
+            *validation.criterion,
+        )
         settings |= dict(zip(_NO_VALIDATION, values, strict=True))
-        local["the validation data"] = _exact(validation.data.digest)
+        if validation.data.digest != RANDOM_DIGEST:
+            local["the validation data"] = _exact(validation.data.digest)
     return {
         "settings": plain(settings),
         "computations": _computations(program),
@@ -115,7 +127,7 @@ def changes_since(
     """
     now = description["settings"] | description["computations"] | description["local"]
     before = _NO_VALIDATION | stored["settings"] | stored.get("local", {})
-    changeable = {_RATE, _OPTIMIZER, "validate_every", "early_stopping"}
+    changeable = {_RATE, _OPTIMIZER, "validate_every", "early_stopping", "validation_metrics"}
     if not before["the use of validation"]:
         changeable |= _NO_VALIDATION.keys()
     if "changes" not in stored:

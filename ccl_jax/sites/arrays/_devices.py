@@ -80,12 +80,24 @@ class Placement:
         return NamedSharding(self.mesh, PartitionSpec(*spec))
 
 
-def with_agents_axis(x: jax.Array) -> jax.Array:
-    """Returns `x[None]`. On one CPU device, the result shares the memory of `x`."""
-    device, *others = x.devices()
-    if others or device.platform != "cpu" or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
+def with_agents_axis(x: jax.Array) -> jax.Array | np.ndarray:
+    """Returns `x[None]` without a second copy on any device.
+
+    JAX has no views. On a CPU, the result shares the memory of `x` through NumPy. For an accelerator, it
+    is a NumPy array on the host.
+    """
+    if jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
         return x[None]
-    return jax.device_put(np.asarray(x)[None], device, may_alias=True)
+    if any(device.platform != "cpu" for device in x.devices()):
+        return np.asarray(x)[None]
+    views = [
+        jax.device_put(np.asarray(shard.data)[None], shard.device, may_alias=True)
+        for shard in x.addressable_shards
+    ]
+    sharding = x.sharding
+    if isinstance(sharding, NamedSharding):
+        sharding = NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))
+    return jax.make_array_from_single_device_arrays((1, *x.shape), sharding, views)
 
 
 def _spec_of(x: Any) -> tuple[Any, ...]:

@@ -69,6 +69,10 @@ def train_at_site(
     validate_every: int | None = None,
     early_stopping: int | None = None,
     share_validation: bool | None = None,
+    validation_metrics: str | Sequence[str] = (),
+    best_metric: str = "loss",
+    best_mode: str | None = None,
+    read_threads: int = 1,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
@@ -87,8 +91,9 @@ def train_at_site(
       state: The initial parameters of one model, also when the run is resumed. The result of `init` also
         works, but holds the models of all sites, and model.npz then includes the frozen parameters.
       data: This site's `(inputs, targets)`, each an array or a pytree of arrays `[examples, ...]`.
-        It can also be a random-access source, whose element i is the pair of one example. Sources, and
-        memory-mapped or lazy arrays, are read once for a checksum, and then one batch at a time.
+        A third entry can hold the `weights`. It can also be a random-access source, whose element i is
+        such a tuple for one example. A `grain.MapDataset` continues through its epochs as with `repeat`.
+        Sources and lazy arrays are read twice for a checksum, and then a few batches at a time.
       sites: The path of the site file.
       name: This site's name in that file.
       batch_size: The number of examples per step at the largest site. Omit it for a private step.
@@ -118,12 +123,20 @@ def train_at_site(
       model_state: The other variables of the initial model, such as batch statistics.
       devices: The number or list of the devices among which each batch is divided. The default is the
         mesh or the devices on which the parameters were placed, and otherwise all local devices.
-      validation: Held-out examples in a form of `data`, or `(inputs, targets, weights)`. The consensus
-        model is validated at the end, and best.npz in `workdir` keeps the one with the lowest loss.
+      validation: Held-out examples in a form of `data`. The consensus model is validated at the end as
+        by `evaluate`, and best.npz in `workdir` keeps the best one. A site without such examples passes
+        empty arrays, or only the other arguments on validation.
       validate_every: The number of steps between further validations.
-      early_stopping: The number of validations without a lower pooled loss after which the run ends.
+      early_stopping: The number of validations without improvement after which the run ends. With the
+        schedule of `recommended`, it does not end before the learning rate has decayed.
       share_validation: Whether the sites pool their validation scores. The default is True, except in a
         private run, whose guarantee does not cover them.
+      validation_metrics: Any of "balanced_accuracy", "macro_f1" and "auc". To pool them, the sites
+        exchange counts per class.
+      best_metric: The metric that selects the best model and controls early stopping.
+      best_mode: "min" or "max". It is required for the metrics of a `loss_fn`.
+      read_threads: The number of threads that read batches ahead, unless the data are arrays in memory.
+        More than one requires a thread-safe source. With 0, the calling thread reads.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
@@ -156,9 +169,17 @@ def train_at_site(
     _checks.check_callback(on_step)
     initial = _checks.initial_model(state, model_state, topology.agents)
     shared = _checks.shared_values({} if shared is None else shared)
-    own_data = _data.SiteData(data, weights, groups, batch_size, seed, privacy)
+    read_threads = _checks.whole_number("read_threads", read_threads, 0)
+    criterion = _checks.criterion(best_metric, best_mode)
+    own_data = _data.SiteData(data, weights, groups, batch_size, seed, privacy, read_threads)
     validating = _checks.validation_options(
-        validation, validate_every, early_stopping, share_validation, parts
+        validation,
+        validate_every,
+        early_stopping,
+        share_validation,
+        validation_metrics,
+        criterion,
+        parts,
     )
 
     file = site_file.read(Path(sites))
@@ -220,7 +241,10 @@ def _run(
         change = {"step": extended_at, "changed": changed} if changed else None
         _checks.check_steps(directory, options.steps)
         record = run_identity.resumed_record(directory, connection, _data.is_valid_facts)
-    own = run_identity.OwnData(data.digest, data.facts, _data.FACT_NAMES, connection)
+    digest = data.digest
+    if record is not None and _data.RANDOM_DIGEST in (digest, record.data_digest):
+        digest = record.data_digest  # Two readings of random data can be equal by chance.
+    own = run_identity.OwnData(digest, data.facts, _data.FACT_NAMES, connection)
     if record is not None and not serves:
         own.check_resumed(record)
     settings = description["versions"] | {"steps": options.steps} | description["settings"]

@@ -7,9 +7,10 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax._library import step_parts
+from ccl_jax._library import evaluation, step_parts
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.step_parts import StepParts
+from ccl_jax.algorithms.diloco import DilocoState
 from ccl_jax.network import Network
 from ccl_jax.sites.arrays import _devices, _optimizers, _result
 from ccl_jax.sites.arrays._result import from_plain, to_plain
@@ -115,13 +116,20 @@ class UserProgram:
         return jax.device_put(_without_key(state), self._shardings)._replace(key=state.key)
 
     def models(self, state: TrainState) -> tuple[PyTree, PyTree]:
-        """Returns the trainable parameters in use and the model state, with leaves `[1, ...]`."""
-        return self.parts.algorithm.models(state.params, state.algorithm), state.model_state
+        """Returns the trainable evaluation parameters and the model state, with leaves `[1, ...]`."""
+        return evaluation.trained_params(self.parts.algorithm, state), state.model_state
 
     def complete(self, trained: PyTree, model_state: PyTree) -> Model:
         """Converts one agent's `models` to the user's parameters and model state."""
         params = jax.device_put(self.layout.complete(trained, self.frozen), self.placement.params)
         return Model(params, from_plain(model_state, self.model_state_shapes))
+
+    @property
+    def has_common_model(self) -> bool:
+        """Like `has_common_state`, for `models`, which may depend on a site's own inner optimizer."""
+        if isinstance(self.shapes.algorithm, DilocoState):
+            return self.has_common_state and not evaluation.schedule_free_states(self.shapes)
+        return self.has_common_state
 
     @functools.cached_property
     def frozen_digests(self) -> dict[str, str]:

@@ -66,8 +66,8 @@ def load_site_model(
     """Loads the consensus model of a finished `train_at_site`, to use it or to start a new run from it.
 
     Args:
-      path: The run directory, or its file model.npz. Its file best.npz holds the model with the lowest
-        validation loss.
+      path: The run directory, or its file model.npz. Its file best.npz holds the model with the best
+        validation score.
       params: Parameters of the same model, of which the structure, shapes and dtypes are used. Frozen
         parameters that the file omits are taken from here, and must be those of the run.
       model_state: Its other variables, if it has any.

@@ -1,12 +1,9 @@
 """A user's program and data as a task for the driver, with its metrics and progress bar."""
 
-import contextlib
-import json
 import math
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -16,11 +13,11 @@ from tqdm import tqdm
 from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.sites.arrays import _description, _optimizers, _result
+from ccl_jax.sites.arrays import _description, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
-from ccl_jax.sites.arrays._validation import VALIDATION_FILE, Validation, ValidationOptions
-from ccl_jax.sites.driver import recovery
+from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
+from ccl_jax.sites.driver import recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
@@ -78,7 +75,9 @@ class ArrayTask(Task):
         self.ends_with_exchange = program.has_common_state
         self._validation = None
         if options.validation is not None:
-            self._validation = Validation(program, options.validation, exchange, directory)
+            self._validation = Validation(
+                program, options.validation, names, exchange, directory, data.reader.lock
+            )
         self._is_state_kept = False
         self.final_state: TrainState | None = None
 
@@ -92,9 +91,9 @@ class ArrayTask(Task):
         changes = directory.read_json(_description.PROGRAM_FILE).get("changes", [])
         with writing_to(directory.path), saved:
             progress = saved.progress(saved.choose("last")) if saved.steps() else Progress()
-            _drop_rows_after(directory.path / "metrics.jsonl", progress.step)
+            _step_logs.drop_rows_after(directory.path / "metrics.jsonl", progress.step)
             if self._validation is not None:
-                _drop_rows_after(directory.path / VALIDATION_FILE, progress.step)
+                self._start_validation(self._validation, progress.step)
             self._next_line = time.monotonic() + _PROGRESS_LINE_SECONDS
             hides = None if self._options.progress else True  # None shows a bar on a terminal.
             self._bar = tqdm(total=self.steps, initial=progress.step, unit="step", disable=hides)
@@ -105,6 +104,7 @@ class ArrayTask(Task):
                 )
             self.final_state = outcome.state
             summary = {"steps": self.steps, **outcome.progress.rows[-1], **outcome.summary}
+            summary["end_reason"] = self._end_reason(has_missed_end=bool(summary["result_from"]))
             summary |= self._further_entries(changes)
             # Programs that pass a whole state may load the file without having the frozen parameters.
             is_whole = isinstance(self._program.initial, TrainState)
@@ -115,7 +115,7 @@ class ArrayTask(Task):
         return summary
 
     def items(self, step: int) -> Iterator[PyTree]:
-        return self._data.batches(self._sizes, self._site, step)
+        return self._data.batches(self._sizes, self._site, range(step, self._options.steps))
 
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)
@@ -126,15 +126,15 @@ class ArrayTask(Task):
         step, seconds = progress.step + 1, progress.seconds_training + seconds
         row = _row(step, metrics)
         # Unlike the loss, the parameters of a private run do not react to one example.
-        if not all(np.isfinite(x).all() for x in jax.device_get(jax.tree.leaves(state.params))):
+        if not reductions.all_finite(jax.tree.leaves(state.params)):
             self._directory.log(row)
             raise Diverged(
                 f"The parameters are no longer finite after step {step}. Check the data for missing "
                 "values, or lower the learning rate. Then start all sites with a new workdir."
             )
         if self._validation and self._validation.is_due(step) and step < self._options.steps:
-            self._validate(self._validation, step, self._consensus_of(state, is_last=False))
-            self.wants_to_stop |= self._validation.has_stalled(step)
+            model = self._consensus_of(state, is_last=False)
+            self.wants_to_stop |= self._validate(self._validation, step, model, is_last=False)
         self._directory.log(row)
         self._show(step, row["loss"])
         return progress.after_sending(metrics.traffic)._replace(step=step, seconds_training=seconds)
@@ -169,7 +169,7 @@ class ArrayTask(Task):
 
     def finish(self, state: TrainState, progress: Progress) -> tuple[TrainState, Progress, PyTree]:
         consensus, mean_square = self._consensus_of(state, is_last=True), 0.0
-        if not self._program.has_common_state:
+        if not self._program.has_common_model:
             own = self.models(state)[0]
             squares = jax.tree.map(lambda x, mean: np.square(x - mean).sum(), own, consensus[0])
             squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
@@ -177,7 +177,7 @@ class ArrayTask(Task):
                 self._exchange.mean("distance to consensus", {self._site: [squared]})[0]
             )
         if self._validation is not None:
-            self._validate(self._validation, self.steps, consensus)
+            self._validate(self._validation, self.steps, consensus, is_last=True)
             self._validation.share_best(consensus)
         metrics = {"consensus_distance": math.sqrt(mean_square)}
         return state, _with_last_row(progress, metrics), consensus
@@ -211,7 +211,7 @@ class ArrayTask(Task):
     def _further_entries(self, changes: Changes) -> Summary:
         """Returns the entries of summary.json that only some runs have."""
         planned = self._options.steps
-        entries: Summary = self._validation.summary() if self._validation else {}
+        entries: Summary = self._validation.summary(self.steps) if self._validation else {}
         if self.steps < planned:
             entries["planned_steps"] = planned
         if changes:
@@ -225,7 +225,7 @@ class ArrayTask(Task):
     def _consensus_of(self, state: TrainState, is_last: bool) -> tuple[PyTree, PyTree]:
         """Returns the mean of all sites' `models`, without an agents axis."""
         params, model_state = self.models(state)
-        if self._program.has_common_state:
+        if self._program.has_common_model:
             return jax.tree.map(lambda x: x[0], params), self._mean(model_state, is_last)
         return self._mean((params, model_state), is_last)
 
@@ -239,14 +239,35 @@ class ArrayTask(Task):
         typed = [mean.astype(x.dtype) for mean, x in zip(means, leaves, strict=True)]
         return jax.tree.unflatten(structure, typed)
 
-    def _validate(self, validation: Validation, step: int, model: tuple[PyTree, PyTree]) -> None:
-        _drop_rows_after(self._directory.path / VALIDATION_FILE, step - 1)  # It may be repeated.
-        row = validation.run(step, *model)
-        losses = {"at this site": row["local"], "at all sites": row.get("pooled")}
-        shown = [f"{np.float64(x['loss']):.4g} {where}" for where, x in losses.items() if x]
+    def _start_validation(self, validation: Validation, step: int) -> None:
+        validation.restore(step)
+        if validation.options.early_stopping and step < validation.earliest_stop:
+            self._log.note(
+                f"early_stopping does not end the run before step {validation.earliest_stop:,}, "
+                "because the recommended schedule depends on its final decay."
+            )
+
+    def _validate(
+        self, validation: Validation, step: int, model: tuple[PyTree, PyTree], is_last: bool
+    ) -> bool:
+        """Validates a model, shows the result, and returns whether the run should end."""
+        verdict = validation.run(step, *model, is_last)
         write = self._log.note if self._options.progress else self._log.write
         with self._bar.external_write_mode(file=sys.stderr):
-            write(f"Validation loss after step {step:,}: {', '.join(shown)}.")
+            write(verdict.message)
+            for warning in verdict.warnings:
+                self._log.note(f"warning: {warning}")
+        return verdict.stops
+
+    def _end_reason(self, has_missed_end: bool) -> str:
+        if self.steps == self._options.steps:
+            return "steps"
+        if self._validation is not None and self._validation.options.early_stopping:
+            if self._validation.has_stopped(self.steps):
+                return "early_stopping"
+            if has_missed_end:
+                return "unknown"
+        return "StopTraining"
 
     def _show(self, step: int, loss: float) -> None:
         self._bar.set_postfix(loss=loss, refresh=False)
@@ -272,19 +293,6 @@ def read(
 def _consensus(program: UserProgram, saved: SiteCheckpoints, step: int) -> tuple[PyTree, PyTree]:
     structure = jax.tree.structure((program.shapes.params, program.shapes.model_state))
     return program.complete(*jax.tree.unflatten(structure, saved.consensus(step) or ()))
-
-
-def _drop_rows_after(path: Path, step: int) -> None:
-    """Removes the rows of the steps that will be repeated, and a row that a crash has cut off."""
-    with path.open("a+b") as file:
-        file.seek(0)
-        size = 0
-        with contextlib.suppress(ValueError):
-            for line in file:
-                if not line.endswith(b"\n") or json.loads(line)["step"] > step:
-                    break
-                size += len(line)
-        file.truncate(size)
 
 
 def _checkpoints(directory: RunDirectory) -> SiteCheckpoints:

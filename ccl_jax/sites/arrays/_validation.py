@@ -1,29 +1,23 @@
 """Validates a model on the held-out data of all sites, and keeps the best one."""
 
-import json
-import math
-from collections.abc import Iterator
+import contextlib
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 
 from ccl_jax import trees
-from ccl_jax._library import arguments, batching
-from ccl_jax.losses import Batch
+from ccl_jax._library import batching, class_metrics, evaluator
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.sites._transport import frames
-from ccl_jax.sites.arrays import _result
+from ccl_jax.sites.arrays import _early_stopping, _result, _scores, _step_logs
 from ccl_jax.sites.arrays._data import HeldOutData
+from ccl_jax.sites.arrays._early_stopping import EarlyStopping, Plateau
 from ccl_jax.sites.arrays._program import Model, UserProgram
+from ccl_jax.sites.arrays._scores import Criterion, Row
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree
-from ccl_jax.training import custom_loss
-
-Row = dict[str, Any]
-"""A "step", and by the number of each site as a string, the "weight" and "means" of its examples."""
+from ccl_jax.training.recipe import RequiredDecay
 
 VALIDATION_FILE = "validation.jsonl"
 
@@ -38,68 +32,104 @@ class ValidationOptions(NamedTuple):
     every: int | None
     early_stopping: int | None
     is_shared: bool
+    metrics: tuple[str, ...]
+    criterion: Criterion
+
+
+class Verdict(NamedTuple):
+    """The lines that describe a validation, and whether the run should end."""
+
+    message: str
+    warnings: list[str]
+    stops: bool
 
 
 class Validation:
     """One site's part in the validations of a run. Creating it checks the shapes of the data.
 
+    Args:
+      program: The step.
+      options: The options.
+      names: The names of all sites.
+      exchange: Moves the messages.
+      directory: The run directory.
+      reading: A lock that is held while the data are read.
+
     Attributes:
       options: The options.
+      earliest_stop: The first step at which early stopping may end the run.
     """
 
     def __init__(
         self,
         program: UserProgram,
         options: ValidationOptions,
+        names: Sequence[str],
         exchange: Exchange,
         directory: RunDirectory,
+        reading: contextlib.AbstractContextManager[Any],
     ) -> None:
         self._program, self.options = program, options
-        self._exchange, self._directory = exchange, directory
+        self._exchange, self._directory, self._reading = exchange, directory, reading
+        self._names = {str(number): name for number, name in enumerate(names)}
         (self._site,) = exchange.here
-        objective, size = program.parts.objective, program.batch.mask.shape[1]
-        size = min(size, _MAX_PRIVATE_BATCH_SIZE) if objective.privacy else size
-        self._batch_size = min(size, objective.microbatch_size or size)
-        self._evaluate = jax.jit(self._means)
-        model = Model(program.layout.shapes, trees.shapes_of_one(program.model_state_shapes))
-        self._names = set(self._evaluate.eval_shape(model, next(self._batches()))[1])
+        self._evaluator = _make_evaluator(program, options)
+        objective, schedule = program.parts.objective, program.parts.schedule
+        # Before format 6, the validation loss ignored these.
+        self._has_same_loss = not (objective.class_weights or objective.label_smoothing)
+        self.earliest_stop = schedule.steps if isinstance(schedule, RequiredDecay) else 0
+        self._stopping = None
+        if options.early_stopping is not None:
+            self._stopping = EarlyStopping(options.early_stopping, self.earliest_stop, directory)
         # The best validation of which this site knows; it may have missed that step.
         self._best = self._saved_best()
+
+    def restore(self, step: int) -> None:
+        """Discards the validations after the step from which the run continues."""
+        _step_logs.drop_rows_after(self._directory.path / VALIDATION_FILE, step)
+        if self._stopping is not None and (every := self.options.every):
+            best_step = min(step, self._best["step"]) if self._best else step
+            self._stopping.restore(step, step // every - best_step // every)
 
     def is_due(self, step: int) -> bool:
         """Whether the model is validated after this step."""
         return self.options.every is not None and step % self.options.every == 0
 
-    def run(self, step: int, trained: PyTree, model_state: PyTree) -> dict[str, Any]:
-        """Validates a model with the other sites, saves it if it is the best, and returns the scores."""
+    def run(self, step: int, trained: PyTree, model_state: PyTree, is_last: bool) -> Verdict:
+        """Validates a model with the other sites, and saves it if it is the best."""
         model = self._program.complete(trained, model_state)
-        own = {"scores": self._scores(model), "best": self._best}
-        reports = self._gather("validation", own, self._is_valid_report)
-        self._best = _latest([report["best"] for report in reports.values()])
-        row = {"step": step, "sites": {str(k): x["scores"] for k, x in reports.items()}}
-        with (self._directory.path / VALIDATION_FILE).open("a") as file:
-            file.write(json.dumps(self._describe(row)) + "\n")
-        if _improves(row, self._best):
+        reports = self._gather("validation", self._report(step, model), self._is_valid_report)
+        self._best = _scores.latest(self._migrated(x["best"]) for x in reports.values())
+        row = self._pool(step, reports)
+        shown = self._describe(row)
+        _step_logs.write_row(self._directory.path / VALIDATION_FILE, shown)
+        criterion = self.options.criterion
+        if improves := _scores.improves(row, self._best, criterion):
             self._best = row
             self._save(model, row)
-        return self._describe(row)
+        stops = False
+        if self._stopping is not None:
+            is_finite = _scores.valid_sites(row, criterion.metric) == row["sites"].keys()
+            stops = self._stopping.update(
+                step,
+                [Plateau(**report.get("plateau", {})) for report in reports.values()],
+                has_improved=self._best is not None and self._best["step"] >= step,
+                is_conclusive=improves is not None and is_finite and not is_last,
+            )
+        return Verdict(self._message(shown), self._warnings(shown), stops)
 
-    def has_stalled(self, step: int) -> bool:
-        """Whether so many validations have brought no improvement that the run should stop."""
-        _, every, early_stopping, _ = self.options
-        if not every or not early_stopping:
-            return False
-        return (
-            step // every - (self._best["step"] // every if self._best else 0)
-        ) >= early_stopping
+    def has_stopped(self, step: int) -> bool:
+        """Whether early stopping has ended the run, whose last step is given."""
+        return self._stopping is not None and self._stopping.after(step).stops
 
     def share_best(self, like: tuple[PyTree, PyTree]) -> None:
         """Passes the best model to the sites that have missed it; `like` is any model of `run`."""
         if not self.options.is_shared:
             return
         own = self._saved_best()
-        held = self._gather("best validation", own, self._is_valid_row)
-        best = _latest(list(held.values()))
+        held = self._gather("best validation", own, _scores.is_valid_row)
+        held = {site: self._migrated(row) for site, row in held.items()}
+        best = _scores.latest(held.values())
         is_source = best is not None and self._site == min(k for k in held if held[k] == best)
         leaves, structure = jax.tree.flatten(like)
         arrays = self._read_best(like) if is_source else list(map(np.zeros_like, leaves))
@@ -109,56 +139,93 @@ class Validation:
         if best is not None and best != own and sources == 1:
             self._save(self._program.complete(*jax.tree.unflatten(structure, sums)), best)
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self, step: int) -> dict[str, Any]:
         """Returns the entries of summary.json on the last and the best validation."""
-        lines = (self._directory.path / VALIDATION_FILE).read_text().splitlines()
         best = self._saved_best()
         return {
-            "validation": json.loads(lines[-1]) if lines else None,
+            "validation": _step_logs.drop_rows_after(self._directory.path / VALIDATION_FILE, step),
             "best_validation": best and self._describe(best),
         }
 
+    def _report(self, step: int, model: Model) -> dict[str, Any]:
+        """Evaluates a model on this site's data, and returns the message for the other sites."""
+        report: dict[str, Any] = {"scores": None, "best": self._best}
+        if self._stopping is not None:
+            report["plateau"] = self._stopping.after(step - 1)._asdict()
+        if (examples := self.options.data.examples) is None:
+            return report
+        with self._reading:
+            sums, counts = self._evaluator.totals(model, examples)
+        if sums["loss"].any():  # Otherwise all examples have the weight 0.
+            local = class_metrics.compute(counts, self.options.metrics)
+            report["scores"] = {"sums": sums, "class_metrics": local}
+            report |= {"counts": counts} if counts else {}
+        return plain(report)
+
+    def _pool(self, step: int, reports: Mapping[int, Any]) -> Row:
+        sites = {str(site): report["scores"] for site, report in reports.items()}
+        row = self._migrated({"step": step, "sites": sites})
+        assert row is not None
+        counts = [self._evaluator.zeros().counts]
+        for site in sorted(_scores.valid_sites(row, "loss")):
+            if sent := reports[int(site)].get("counts"):
+                counts.append({name: np.array(values, float) for name, values in sent.items()})
+        pooled = class_metrics.compute(evaluator.pool(counts), self.options.metrics)
+        return row | {"pooled": plain(pooled)}
+
     def _describe(self, row: Row) -> dict[str, Any]:
         """Returns a validation in the form in which users see it."""
-        sites = row["sites"]
-        own = sites.get(str(self._site), {}).get("means")
-        if not self.options.is_shared:
-            return {"step": row["step"], "local": own}
-        pooled = {name: _pooled(sites, list(sites), name) for name in sorted(self._names)}
-        return plain({"step": row["step"], "local": own, "pooled": pooled, "sites": len(sites)})
+
+        def means(sites: Any) -> dict[str, float]:
+            return {name: _scores.pooled_mean(row, sites, name) for name in self._evaluator.names}
+
+        sites, here = row["sites"], str(self._site)
+        local = means([here]) | sites[here]["class_metrics"] if here in sites else None
+        shown = {"step": row["step"], "local": local}
+        if self.options.is_shared:
+            shown |= {"pooled": means(sites) | row["pooled"], "sites": len(sites)}
+        invalid = {
+            self._names.get(site, site): names
+            for site in sites
+            if (names := _scores.non_finite(row, site))
+        }
+        return plain(shown | ({"non_finite": invalid} if invalid else {}))
+
+    def _message(self, shown: Mapping[str, Any]) -> str:
+        metric = self.options.criterion.metric
+        scores = {"at this site": shown["local"], "at all sites": shown.get("pooled")}
+        values = [f"{np.float64(x[metric]):.4g} {where}" for where, x in scores.items() if x]
+        return (
+            f"Validation {metric} after step {shown['step']:,}: {', '.join(values) or 'no data'}."
+        )
+
+    def _warnings(self, shown: Mapping[str, Any]) -> list[str]:
+        metric = self.options.criterion.metric
+        if "non_finite" in shown:
+            return [
+                f"These validation scores at {site} are not finite: {', '.join(names)}. Check that "
+                "site's validation data for missing values."
+                for site, names in shown["non_finite"].items()
+            ]
+        if shown.get("sites") == 0:
+            return ["No connected site has validation data. Pass validation at one site or more."]
+        if (scores := shown.get("pooled", shown["local"])) and scores[metric] is None:
+            return [
+                f"The validation {metric} is undefined, so it cannot select a model. Check that the "
+                "labels are class indices, and that at least two classes occur."
+            ]
+        return []
 
     def _gather(self, name: str, value: Any, is_valid: Any) -> dict[int, Any]:
         own = {self._site: value}
         return self._exchange.all_gather(name, own, is_valid) if self.options.is_shared else own
 
-    def _batches(self) -> Iterator[batching.Batch]:
-        return self.options.data.batches(self._batch_size)
-
-    def _scores(self, model: Model) -> dict[str, Any]:
-        total, sums = 0.0, dict.fromkeys(sorted(self._names), 0.0)
-        for batch in self._batches():
-            weight, means = jax.device_get(self._evaluate(model, batch))
-            total += float(weight)
-            for name, mean in means.items():
-                sums[name] += float(weight) * float(mean) if weight else 0.0
-        means = {name: x / total if total else math.nan for name, x in sums.items()}
-        return plain({"weight": total, "means": means})
-
-    def _means(self, model: Model, batch: batching.Batch) -> tuple[jax.Array, dict[str, jax.Array]]:
-        """Returns the total weight of a batch, and the means of its loss and its scalar metrics."""
-        parts = self._program.parts
-        loss_fn = parts.objective.loss_fn
-        stack = arguments.stacked_batch if loss_fn is None else arguments.stacked_examples
-        stacked = self._program.placement.divide(stack(*batch, 1))
-        own = Batch(*jax.tree.map(lambda x: x[0], stacked))
-        outputs = parts.for_step(parts.model).forward(model, own.images)
-        loss, metrics = custom_loss.mean_loss(loss_fn or _cross_entropy, outputs, own)
-        named = {trees.name_of(path) or "aux": x for path, x in jax.tree.leaves_with_path(metrics)}
-        scalars = {name: x.reshape(()) for name, x in named.items() if x.size == 1}
-        return own.mask.sum(dtype=jnp.float32), scalars | {"loss": loss}
+    def _migrated(self, row: Row | None) -> Row | None:
+        """A resumed run can receive messages that an earlier release has logged."""
+        return _scores.migrated_row(row, self._has_same_loss)
 
     def _saved_best(self) -> Row | None:
-        return _result.read_validation(self._directory.path / _result.BEST_FILE)
+        return self._migrated(_result.read_validation(self._directory.path / _result.BEST_FILE))
 
     def _save(self, model: Model, row: Row) -> None:
         path = self._directory.path / _result.BEST_FILE
@@ -170,50 +237,38 @@ class Validation:
     def _is_valid_report(self, value: Any) -> bool:
         return (
             isinstance(value, dict)
-            and value.keys() == {"scores", "best"}
-            and self._is_valid_scores(value["scores"])
-            and self._is_valid_row(value["best"])
+            and value.keys() - {"counts", "plateau"} == {"scores", "best"}
+            and _scores.is_valid_entry(value["scores"])
+            and _scores.is_valid_row(value["best"])
+            and ("plateau" not in value or _early_stopping.is_valid(value["plateau"]))
+            and ("counts" not in value or self._are_valid_counts(value["counts"]))
         )
 
-    def _is_valid_row(self, value: Any) -> bool:
-        return value is None or (
-            frames.has_fields(value, {"step": int, "sites": dict})
-            and all(map(self._is_valid_scores, value["sites"].values()))
-        )
-
-    def _is_valid_scores(self, value: Any) -> bool:
+    def _are_valid_counts(self, value: Any) -> bool:
+        expected = self._evaluator.zeros().counts
         return (
-            frames.has_fields(value, {"weight": float, "means": dict})
-            and value["weight"] >= 0
-            and value["means"].keys() == self._names
-            and all(x is None or type(x) is float for x in value["means"].values())
+            isinstance(value, dict)
+            and value.keys() == expected.keys()
+            and all(_scores.is_array(value[name], x.shape) for name, x in expected.items())
         )
 
 
-def _cross_entropy(outputs: PyTree, labels: jax.Array) -> tuple[jax.Array, dict[str, jax.Array]]:
-    _, logits = outputs
-    losses = optax.softmax_cross_entropy_with_integer_labels(logits, labels)
-    return losses, {"accuracy": logits.argmax(axis=-1).astype(labels.dtype) == labels}
-
-
-def _pooled(sites: dict[str, Any], chosen: list[str], name: str) -> float:
-    """Returns the mean of a metric over the examples of some sites; NaN if it is not finite."""
-    scores = [sites[site] for site in sorted(chosen) if sites[site]["weight"]]
-    if not scores or any(x["means"][name] is None for x in scores):
-        return math.nan
-    return sum(x["weight"] * x["means"][name] for x in scores) / sum(x["weight"] for x in scores)
-
-
-def _improves(row: Row, best: Row | None) -> bool:
-    """Compares the losses at the sites that took part in both validations."""
-    if best is None:
-        return math.isfinite(_pooled(row["sites"], list(row["sites"]), "loss"))
-    common = [site for site in row["sites"] if site in best["sites"]]
-    is_lower = _pooled(row["sites"], common, "loss") < _pooled(best["sites"], common, "loss")
-    # After a restart, this step may already be known as the best one, but its model may be missing.
-    return row["step"] == best["step"] or (row["step"] > best["step"] and is_lower)
-
-
-def _latest(rows: list[Row | None]) -> Row | None:
-    """Each site's best validation only ever moves to a later step."""
-    return max((row for row in rows if row is not None), key=lambda row: row["step"], default=None)
+def _make_evaluator(program: UserProgram, options: ValidationOptions) -> evaluator.Evaluator:
+    objective, size = program.parts.objective, program.batch.mask.shape[1]
+    size = min(size, _MAX_PRIVATE_BATCH_SIZE) if objective.privacy else size
+    size = min(size, objective.microbatch_size or size)
+    if (examples := options.data.examples) is not None:
+        batch = examples.batch(np.zeros((1, size), int))
+    else:
+        batch = batching.Batch(*program.batch[:3])
+    model = Model(program.layout.shapes, trees.shapes_of_one(program.model_state_shapes))
+    divide = program.placement.divide if program.placement.mesh else None
+    result = evaluator.Evaluator(program.parts, model, batch, options.metrics, divide)
+    if (metric := options.criterion.metric) not in (names := [*result.names, *options.metrics]):
+        fix = (
+            "Add it to validation_metrics" if metric in class_metrics.NAMES else "Pass one of these"
+        )
+        raise ValueError(
+            f"best_metric is {metric!r}, but the metrics are {', '.join(names)}. {fix}."
+        )
+    return result

@@ -19,6 +19,7 @@ from jax.extend import core
 
 from ccl_jax import lowering, models, trees
 from ccl_jax.sites._transport import comparison
+from ccl_jax.sites.driver import reductions
 from ccl_jax.training.step import TrainState
 from ccl_jax.version import __version__
 
@@ -28,8 +29,6 @@ Fingerprint = dict[str, Any]
 _PROJECTIONS = 3
 _CHUNK_VALUES = 1 << 20
 
-# The rows that `quick_digest` adds up fit into a processor's first-level cache.
-_FOLD_BYTES = 1 << 14
 
 # The fingerprints of all sites must fit into one frame, so a large model's parameters share them.
 _MAX_NAMED_PARAMETERS = 32
@@ -61,16 +60,9 @@ def update(checksum: "hashlib._Hash", array: Any) -> None:
         checksum.update(chunk.view(np.uint8).data)
 
 
-def quick_digest(arrays: Iterable[np.ndarray]) -> str:
+def quick_digest(arrays: Iterable[Any]) -> str:
     """Like `digest` and several times as fast, but two differences in a large array can cancel."""
-    folded = []
-    for array in arrays:
-        data = np.ravel(array).view(np.uint8)
-        whole = len(data) - len(data) % _FOLD_BYTES
-        if whole:
-            folded.append(data[:whole].reshape(-1, _FOLD_BYTES).view(np.uint64).sum(axis=0))
-        folded.append(data[whole:])
-    return digest(folded)
+    return digest(reductions.fold(list(arrays)))
 
 
 def of_state(state: TrainState) -> dict[str, Fingerprint]:

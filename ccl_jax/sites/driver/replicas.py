@@ -131,9 +131,12 @@ def _pass_down(
     return state
 
 
-def _common_model(state: TrainState) -> list[np.ndarray]:
+def _common_model(state: TrainState) -> list[Any]:
+    """Returns the first agent's model. If it is the only one, it stays on its devices."""
     is_diloco = isinstance(state.algorithm, DilocoState)
-    return _of_first_agent(state.algorithm.common if is_diloco else state.params)
+    model = state.algorithm.common if is_diloco else state.params
+    leaves = jax.tree.leaves(model)
+    return leaves if len(leaves[0]) == 1 else _of_first_agent(model)
 
 
 def _format_of(state: TrainState) -> Arrays:

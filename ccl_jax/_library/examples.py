@@ -1,44 +1,78 @@
-"""Reads a site's examples by their numbers, from arrays or from a random-access source."""
+"""Reads examples by their numbers, from arrays or from a random-access source."""
 
 import abc
-import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
 import numpy as np
 
-from ccl_jax import trees
-from ccl_jax._library import batching
-from ccl_jax.sites.driver import fingerprints
-from ccl_jax.sites.driver.task import PyTree
+from ccl_jax import _messages, trees
+from ccl_jax._library import batching, grain_sources
+
+PyTree = Any
 
 # The size of the pieces in which a lazy array is read for its checksum.
 _BLOCK_BYTES = 4 << 20
 
 
 class Examples(abc.ABC):
-    """Pairs of inputs and targets, of which only one batch needs to be in memory.
+    """Inputs, targets and optional weights, of which only one batch needs to be in memory.
 
     Attributes:
-      size: The number of examples.
+      size: The number of examples in one epoch.
+      is_in_memory: Whether reading never waits for a disk or for the user's code.
+      may_be_random: Whether the user's code produces the examples.
+      weights: `[size, ...]`, weights that were passed as an array; otherwise None.
     """
 
     size: int
+    is_in_memory: bool = False
+    may_be_random: bool = True
+    weights: np.ndarray | None = None
 
     @abc.abstractmethod
-    def take(self, rows: np.ndarray) -> tuple[PyTree, PyTree]:
-        """Returns the inputs and targets of some examples, with leaves `[*rows.shape, ...]`."""
+    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
+        """Returns the inputs, the targets and any weights of a source, as `[*rows.shape, ...]`."""
 
     @abc.abstractmethod
-    def scan(self, checksum: "hashlib._Hash") -> float:
-        """Adds all examples to a checksum, and returns the largest integer target."""
+    def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
+        """Yields all values of the first epoch in pieces, each with whether it belongs to a target."""
+
+    def batch(
+        self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0
+    ) -> batching.Batch:
+        """Returns the batch of the examples `rows [1, batch]`, of which `mask` marks the real ones."""
+        mask = np.ones(rows.shape, bool) if mask is None else mask
+        inputs, targets, *of_source = self.take(rows, epoch)
+        if self.weights is not None:
+            weights = self.weights[rows]
+        elif of_source:
+            (weights,) = of_source
+        else:
+            return batching.Batch(inputs, targets, mask)
+        weights[~mask] = 0
+        return batching.Batch(inputs, targets, weights)
 
 
-def of(name: str, data: Any) -> Examples:
-    """Checks the argument `name` of `train_at_site`."""
+class NoExamplesError(ValueError):
+    """The data are empty."""
+
+
+def held_out(name: str, data: Any) -> Examples:
+    """Like `of`, for data of which one epoch is evaluated."""
+    if grain_sources.has_partial_mix(data):
+        _messages.warn(
+            f"{name} is a mix whose first epoch of {len(data):,} examples omits some of its data. To "
+            "evaluate all examples, use grain.MapDataset.concatenate."
+        )
+    return of(name, data)
+
+
+def of(name: str, data: Any, weights: Any = None) -> Examples:
+    """Checks the argument `name`, and the `weights` that were passed separately."""
     examples: Examples
-    if isinstance(data, tuple | list) and len(data) == 2:
+    if isinstance(data, tuple | list) and len(data) in (2, 3):
         examples = _Arrays(name, *data)
     elif _has_random_access(data) and not isinstance(
         data, tuple | list | Mapping | np.ndarray | jax.Array
@@ -56,7 +90,12 @@ def of(name: str, data: Any) -> Examples:
                 "again, and an iterator can neither go back nor skip ahead."
             )
         raise ValueError(message)
-    for path, leaf in jax.tree.leaves_with_path(examples.take(np.zeros(1, int))):
+    first = examples.take(np.zeros(1, int))
+    if weights is not None:
+        if len(first) == 3 or examples.weights is not None:
+            raise ValueError(f"{name} already contains weights. Remove the argument weights.")
+        examples.weights = batching.as_weights(weights, examples.size)
+    for path, leaf in jax.tree.leaves_with_path(first):
         if leaf.dtype.kind in "OSUMm" or leaf.dtype.names:
             raise ValueError(
                 f"{name}{jax.tree_util.keystr(path)} has dtype {leaf.dtype}. Convert it to numbers, "
@@ -68,17 +107,20 @@ def of(name: str, data: Any) -> Examples:
 class _Arrays(Examples):
     """Arrays in memory, memory-mapped arrays, and lazy ones such as those of HDF5 and Zarr."""
 
-    def __init__(self, name: str, inputs: PyTree, targets: PyTree) -> None:
+    def __init__(self, name: str, inputs: PyTree, targets: PyTree, weights: Any = None) -> None:
         def check_as(x: Any) -> Any:
             return np.broadcast_to(0, _length(x)) if _is_lazy(x) else x
 
         # Lists of labels become arrays here, so lazy leaves are matched by their path.
         lazy = {path: x for path, x in jax.tree.leaves_with_path((inputs, targets)) if _is_lazy(x)}
+        is_mapped = any(isinstance(x, np.memmap) for x in jax.tree.leaves((inputs, targets)))
+        self.is_in_memory, self.may_be_random = not lazy and not is_mapped, bool(lazy)
         inputs, targets, self.size = batching.as_arrays(*jax.tree.map(check_as, (inputs, targets)))
         self._pair = jax.tree.map_with_path(lambda path, x: lazy.get(path, x), (inputs, targets))
         _check_not_empty(name, self.size)
+        self.weights = None if weights is None else batching.as_weights(weights, self.size)
 
-    def take(self, rows: np.ndarray) -> tuple[PyTree, PyTree]:
+    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
         def read(x: Any) -> np.ndarray:
             if isinstance(x, np.ndarray):
                 return x[rows]
@@ -86,14 +128,10 @@ class _Arrays(Examples):
 
         return jax.tree.map(read, self._pair)
 
-    def scan(self, checksum: "hashlib._Hash") -> float:
-        largest = -np.inf
-        for is_target, tree in enumerate(self._pair):
+    def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
+        for position, tree in enumerate(self._pair):
             for leaf in jax.tree.leaves(tree):
-                for block in self._blocks(leaf):
-                    fingerprints.update(checksum, block)
-                    largest = max(largest, _largest_integer(block)) if is_target else largest
-        return largest
+                yield from ((block, position == 1) for block in self._blocks(leaf))
 
     def _blocks(self, x: Any) -> Iterator[np.ndarray]:
         if not hasattr(x, "shape"):  # It need not support slices.
@@ -111,42 +149,34 @@ class _Source(Examples):
         self._name, self._source, self.size = name, source, _length(source)
         _check_not_empty(name, self.size)
         self._first = self._read(0)
-        again = jax.tree.leaves(self._example(0))
-        if any(
-            x.tobytes() != y.tobytes()
-            for x, y in zip(jax.tree.leaves(self._first), again, strict=True)
-            if x.dtype != object
-        ):
-            raise ValueError(
-                f"{name}[0] changes each time it is read, so a restarted site could not repeat its "
-                "steps. Give random transformations a fixed seed, or augment inside the model."
-            )
+        self._epoch_length = self.size if grain_sources.is_grain(source) else 0
 
-    def take(self, rows: np.ndarray) -> tuple[PyTree, PyTree]:
+    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
+        # Grain numbers the elements of later epochs consecutively, and seeds each by its number.
+        rows = rows.astype(np.int64) + epoch * self._epoch_length
         examples = {row: self._example(row) for row in np.unique(rows).tolist()}
         chosen = (examples[row] for row in rows.ravel().tolist())
         return jax.tree.map(lambda *leaves: _stack(rows.shape, *leaves), *chosen)
 
-    def scan(self, checksum: "hashlib._Hash") -> float:
-        largest = -np.inf
+    def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
         for row in range(self.size):
-            inputs, targets = self._example(row)
-            for leaf in jax.tree.leaves((inputs, targets)):
-                fingerprints.update(checksum, leaf)
-            largest = max([largest, *map(_largest_integer, jax.tree.leaves(targets))])
-        return largest
+            for position, tree in enumerate(self._example(row)):
+                yield from ((leaf, position == 1) for leaf in jax.tree.leaves(tree))
 
-    def _read(self, row: int) -> tuple[PyTree, PyTree]:
+    def _read(self, row: int) -> tuple[PyTree, ...]:
         element = self._source[row]
-        if not isinstance(element, tuple | list) or len(element) != 2:
+        if not isinstance(element, tuple | list) or len(element) not in (2, 3):
             raise ValueError(
                 f"{self._name}[{row}] is a {type(element).__name__} that is not a pair. Each element "
-                "must be (inputs, targets) of one example. With Grain, convert the elements with map, "
-                "and do not filter them."
+                "must be (inputs, targets) or (inputs, targets, weights) of one example. With Grain, "
+                "convert the elements with map, and do not filter them."
             )
-        return jax.tree.map(np.asarray, tuple(element), is_leaf=_is_list_of_numbers)
+        pair = jax.tree.map(np.asarray, tuple(element[:2]), is_leaf=_is_list_of_numbers)
+        if len(element) == 2:
+            return pair
+        return *pair, batching.as_weights([element[2]], 1)[0].astype(np.float32)
 
-    def _example(self, row: int) -> tuple[PyTree, PyTree]:
+    def _example(self, row: int) -> tuple[PyTree, ...]:
         example = self._read(row)
         if jax.tree.map(_form, example) != jax.tree.map(_form, self._first):
             raise ValueError(
@@ -174,7 +204,7 @@ def _length(x: Any) -> int:
 
 def _check_not_empty(name: str, size: int) -> None:
     if size == 0:
-        raise ValueError(f"{name} has no examples. Every site needs at least one.")
+        raise NoExamplesError(f"{name} has no examples. Pass at least one.")
     if size >= 2**31:
         raise ValueError(
             f"{name} has {size:,} examples. Pass a source that does not repeat itself."
@@ -192,7 +222,3 @@ def _form(x: np.ndarray) -> str:
 def _stack(shape: tuple[int, ...], *examples: Any) -> np.ndarray:
     stacked = np.stack([np.asarray(x) for x in examples])
     return stacked.reshape(*shape, *stacked.shape[1:])
-
-
-def _largest_integer(x: np.ndarray) -> float:
-    return int(x.max()) if x.dtype.kind in "iu" and x.size else -np.inf

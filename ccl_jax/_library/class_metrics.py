@@ -1,0 +1,117 @@
+"""Balanced accuracy, macro F1 and AUC, from counts that can be summed over batches and sites.
+
+The definitions are those of scikit-learn, with the weights of the examples as `sample_weight`.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ccl_jax import trees
+from ccl_jax.training import custom_loss
+
+NAMES = ("balanced_accuracy", "macro_f1", "auc")
+
+# The limit on the total keeps the message of a site small if there are many classes.
+_MAX_BINS, _MIN_BINS, _TOTAL_BINS = 4096, 32, 2**15
+
+Counts = dict[str, np.ndarray]
+"""Sums of weights.
+
+The entry "classes" is `[3, classes]`: the correct predictions, the labels and all predictions. The entry
+"scores" is `[classes, 2, bins]`: histograms of each class's score among its negative and positive rows.
+"""
+
+
+def as_rows(outputs: Any, targets: Any, mask: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Returns logits `[rows, classes]`, labels and weights, with one row per example or token."""
+    logits: Any = outputs if hasattr(outputs, "dtype") else custom_loss.entry(outputs, "logits", 1)
+    labels: Any = targets if hasattr(targets, "dtype") else custom_loss.entry(targets, "labels")
+    if hasattr(logits, "dtype") and hasattr(labels, "dtype"):
+        if logits.size == labels.size == mask.size:  # One logit decides between two classes.
+            logits = jnp.stack([jnp.zeros_like(logits), logits], axis=-1)
+            return logits.reshape(-1, 2), labels.ravel(), mask.ravel()
+        if logits.shape[:-1] == labels.shape and labels.shape[: mask.ndim] == mask.shape:
+            weights = jnp.repeat(mask.ravel(), labels.size // mask.size)
+            return logits.reshape(labels.size, -1), labels.ravel(), weights
+    raise ValueError(
+        f"The metrics {', '.join(NAMES)} need logits and class labels, but the model returns "
+        f"{jax.tree.map(trees.form, outputs)} and the targets are {jax.tree.map(trees.form, targets)}. "
+        'Return logits [batch, ..., classes] alone, as the second output or as "logits", and pass '
+        'class indices as the targets or as targets["labels"].'
+    )
+
+
+def zeros(names: Collection[str], classes: int) -> Counts:
+    """Returns the counts of no examples. Only those that the named metrics need are included."""
+    counts: Counts = {}
+    if set(names) - {"auc"}:
+        counts["classes"] = np.zeros((3, classes))
+    if "auc" in names:
+        bins = max(_MIN_BINS, min(_MAX_BINS, _TOTAL_BINS // classes))
+        counts["scores"] = np.zeros((classes, 2, bins))
+    return counts
+
+
+def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> None:
+    """Adds the result of `as_rows` in place. Rows with a negative label or no weight are ignored."""
+    is_counted = (weights > 0) & ~(labels < 0)
+    logits, labels = logits[is_counted].astype(float), labels[is_counted]
+    weights, classes = weights[is_counted].astype(float), np.arange(logits.shape[1])
+    if not (np.isfinite(logits.max(axis=1)).all() and np.isin(labels, classes).all()):
+        for array in counts.values():
+            array.fill(math.nan)
+        return
+    labels, predictions = labels.astype(int), logits.argmax(axis=1)
+    if "classes" in counts:
+        correct, actual, predicted = counts["classes"]
+        np.add.at(correct, labels, weights * (predictions == labels))
+        np.add.at(actual, labels, weights)
+        np.add.at(predicted, predictions, weights)
+    if "scores" in counts:
+        is_positive = (labels[:, None] == classes).astype(int)
+        bins = _bins(logits, counts["scores"].shape[-1])
+        np.add.at(counts["scores"], (classes, is_positive, bins), weights[:, None])
+
+
+def compute(counts: Mapping[str, np.ndarray], names: Collection[str]) -> dict[str, float]:
+    """Returns the named metrics. "auc" comes with "auc_error", a bound on the effect of its bins."""
+    metrics = {}
+    if "balanced_accuracy" in names:
+        correct, actual, _ = counts["classes"]
+        metrics["balanced_accuracy"] = _mean_ratio(correct, actual)
+    if "macro_f1" in names:
+        correct, actual, predicted = counts["classes"]
+        metrics["macro_f1"] = _mean_ratio(2 * correct, actual + predicted)
+    if "auc" in names:
+        negative, positive = counts["scores"].swapaxes(0, 1)
+        pairs = negative.sum(axis=1) * positive.sum(axis=1)
+        # The order of a pair within one bin is unknown, so it counts half.
+        half_of_ties = (positive * negative).sum(axis=1) / 2
+        ordered = (positive * negative.cumsum(axis=1)).sum(axis=1) - half_of_ties
+        metrics["auc"] = _mean_ratio(ordered, pairs)
+        metrics["auc_error"] = _mean_ratio(half_of_ties, pairs)
+    return metrics
+
+
+def _bins(logits: np.ndarray, count: int) -> np.ndarray:
+    """Bins each class's log-odds. Unlike probabilities, they keep confident predictions apart."""
+    padded = np.pad(logits, [(0, 0), (1, 1)], constant_values=-np.inf)
+    before = np.logaddexp.accumulate(padded, axis=1)[:, :-2]
+    after = np.logaddexp.accumulate(padded[:, ::-1], axis=1)[:, ::-1][:, 2:]
+    log_odds = logits - np.logaddexp(before, after)
+    # The bins are narrowest at the log-odds of a uniform prediction.
+    centred = log_odds + math.log(max(1, logits.shape[1] - 1))
+    position = 0.5 + np.arctan(centred / 2) / np.pi
+    return np.minimum((position * count).astype(int), count - 1)
+
+
+def _mean_ratio(numerators: np.ndarray, denominators: np.ndarray) -> float:
+    """Averages over the classes for which the ratio is defined."""
+    is_defined = denominators > 0
+    ratios = numerators[is_defined] / denominators[is_defined]
+    return float(ratios.mean()) if len(ratios) else math.nan

@@ -1,0 +1,138 @@
+"""The validation scores that sites exchange and store, and their comparison.
+
+A *row* describes one validation as JSON:
+
+    step     the number of completed steps
+    sites    by the number of each site with data: its "sums" (`evaluator.Sums`) and "class_metrics"
+    pooled   the class metrics of all these sites
+
+Before format 6, the entry of a site had one "weight" and the "means" of its metrics.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ccl_jax._library import evaluator
+from ccl_jax.runs.directory import plain
+from ccl_jax.sites._transport import frames
+
+Row = dict[str, Any]
+
+
+class Criterion(NamedTuple):
+    """The metric that selects the best model, and "min" or "max"."""
+
+    metric: str = "loss"
+    mode: str = "min"
+
+
+def pooled_mean(row: Row, sites: Iterable[str], name: str) -> float:
+    """Returns the mean of a metric over the examples of some sites; NaN if it is unknown."""
+    sums = [row["sites"][site]["sums"].get(name) for site in sorted(sites)]
+    if not sums or None in sums:
+        return math.nan
+    return evaluator.mean_of(np.array(sums, float).sum(axis=0))
+
+
+def valid_sites(row: Row, metric: str) -> set[str]:
+    """Returns the sites at which the loss and the deciding metric are finite."""
+    return {site for site in row["sites"] if not {"loss", metric} & set(non_finite(row, site))}
+
+
+def non_finite(row: Row, site: str) -> list[str]:
+    """Returns the names of a site's metrics whose mean is not finite."""
+    names = row["sites"][site]["sums"]
+    return [name for name in names if not math.isfinite(pooled_mean(row, [site], name))]
+
+
+def score(row: Row, sites: Iterable[str], criterion: Criterion) -> float:
+    """Returns the deciding metric with a sign that makes lower values better.
+
+    A row keeps no counts, so a class metric always covers all sites that took part.
+    """
+    value = row["pooled"].get(criterion.metric, pooled_mean(row, sites, criterion.metric))
+    if value is None:
+        return math.nan
+    return value if criterion.mode == "min" else -value
+
+
+def improves(row: Row, best: Row | None, criterion: Criterion) -> bool | None:
+    """Compares two validations at the sites with valid scores in both; None if that is impossible."""
+    sites = valid_sites(row, criterion.metric)
+    if not math.isfinite(score(row, sites, criterion)):
+        return None
+    if best is None:
+        return True
+    if row["step"] <= best["step"]:
+        # A restarted site repeats earlier validations, and may not have saved the best model.
+        return row["step"] == best["step"]
+    sites_of_best = valid_sites(best, criterion.metric)
+    if not math.isfinite(score(best, sites_of_best, criterion)):  # It lacks this metric.
+        return True
+    common = sites & sites_of_best
+    newly_invalid = (row["sites"].keys() - sites) & sites_of_best
+    if newly_invalid or not common:
+        return None
+    return score(row, common, criterion) < score(best, common, criterion)
+
+
+def latest(rows: Iterable[Row | None]) -> Row | None:
+    """Each site's best validation only ever moves to a later step."""
+    return max((row for row in rows if row is not None), key=lambda row: row["step"], default=None)
+
+
+def migrated_row(row: Row | None, has_same_loss: bool) -> Row | None:
+    """Returns a row in the current format."""
+    if row is None:
+        return None
+    sites = {site: migrated_entry(entry, has_same_loss) for site, entry in row["sites"].items()}
+    return {"pooled": {}} | row | {"sites": {site: x for site, x in sites.items() if x}}
+
+
+def migrated_entry(entry: Any, has_same_loss: bool) -> dict[str, Any] | None:
+    """Returns a site's entry in the current format, without an earlier loss of another definition."""
+    if entry is None or "sums" in entry:
+        return entry
+    weight = entry["weight"]
+    sums = {
+        name: [[np.float64(mean) * weight, weight, 0.0]] * 2
+        for name, mean in entry["means"].items()
+        if name != "loss" or has_same_loss
+    }
+    return {"sums": plain(sums), "class_metrics": {}} if weight else None
+
+
+def is_valid_row(value: Any) -> bool:
+    """Whether a value from another site is None or a row of any format."""
+    return value is None or (
+        isinstance(value, dict)
+        and frames.has_fields({"pooled": {}} | value, {"step": int, "sites": dict, "pooled": dict})
+        and all(map(is_valid_entry, value["sites"].values()))
+        and _are_numbers(value.get("pooled", {}))
+    )
+
+
+def is_valid_entry(value: Any) -> bool:
+    """Whether a value from another site is None or a site's entry of any format."""
+    if frames.has_fields(value, {"weight": float, "means": dict}):
+        return value["weight"] >= 0 and _are_numbers(value["means"])
+    return value is None or (
+        frames.has_fields(value, {"sums": dict, "class_metrics": dict})
+        and all(is_array(sums, (2, 3)) for sums in value["sums"].values())
+        and _are_numbers(value["class_metrics"])
+    )
+
+
+def is_array(value: Any, shape: tuple[int, ...]) -> bool:
+    """Whether a JSON value is an array of floats with this shape. None stands for NaN."""
+    if not shape:
+        return value is None or type(value) is float
+    has_length = isinstance(value, list) and len(value) == shape[0]
+    return has_length and all(is_array(part, shape[1:]) for part in value)
+
+
+def _are_numbers(values: Mapping[str, Any]) -> bool:
+    return all(is_array(value, ()) for value in values.values())

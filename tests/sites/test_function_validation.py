@@ -1,0 +1,143 @@
+"""The metrics by which sites choose a model, and the state of early stopping."""
+
+import shutil
+
+import numpy as np
+import optax
+import pytest
+from sklearn import metrics
+
+import ccl_jax
+from ccl_jax.sites.arrays import _scores
+from ccl_jax.sites.driver.neighbors import Neighbors
+from tests.sites.test_function_control import HELD_OUT, rows_of
+from tests.sites.test_function_scale import with_optimizer
+from tests.support.array_sites import (
+    STEPS,
+    Crash,
+    X,
+    Y,
+    assert_close,
+    at_all_sites,
+    classifier,
+    crash_at,
+    mlp,
+    mlp_params,
+    simulate,
+    train,
+)
+
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The names of all fields in the validation messages."""
+    fields, gather = set(), Neighbors.all_gather
+
+    def record(neighbors, name, values, is_valid):
+        if name == "validation":
+            fields.update(*values.values())
+        return gather(neighbors, name, values, is_valid)
+
+    monkeypatch.setattr(Neighbors, "all_gather", record)
+    return fields
+
+
+def test_sites_with_one_class_or_no_data_choose_by_the_pooled_auc(folder, sent):
+    program = classifier()
+    data = {"a": (X[Y == 0], Y[Y == 0]), "b": None, "c": (X[Y == 1], Y[Y == 1])}
+    options = {"validate_every": 3, "validation_metrics": ["auc", "macro_f1"], "best_metric": "auc"}
+    results = at_all_sites(lambda x: train(program, folder, x, validation=data[x], **options))
+    best = max(rows_of(folder / "b/validation.jsonl"), key=lambda row: row["pooled"]["auc"])
+    assert results[1].summary["best_validation"] == best
+    assert (best["local"], best["sites"]) == (None, 2) and "counts" in sent
+    params, _ = ccl_jax.load_site_model(folder / "b/best.npz", mlp_params())
+    logits, pooled = np.asarray(mlp(params, X)[1]), best["pooled"]
+    auc = metrics.roc_auc_score(Y, logits[:, 1] - logits[:, 0])
+    assert pooled["auc"] == pytest.approx(auc, abs=pooled["auc_error"] + 1e-9)
+    assert pooled["macro_f1"] == pytest.approx(
+        metrics.f1_score(Y, logits.argmax(1), average="macro")
+    )
+    alone = ccl_jax.evaluate(program[0], params, (X, Y), metrics=["auc", "macro_f1"])
+    assert pooled == pytest.approx(alone, rel=1e-5)
+
+
+def stopping_early(program, folder, site, **arguments):
+    """With `HELD_OUT`, the first validation is the best one."""
+    options = {"validation": HELD_OUT[site], "validate_every": 2, "early_stopping": 3, "steps": 30}
+    return train(program, folder, site, **options | arguments).summary
+
+
+@pytest.mark.parametrize("loses_directory", [False, pytest.param(True, marks=slow)])
+def test_the_count_survives_a_restart_and_an_extension_starts_a_new_one(
+    folder, sent, loses_directory
+):
+    program = classifier()
+
+    def run(site):
+        if site == "b":
+            with pytest.raises(Crash):
+                stopping_early(program, folder, site, on_step=crash_at(7), checkpoint_every=1)
+            shutil.rmtree(folder / ("b" if loses_directory else "b/checkpoints/7"))
+        return stopping_early(program, folder, site)
+
+    assert {(x["steps"], x["end_reason"]) for x in at_all_sites(run)} == {(9, "early_stopping")}
+    extended = at_all_sites(stopping_early, program, folder, steps=40)
+    assert {(x["steps"], x["end_reason"]) for x in extended} == {(15, "early_stopping")}
+    assert sent == {"scores", "best", "plateau"}
+
+
+@slow
+def test_a_non_finite_score_names_its_site_and_is_no_plateau(folder):
+    program, data = classifier(), HELD_OUT | {"c": (np.nan * X[:2], Y[:2])}
+    summary, *_ = at_all_sites(lambda x: stopping_early(program, folder, x, validation=data[x]))
+    assert (summary["steps"], summary["end_reason"]) == (30, "steps")
+    assert summary["validation"]["non_finite"] == {"c": ["loss"]}
+    assert summary["best_validation"]["step"] == 2
+    assert "scores at c are not finite: loss" in (folder / "a/site.log").read_text()
+
+
+@slow
+def test_the_recommended_schedule_completes_its_decay(folder):
+    program = classifier(**ccl_jax.recommended(30))
+    summary, *_ = at_all_sites(stopping_early, program, folder)
+    assert summary["best_validation"]["step"] < 20 and summary["steps"] == 30
+
+
+@slow
+@pytest.mark.parametrize("algorithm", ["tree-all-reduce", "diloco", "optax"])
+def test_all_sites_return_the_evaluation_weights_of_the_simulation(algorithm, folder):
+    optimizer = optax.contrib.schedule_free_adamw(0.1)
+    program = with_optimizer(algorithm, optimizer)
+    expected = ccl_jax.consensus(ccl_jax.evaluation_params(program[0], simulate(program)))
+    for (params, _), _, summary in at_all_sites(train, program, folder):
+        assert_close(params, expected)
+        assert summary["complete"] and summary["steps"] == STEPS
+
+
+def row(step, **losses):
+    sites = {site: {"weight": 2.0, "means": {"loss": x}} for site, x in losses.items()}
+    assert _scores.is_valid_row({"step": step, "sites": sites})
+    return _scores.migrated_row({"step": step, "sites": sites}, has_same_loss=True)
+
+
+@pytest.mark.parametrize(
+    ("losses", "mode", "improves"),
+    [
+        ({"a": 1.0, "b": 8.0}, "min", True),
+        ({"a": 1.0, "b": 8.0}, "max", False),
+        ({"a": 2.0}, "min", False),  # The absence of a hard site is no improvement.
+        ({"a": 0.5, "b": None}, "min", None),
+        ({"a": 0.5, "b": 9.0, "c": None}, "min", True),
+    ],
+)
+def test_validations_are_compared_at_the_same_sites(losses, mode, improves):
+    best = row(1, a=1.0, b=9.0, c=None)
+    assert _scores.improves(row(2, **losses), best, _scores.Criterion("loss", mode)) is improves
+
+
+def test_an_earlier_loss_without_class_weights_is_not_compared():
+    stored = {"step": 1, "sites": {"a": {"weight": 2.0, "means": {"loss": 0.1}}}}
+    best = _scores.migrated_row(stored, has_same_loss=False)
+    assert _scores.improves(row(2, a=1.0), best, _scores.Criterion())
