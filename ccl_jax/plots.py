@@ -139,8 +139,9 @@ def _provide_config_dir() -> None:
 
 # Okabe and Ito's colours, told apart by colour-blind readers too.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C8C8C")
-# Curves beyond the eighth take the colours again, dashed.
+# Dashes and markers distinguish the curves in greyscale.
 _DASHES = ("-", "--", ":", "-.")
+_MARKERS = "os^Dv*PX<>p+x"
 # Evaluations that are shown as dots: between so few of them nothing is known of a curve.
 _FEW = 12
 # Up to this many curves get different line widths.
@@ -184,9 +185,14 @@ def step_unit(local_steps: int) -> str:
 
 
 def look(index: int) -> dict[str, Any]:
-    """Colour and dashes of the curve of this number; colours come again, dashed."""
-    dashes = _DASHES[index // len(COLORS) % len(_DASHES)]
+    """Returns the colour and dashes of a curve. A colour that repeats has different dashes."""
+    dashes = _DASHES[(index + index // len(COLORS)) % len(_DASHES)]
     return {"color": COLORS[index % len(COLORS)], "linestyle": dashes}
+
+
+def marker(index: int) -> str:
+    """Returns the marker of a curve."""
+    return _MARKERS[index % len(_MARKERS)]
 
 
 def curve(
@@ -200,11 +206,15 @@ def curve(
 ) -> None:
     """Draws one of several curves, in a band from its lowest to its highest values.
 
-    Few evaluations are shown as dots, as nothing is known between them.
+    If there are few evaluations, each has a marker, as nothing is known between them.
     """
     # Earlier curves are wider, so that a later one with the same values does not hide them.
     width = 1.5 if among > _MOST_WIDTHS else 1.2 + 1.1 * max(0, among - 1 - index)
-    dots: dict[str, Any] = {"marker": "o", "markersize": 2 + 1.3 * width} if len(at) <= _FEW else {}
+    dots: dict[str, Any] = {"marker": marker(index), "markersize": 3 + width}
+    if len(at) > _FEW:
+        # The offset keeps the markers of similar curves from covering each other.
+        stride = len(at) // 5
+        dots["markevery"] = (index % stride, stride)
     axes.plot(at, values, label=label, linewidth=width, **look(index), **dots)
     if band is not None:
         faint = 0.6 / max(4, among)  # So that many bands do not hide the curves.
@@ -270,6 +280,7 @@ def bubbles(axes: "Axes", counts: np.ndarray, area: float = 220) -> None:
     axes.scatter(agent, label, s=sizes, color=COLORS[0], alpha=0.8, linewidths=0)
     axes.set_xlim(-0.7, counts.shape[0] - 0.3)
     axes.set_ylim(-0.7, counts.shape[1] - 0.3)
+    axes.locator_params(integer=True)
     axes.set_xlabel("agent")
     axes.set_ylabel("class")
 

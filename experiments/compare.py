@@ -8,8 +8,9 @@ settings that differ, in columns such as config.lr. The figure is written next t
 epochs at which all runs were evaluated.
 
 Runs that differ only in their seed share a row and a curve, and their averages are written to
-comparison-mean.csv. Averages omit seeds that diverged or are still training, unless none has finished.
-Differences between such groups are paired by seed and have 95% intervals.
+comparison-mean.csv. Averages omit seeds that are still training, unless none has finished. Diverged runs
+count as chance accuracy, and other metrics omit them. Differences between such groups are paired by seed
+and have 95% intervals.
 """
 
 import contextlib
@@ -31,7 +32,7 @@ from ccl_jax.names import shortest_ends
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.runs.reporting import curves
+from ccl_jax.runs.reporting import chance, curves
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
@@ -67,6 +68,7 @@ class Compared(NamedTuple):
     rows: list[dict[str, Any]]
     status: str
     tested_on: str = "all test images"
+    classes: int | None = None
 
     def last(self, metric: str) -> float | None:
         """The last value of a metric; None where there is none.
@@ -125,9 +127,10 @@ def _read(directory: RunDirectory, name: str) -> Compared:
     status = f"{rows[-1]['epoch'] if rows else 0} of {settings['epochs']} epochs"
     if ended.get("epochs") == settings["epochs"]:
         status = "done" if ended.get("complete", True) else "sites absent"
-    if rows and "diverged" in rows[-1]:
+    if curves.has_diverged(rows):
         status = "diverged"
-    return Compared(name, settings, rows, status, tested_on)
+    classes = chance.read_classes(directory, settings["dataset"])
+    return Compared(name, settings, rows, status, tested_on, classes)
 
 
 def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
@@ -153,13 +156,15 @@ def by_seed(runs: Sequence[Compared]) -> list[list[Compared]]:
 
 def averages(groups: Sequence[Sequence[Compared]]) -> list[Compared]:
     """A run for each group: of several the mean of each metric, and as METRIC_std its deviation."""
-    found = [group[0] if len(group) == 1 else _average(group) for group in groups]
+    found = [_average(group) for group in groups]
     if len({run.name for run in found}) < len(found):
         found = [run._replace(name=own[0].name) for run, own in zip(found, groups, strict=True)]
     return found
 
 
 def _average(group: Sequence[Compared]) -> Compared:
+    if len(group) == 1:
+        return group[0]._replace(rows=_curves(group)[0])
     # Without their seeds: "ccl" for ccl/seed-0 and ccl/seed-1.
     seed = r"[-_./ ]*(seed)?[-_./= ]*\d+$"
     first, *others = dict.fromkeys(re.sub(seed, "", run.name) or run.name for run in group)
@@ -167,15 +172,28 @@ def _average(group: Sequence[Compared]) -> Compared:
     return Compared(
         f"{first} and {len(others)} more" if others else first,
         group[0].settings | {"seed": [run.settings["seed"] for run in group]},
-        curves.average([run.rows for run in _lasting(group)]),
+        curves.average(_curves(group)),
         ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)),
     )
 
 
-def _lasting(group: Sequence[Compared]) -> Sequence[Compared]:
-    """Those that are done, or else those that did not diverge, if there are any."""
-    done = [run for run in group if run.status == "done"]
-    return done or [run for run in group if run.status != "diverged"] or group
+def _counted(group: Sequence[Compared]) -> Sequence[Compared]:
+    """Returns the runs that have ended, or all runs if none is done."""
+    if any(run.status == "done" for run in group):
+        return [run for run in group if run.status in ("done", "diverged")]
+    return group
+
+
+def _curves(group: Sequence[Compared]) -> list[list[dict[str, Any]]]:
+    return curves.continue_at_chance([run.rows for run in _counted(group)], group[0].classes)
+
+
+def _values(group: Sequence[Compared], metric: str) -> dict[int, float]:
+    """Returns the final values of a metric by seed."""
+    runs = {run.settings["seed"]: run for run in _counted(group)}
+    diverged = {seed: run.classes for seed, run in runs.items() if run.status == "diverged"}
+    measured = {seed: run.last(metric) for seed, run in runs.items() if seed not in diverged}
+    return chance.values(metric, measured, diverged)
 
 
 def differing(runs: Sequence[Compared]) -> list[str]:
@@ -200,16 +218,14 @@ def table(runs: Sequence[Compared]) -> str:
         parts += [summary.text_table(head, rows)] if columns else []
     if len(groups) < len(runs):
         accuracies = {
-            name: {
-                run.settings["seed"]: last
-                for run in _lasting(group)
-                if (last := run.last("local_accuracy_mean")) is not None
-            }
+            name: _values(group, "local_accuracy_mean")
             for name, group in zip(names, groups, strict=True)
         }
         parts += filter(None, [summary.differences_table(accuracies)])
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
         parts[-1] += f"\n{summary.SEED_INTERVALS}"
+    if any(run.status == "diverged" for run in runs):
+        parts.append(chance.RULE)
     return "\n\n".join([*parts, _accuracy_legend(runs)])
 
 
@@ -227,8 +243,9 @@ def _results(groups: Sequence[Sequence[Compared]], columns: Sequence[Column]) ->
     """Columns of metrics, each led by its title."""
     found = []
     for column in columns:
-        values = [[run.last(column.metric) for run in _lasting(group)] for group in groups]
-        if column not in _NOT_ALWAYS or any(value is not None for each in values for value in each):
+        values = [list(_values(group, column.metric).values()) for group in groups]
+        measured = any(run.last(column.metric) is not None for x in groups for run in _counted(x))
+        if measured or column not in _NOT_ALWAYS:
             found.append([column.title, *map(column.cell, values)])
     return found
 
@@ -248,7 +265,7 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
 def draw(runs: Sequence[Compared], path: Path) -> str:
     """Draws accuracy against steps, with one curve per group; returns the unit of the axis."""
     groups = by_seed(runs)
-    shown, rows = averages(groups), [[run.rows for run in _lasting(group)] for group in groups]
+    shown, rows = averages(groups), [_curves(group) for group in groups]
     settings = differing(shown)
     known = lambda run: [f"{s} {v}" for s in settings if (v := _text(run.settings.get(s)))]
     names = [": ".join(filter(None, [run.name, ", ".join(known(run))])) for run in shown]

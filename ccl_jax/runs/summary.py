@@ -286,10 +286,12 @@ def results_table(summaries: list[dict[str, Any]]) -> str:
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
     columns = (*_accuracy_columns([each for own in methods for each in own]), MEGABYTES, ROUNDS)
-    rows = [
-        [own[0]["label"], str(len(own)), *(c.cell([s.get(c.metric) for s in own]) for c in columns)]
-        for own in methods
-    ]
+    rows = []
+    for runs in methods:
+        diverged = sum("diverged" in run for run in runs)
+        seeds = f"{len(runs)}, {diverged} diverged" if diverged else str(len(runs))
+        cells = [column.cell([run.get(column.metric) for run in runs]) for column in columns]
+        rows.append([runs[0]["label"], seeds, *cells])
     return text_table(["mean ± standard deviation", "seeds", *(c.title for c in columns)], rows)
 
 
@@ -313,9 +315,12 @@ def differences_table(methods: Mapping[str, Mapping[int, float]]) -> str:
         [name, each.text(), words.get(verdict := each.verdict_on_accuracy, verdict), str(each.n)]
         for name, each in found.items()
     ]
-    return text_table(
-        ["difference in local mean", "points [95% interval]", "verdict", "seeds"], rows
-    )
+    header = ["difference in local mean", "points [95% interval]", "verdict", "seeds"]
+    needed = [difference.seeds_needed_text() for difference in found.values()]
+    if not any(needed):
+        return text_table(header, rows)
+    rows = [[*row, seeds] for row, seeds in zip(rows, needed, strict=True)]
+    return f"{text_table([*header, 'needed'], rows)}\nneeded: {statistics.SEEDS_NEEDED}."
 
 
 def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], texts: int = 1) -> str:

@@ -29,7 +29,7 @@ from ccl_jax.runs.preparation import (
     request_devices,
     run_data,
 )
-from ccl_jax.runs.reporting import console, curves, drawing, partial_results
+from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
     SEED_INTERVALS,
@@ -278,11 +278,11 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
     if hosts.is_first() and (summaries := done(_results(ended))):
         if config.seeds == 1:
             workdir.write_json("comparison.json", {each["label"]: each for each in summaries})
-            print(results_table(summaries))
+            print(results_table([_marked(_counted(run)) for run in ended]))
         else:
-            tell(
-                {name: [run.result for run in ended if run.config.label == name] for name in labels}
-            )
+            tell({name: [_counted(x) for x in ended if x.config.label == name] for name in labels})
+        if len(summaries) < len(ended):
+            print(chance.RULE)
         print(accuracy_legend(config))
         if config.seeds > 1 and len(labels) > 1:
             print(SEED_INTERVALS)
@@ -294,12 +294,29 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
             print(f"data partition: {split}")
 
 
+def _counted(run: Ended) -> dict[str, Any]:
+    """Returns the summary of a run, with chance accuracies if it diverged."""
+    if not isinstance(run.result, Diverged):
+        return run.result
+    config = run.config
+    names = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
+    accuracies = chance.summary(chance.read_classes(run.directory, config.dataset))
+    return {**names, **accuracies, "diverged": str(run.result)}
+
+
+def _marked(summary: dict[str, Any]) -> dict[str, Any]:
+    """Marks the label of a diverged run."""
+    return (
+        summary | {"label": f"{summary['label']} (diverged)"} if "diverged" in summary else summary
+    )
+
+
 def _results(ended: Sequence[Ended]) -> list[Result]:
     return [run.result for run in ended]
 
 
 def tell(results: Mapping[str, Sequence[Result]]) -> None:
-    """Prints tables of all runs that have ended well, of means over seeds, and of differences."""
+    """Prints tables of all runs that have a summary, of means over seeds, and of differences."""
     summaries = {name: own for name in results if (own := done(results[name]))}
     if not summaries:
         return
@@ -310,18 +327,20 @@ def tell(results: Mapping[str, Sequence[Result]]) -> None:
         name: {s["seed"]: s["local_accuracy_mean"] for s in own} for name, own in summaries.items()
     }
     tables = (
-        results_table(each),
+        results_table([_marked(summary) for summary in each]),
         seeds_table(list(summaries.values())),
         differences_table(accuracies),
     )
     hosts.tell("\n\n".join(filter(None, tables)))
+    if omitted := sum(map(len, results.values())) - len(each):
+        hosts.tell(f"Diverged runs, which these tables omit: {omitted}.")
 
 
 def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None:
     """Draws test accuracy, a curve a method, and prints the figure's file.
 
-    Several seeds of a method are one curve: their mean, in a band from the lowest to the highest. Those
-    that diverged are left out of it, unless all did.
+    Several seeds of a method are one curve: their mean, in a band from the lowest to the highest.
+    Diverged runs continue at chance accuracy.
     """
     config = ended[0].config
     if not (hosts.is_first() and config.figures):
@@ -330,18 +349,14 @@ def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None
         rows: dict[str, list[list[Row]]] = {}
         for run in ended:
             rows.setdefault(run.config.label, []).append(run.directory.read_metrics())
-        rows = {name: _lasting(own) for name, own in rows.items()}
+        classes = chance.read_classes(ended[0].directory, config.dataset)
+        rows = {name: curves.continue_at_chance(own, classes) for name, own in rows.items()}
         file = workdir.figures / "accuracy.png"  # Which makes the folder.
         plot = functools.partial(curves.draw, rows, title=title, local_steps=config.local_steps)
         drawing.draw(file, plot)
         drawing.finish()
         if file.is_file():
             print(f"accuracy against {plots.step_unit(config.local_steps)}: {file}")
-
-
-def _lasting(seeds: list[list[Row]]) -> list[list[Row]]:
-    """The rows of the runs that did not diverge, if there are any."""
-    return [rows for rows in seeds if not (rows and "diverged" in rows[-1])] or seeds
 
 
 def finish(config: Config, workdir: RunDirectory, ended: Sequence[Ended]) -> None:

@@ -89,14 +89,16 @@ def test_the_table_has_what_differs_and_what_came_of_it(runs, tmp_path, capsys):
         f"run {ACCURACIES}",
         "a 50.00% 40.00% 60.00% 55.00%",
         "b 25.00% 15.00% 35.00% 30.00%",
-        "c 30.00% 20.00% 40.00% 35.00%",
+        "c 10.00% 10.00% 10.00% 10.00%",
         "d – – – –",
         "",
         f"run {COSTS}",
         "a 0.5000 3.00 2.5 done",
         "b 0.5000 1.50 1.2 1 of 2 epochs",
-        "c 0.5000 3.00 2.5 diverged",
+        "c – – – diverged",
         "d – – – 0 of 2 epochs",
+        "",
+        "Diverged runs count as chance accuracy; other metrics and costs omit them.",
         "",
         "Accuracy: each agent's model is tested on all test images of digits.",
     ]
@@ -120,14 +122,14 @@ def test_runs_that_differ_in_their_seed_alone_are_averaged(tmp_path, capsys, fig
     make(tmp_path / "x/seed-2", lost, seed=2)
     make(tmp_path / "y", [row(1, 0.25), row(2, 0.4)], True, lr=0.2)
     assert main(tmp_path / "x", tmp_path / "y", f"--output={tmp_path}/c.csv") == 0
-    # The standard deviation of 50 and 60 is 10 / sqrt(2).
+    # The standard deviation of 50, 60 and 10 is sqrt(700).
     assert words(capsys.readouterr().out)[:11] == [
         "run lr seed",
         "x 0.1 0 1 2",
         "y 0.2 0",
         "",
         f"run {ACCURACIES}",
-        "x 55.00 ± 7.07% 45.00 ± 7.07% 65.00 ± 7.07% 60.00 ± 7.07%",
+        "x 40.00 ± 26.46% 33.33 ± 20.82% 46.67 ± 32.15% 43.33 ± 29.30%",
         "y 40.00% 30.00% 50.00% 45.00%",
         "",
         f"run {COSTS}",
@@ -136,17 +138,18 @@ def test_runs_that_differ_in_their_seed_alone_are_averaged(tmp_path, capsys, fig
     ]
     assert figures[0].get_suptitle() == "mean over seeds; band: lowest to highest seed"
     local, _ = figures[0].axes
-    assert local.lines[0].get_label() == "x: lr 0.1, seed 0 1 2"
-    assert local.lines[0].get_ydata().tolist() == pytest.approx([30, 55])
+    assert local.lines[0].get_label() == "x: lr 0.1, seed 0 1 2 (1 diverged: chance)"
+    assert local.lines[0].get_ydata().tolist() == pytest.approx([70 / 3, 40])
     band = local.collections[0].get_paths()[0].vertices[:, 1]
-    assert set(band.round(9).tolist()) == {30, 50, 60}
+    assert set(band.round(9).tolist()) == {10, 30, 60}
     with (tmp_path / "c-mean.csv").open() as file:
         lines = list(csv.DictReader(file))
     assert [(x["run"], x["epoch"], x["status"]) for x in lines[1:3]] == [
         ("x", "2", "2 done, 1 diverged"),
         ("y", "1", "done"),
     ]
-    assert float(lines[1]["consensus_accuracy_std"]) == pytest.approx(0.0707107)
+    assert float(lines[1]["local_accuracy_mean_std"]) == pytest.approx(0.07**0.5)
+    assert (lines[1]["diverged_seeds"], lines[1]["consensus_distance"]) == ("1", "0.5")
     assert len((tmp_path / "c.csv").read_text().splitlines()) == 1 + 8
 
 
@@ -163,11 +166,13 @@ def test_methods_with_several_seeds_have_differences_and_a_verdict(tmp_path, cap
     assert main(tmp_path / "all", f"--output={tmp_path}/c.csv") == 0
     # t(0.975, 2) = 4.302653, over sqrt(3): 2.484138.
     lines = words(capsys.readouterr().out)
-    start = lines.index("difference in local mean points [95% interval] verdict seeds")
-    assert lines[start + 1 : start + 6] == [
+    start = lines.index("difference in local mean points [95% interval] verdict seeds needed")
+    # The variances are 129 and 151, and the seeds needed are about 2.8^2 times as many.
+    assert lines[start + 1 : start + 7] == [
         "b against a +10.00 [+7.52, +12.48] better 3",
-        "c against a +5.00 [−23.21, +33.21] cannot tell 3",
-        "c against b −5.00 [−35.53, +25.53] cannot tell 3",
+        "c against a +5.00 [−23.21, +33.21] cannot tell 3 about 1,000",
+        "c against b −5.00 [−35.53, +25.53] cannot tell 3 about 1,200",
+        "needed: seeds to detect 1 point (80% power).",
         "",
         "±: standard deviation over seeds. Differences are paired by seed.",
     ]

@@ -122,7 +122,7 @@ def test_one_that_diverges_says_so_and_the_others_end_well(tmp_path, capsys):
         sweep.finish(config, *sweep.compare(config, methods))
     out, err = capsys.readouterr()
     assert "wild, seed 0: the " in err and " is no longer finite at step" in err
-    assert f"--run={tmp_path}/one/good" in out and "wild" not in out
+    assert f"--run={tmp_path}/one/good" in out and "wild (diverged)" in out
     assert "diverged" in rows_of(tmp_path / "one/wild")[-1]
     assert [path.parent.name for path in tmp_path.glob("one/*/summary.json")] == ["good"]
     # Where all have, there is nothing to go on with.
@@ -191,10 +191,24 @@ def test_the_figure_of_several_seeds_shows_all(tmp_path, monkeypatch, capsys):
             runs.append(sweep.Ended(config, {}))
     sweep.draw(RunDirectory(tmp_path), runs)
     assert f"accuracy against steps: {tmp_path}/figures/accuracy.png" in capsys.readouterr().out
-    last = drawn["a"][-1]
-    assert [last[name] for name in names] == pytest.approx([0.6, 0.5, 0.7])
+    last = drawn["a (1 diverged: chance)"][-1]
+    assert [last[name] for name in names] == pytest.approx([1.3 / 3, 0.1, 0.7])
     assert last["consensus_accuracy_max"] == 0.7
     assert [[row["epoch"] for row in rows] for rows in drawn.values()] == [[1, 2], [2]]
+
+
+def test_the_tables_of_seeds_count_a_diverged_run_as_chance(tmp_path, capsys):
+    config = ccl_jax.Config(seeds=2, figures=False, workdir=str(tmp_path))
+    RunDirectory(tmp_path).write_json("dataset.json", {"class_names": list("abcd")})
+    ended = []
+    for name, seed in (("a", 0), ("a", 1), ("b", 0), ("b", 1)):
+        summary = {"label": name, "seed": seed, "local_accuracy_mean": 0.75}
+        result = Diverged("x") if (name, seed) == ("b", 1) else summary
+        ended.append(sweep.Ended(config.replace(method_name=name, seed=seed), result))
+    sweep._show(config, RunDirectory(tmp_path), ended, ["a", "b"])
+    out = " ".join(capsys.readouterr().out.split())
+    assert "b, seed 1 (diverged) 25.00%" in out and "b 2, 1 diverged 50.00 ± 35.36%" in out
+    assert "b against a −25.00" in out and "count as chance accuracy" in out
 
 
 def test_a_network_that_falls_to_one_answer_is_noticed():

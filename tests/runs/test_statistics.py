@@ -4,6 +4,7 @@ import math
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from ccl_jax.runs.reporting import statistics
 from experiments.study import outcome
@@ -47,3 +48,21 @@ def test_two_seeds_or_a_wide_interval_cannot_tell():
     assert (
         outcome.verdict(statistics.Difference(3, 0.2, 0.1, 0.3), "consensus_accuracy") == "higher"
     )
+
+
+@pytest.mark.parametrize(("effect", "seeds"), [(0.2, 199), (0.5, 34), (1.0, 10)])
+def test_the_seeds_to_detect_an_effect_give_a_simulated_power_of_80_percent(effect, seeds):
+    assert statistics.seeds_to_detect(effect, std=1.0) == seeds
+    differences = np.random.default_rng(0).normal(effect, 1.0, (10_000, seeds))
+    power = np.mean(stats.ttest_1samp(differences, 0, axis=1).pvalue < 0.05)
+    # The standard error is 0.004, and rounding the seeds up adds less than 0.01 here.
+    assert power == pytest.approx(0.8, abs=0.02)
+
+
+def test_only_inconclusive_differences_need_seeds():
+    def needed(*values):
+        return statistics.paired(dict(enumerate(values)), {0: 0, 1: 0, 2: 0}).seeds_needed_text()
+
+    assert needed(-0.02, 0.0, 0.02) == "about 34"
+    assert needed(0.10, 0.11, 0.12) == ""
+    assert needed(0.1) == "unknown"

@@ -4,7 +4,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 
 from ccl_jax import plots
-from ccl_jax.runs.reporting import statistics
+from ccl_jax.runs.reporting import chance, statistics
 from ccl_jax.training.progress import Row
 
 
@@ -34,21 +34,48 @@ def shared_points(curves: Sequence[Sequence[Row]]) -> list[list[Row]]:
     ]
 
 
+def has_diverged(rows: Sequence[Row]) -> bool:
+    """Returns whether the run with these rows of metrics diverged."""
+    return bool(rows) and "diverged" in rows[-1]
+
+
+def continue_at_chance(seeds: Sequence[Sequence[Row]], classes: int | None) -> list[list[Row]]:
+    """Continues each diverged run at chance accuracy, until the last epoch of any seed."""
+    steps = {row["epoch"]: row.get("step") for rows in seeds for row in rows}
+    measured = {name for rows in seeds for row in rows for name in row}
+    measured |= {"consensus_accuracy", *(f"local_accuracy_{x}" for x in ("mean", "min", "max"))}
+    accuracies = {name: x for name, x in chance.summary(classes).items() if name in measured}
+    continued = [list(rows) for rows in seeds]
+    for rows in filter(has_diverged, continued):
+        last = rows.pop()
+        rows += [
+            {"epoch": epoch, "step": step, "diverged": last["diverged"], **accuracies}
+            for epoch, step in sorted(steps.items())
+            if epoch >= last["epoch"]
+        ]
+    return continued
+
+
 def average(seeds: Sequence[Sequence[Row]]) -> list[Row]:
     """Means over seeds of all metrics, and as METRIC_std their standard deviations.
 
-    Epochs that a seed lacks are left out.
+    Epochs that a seed lacks are left out. Diverged runs, which `continue_at_chance` must have
+    continued, count only in accuracies. Their number is `diverged_seeds`.
     """
     epochs = [{row["epoch"]: row for row in rows} for rows in seeds]
     means = []
     for epoch in sorted(set.intersection(*map(set, epochs))):
         same = [each[epoch] for each in epochs]
         row: Row = {"epoch": epoch}
-        for metric in [name for name in same[0] if name != "epoch"]:
-            values = [x for each in same if isinstance(x := each.get(metric), (int, float))]
-            if len(values) == len(seeds):
+        healthy = [each for each in same if "diverged" not in each]
+        for metric in [name for name in (healthy or same)[0] if name != "epoch"]:
+            counted = same if metric in chance.ACCURACIES else healthy or same
+            values = [x for each in counted if isinstance(x := each.get(metric), (int, float))]
+            if len(values) == len(counted):
                 _, row[metric], std = statistics.spread(values)
-                row[f"{metric}_std"] = std if len(seeds) > 1 else 0.0
+                row[f"{metric}_std"] = std if len(counted) > 1 else 0.0
+        if len(healthy) < len(same):
+            row["diverged_seeds"] = len(same) - len(healthy)
         means.append(row)
     return means
 
@@ -73,10 +100,13 @@ def draw(
 ) -> None:
     """Draws test accuracy as `plots.accuracy_curves`, a curve for all seeds of a method.
 
-    `methods` have the rows of metrics of each seed.
+    `methods` have the rows of metrics of each seed, as `continue_at_chance` returns them.
     """
     several = max(map(len, methods.values())) > 1
     found = shared_points([of_seeds(own) if several else own[0] for own in methods.values()])
     said = [title, "mean over seeds; band: lowest to highest seed" if several else ""]
-    shown = dict(zip(methods, found, strict=True))
+    shown = {}
+    for (name, seeds), rows in zip(methods.items(), found, strict=True):
+        diverged = sum(map(has_diverged, seeds))
+        shown[f"{name} ({diverged} diverged: chance)" if diverged else name] = rows
     plots.accuracy_curves(shown, path, "; ".join(filter(None, said)), local_steps)

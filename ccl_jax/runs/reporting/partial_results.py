@@ -6,6 +6,8 @@ from ccl_jax import plots
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.reporting import chance
+from ccl_jax.runs.reporting.curves import continue_at_chance, has_diverged
 from ccl_jax.training.progress import Row
 
 
@@ -16,9 +18,11 @@ def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
     for run in runs:
         directory = RunDirectory(str(run.workdir))
         if (directory.path / "metrics.jsonl").exists():
-            rows = directory.read_metrics()
+            classes = chance.read_classes(directory, run.dataset)
+            (rows,) = continue_at_chance([directory.read_metrics()], classes)
             if evaluated := [row for row in rows if row.get("local_accuracy_mean") is not None]:
-                curves[f"{run.label}, seed {run.seed}" if several_seeds else run.label] = evaluated
+                name = f"{run.label}, seed {run.seed}" if several_seeds else run.label
+                curves[f"{name} (diverged)" if has_diverged(rows) else name] = evaluated
     if not curves:
         print("There are no results yet, because no model has been evaluated.")
         return
@@ -26,6 +30,8 @@ def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
         rows[-1] | {"label": f"{name}, epoch {rows[-1]['epoch']}"} for name, rows in curves.items()
     ]
     print(f"Results so far:\n{summary.results_table(last)}\n{summary.accuracy_legend(runs[0])}")
+    if any(map(has_diverged, curves.values())):
+        print(chance.RULE)
     if runs[0].figures:
         with plots.attempt(workdir.path / "figures" / "accuracy.png"):
             file = workdir.figures / "accuracy.png"

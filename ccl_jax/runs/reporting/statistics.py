@@ -17,6 +17,8 @@ WIDEST_POINTS = 10
 """An interval of accuracies that has 0 in it and is wider tells nothing."""
 # Two may differ by the same by chance; their interval is then as narrow as that of many.
 FEWEST_SEEDS = 3
+POWER = 0.8
+SEEDS_NEEDED = f"seeds to detect 1 point ({POWER:.0%} power)"
 
 
 class Spread(NamedTuple):
@@ -57,6 +59,23 @@ class Difference(NamedTuple):
         wide = 100 * (self.high - self.low) > WIDEST_POINTS
         return CANNOT_TELL if wide and self.verdict == NO_DIFFERENCE else self.verdict
 
+    @property
+    def seeds_needed(self) -> int | None:
+        """The total number of seeds that would detect one point of accuracy, to two digits.
+
+        It is None if the verdict is conclusive, or if there are too few pairs to estimate the variance.
+        """
+        if self.n < 2 or self.verdict not in (NO_DIFFERENCE, CANNOT_TELL):
+            return None
+        std = (self.high - self.mean) * math.sqrt(self.n) / _quantile(self.n)
+        return int(float(f"{seeds_to_detect(0.01, std):.2g}"))
+
+    def seeds_needed_text(self) -> str:
+        """Returns `about 19`, "unknown" for a single pair, or "" if the verdict is conclusive."""
+        if needed := self.seeds_needed:
+            return f"about {needed:,}"
+        return "unknown" if self.n == 1 else ""
+
     def text(self, scale: float = 100.0, form: str = ".2f") -> str:
         """`+1.20 [−0.31, +2.71]`; a dash without any pair, and no interval of one."""
         if self.n == 0:
@@ -88,6 +107,25 @@ def paired(values: Mapping[int, float], reference: Mapping[int, float]) -> Diffe
 
     half = std / np.sqrt(n) * stdtrit(n - 1, 0.5 + CONFIDENCE / 2)
     return Difference(n, mean, float(mean - half), float(mean + half))
+
+
+def seeds_to_detect(effect: float, std: float) -> int:
+    """Returns the number of seeds with which `paired` detects an effect with probability `POWER`.
+
+    Args:
+      effect: The true mean difference, which must be positive.
+      std: The standard deviation of the paired differences.
+    """
+    from scipy.special import nctdtr, ndtri
+
+    if std < effect / 10:  # The power is almost 1, and SciPy returns NaN far in the tail.
+        return FEWEST_SEEDS
+    # A known variance gives a lower bound. The t statistic has a noncentral t-distribution.
+    lower_bound = ((ndtri(0.5 + CONFIDENCE / 2) + ndtri(POWER)) * std / effect) ** 2
+    seeds = max(FEWEST_SEEDS, int(lower_bound))
+    while nctdtr(seeds - 1, math.sqrt(seeds) * effect / std, _quantile(seeds)) > 1 - POWER:
+        seeds += 1
+    return seeds
 
 
 def first_reaching(

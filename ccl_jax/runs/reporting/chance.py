@@ -1,0 +1,77 @@
+"""The rule for diverged runs, which all tables, intervals and figures follow.
+
+From the step at which it diverges, a run has chance accuracy: 1 divided by the number of classes.
+Omitting the run would favour unstable methods. Other metrics, such as losses and costs, have no chance
+level, so their summaries omit diverged runs.
+"""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+
+from ccl_jax.runs.directory import RunDirectory
+
+RULE = "Diverged runs count as chance accuracy; other metrics and costs omit them."
+
+ACCURACIES = (
+    "consensus_accuracy",
+    "local_accuracy_mean",
+    "local_accuracy_min",
+    "local_accuracy_max",
+    "local_accuracy_last5",
+    "local_accuracy_after_gossip",
+    "local_accuracy_own_distribution",
+    "local_accuracy_mean_before_merge",
+    "local_balanced_accuracy_mean",
+    "train_accuracy",
+)
+"""The metrics that have a chance level."""
+
+# Early releases did not store the number of classes, and a report must not require the data.
+_CLASSES_BY_DATASET = {
+    **dict.fromkeys(["digits", "mnist", "mnist1800", "fmnist", "cifar10", "imagenette"], 10),
+    **dict.fromkeys(["elpv", "elpv-random"], 2),
+    "cifar100": 100,
+    "imagenet": 1000,
+}
+
+
+def accuracy(classes: int | None) -> float:
+    """Returns the accuracy of a diverged run, which is 0 if the number of classes is unknown."""
+    return 1 / classes if classes else 0.0
+
+
+def summary(classes: int | None) -> dict[str, float]:
+    """Returns the final metrics of a diverged run."""
+    return dict.fromkeys(ACCURACIES, accuracy(classes))
+
+
+def values(
+    metric: str, measured: Mapping[int, float | None], diverged: Mapping[int, int | None]
+) -> dict[int, float]:
+    """Returns the values that count in a summary of one method, by seed.
+
+    Args:
+      metric: The name of the metric.
+      measured: The metric of each seed that did not diverge, or None if it was not measured.
+      diverged: The number of classes for each seed that diverged.
+    """
+    counted = {seed: value for seed, value in measured.items() if value is not None}
+    # If the other runs do not report this accuracy, a mean would consist of the failures alone.
+    if metric in ACCURACIES and (counted or not measured):
+        counted |= {seed: accuracy(classes) for seed, classes in diverged.items()}
+    return dict(sorted(counted.items()))
+
+
+def infer_classes(dataset: str, counts: Sequence[Sequence[int]] | None) -> int | None:
+    """Infers the number of classes from `[agents, classes]` sample counts or the dataset's name."""
+    return len(counts[0]) if counts else _CLASSES_BY_DATASET.get(dataset)
+
+
+def read_classes(directory: RunDirectory, dataset: str) -> int | None:
+    """Returns the number of classes of a stored run, or None if it is unknown."""
+    counts = None
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        return len(directory.read_json("dataset.json")["class_names"])
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        counts = directory.read_json("partition.json")["samples_by_agent_and_class"]
+    return infer_classes(dataset, counts)
