@@ -8,14 +8,18 @@ import numpy as np
 
 from ccl_jax import plots
 from ccl_jax.runs.reporting import statistics
-from experiments.study import figures, ranking
+from experiments.study import figures, ranking, scores
+from experiments.study.figure_files import BASELINE_COLOR, Drawing, label
 from experiments.study.figures import (
-    _BASELINE_COLOR,
     MOST_CELLS,
-    Drawing,
+    _cell_title,
     _color,
     _name_rows,
+    _remark,
+    _rows_height,
+    _style,
     _title,
+    _with_counts,
 )
 from experiments.study.outcome import AXES, Outcome, heading
 from experiments.study.plan import Cell
@@ -29,15 +33,14 @@ _MOST_NAMED = 12
 
 def of_page(outcome: Outcome) -> list[Drawing]:
     """Returns the ranking, the costs, and the usual figures that stay readable with many methods."""
-    has_curves = any(len(record["rows"].get("step", ())) > 1 for record in outcome.records)
-    omitted = {"differences"} if has_curves else {"differences", "curves"}
+    omitted = {"differences"} if figures.has_curves(outcome) else {"differences", "curves"}
     usual = [drawing for drawing in figures.of_page(outcome) if drawing.name not in omitted]
     return [_ranked(outcome), _costs(outcome), *usual]
 
 
 def _ranked(outcome: Outcome) -> Drawing:
     """The first metric of every method, with a panel for each cell and the same order in all."""
-    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)][:MOST_CELLS]
+    cells = outcome.cells[:MOST_CELLS]
     methods = [*dict.fromkeys(m for cell in cells for m in ranking.ranked(outcome, cell))]
     columns = min(3, len(cells))
 
@@ -45,60 +48,65 @@ def _ranked(outcome: Outcome) -> Drawing:
         for row, method in enumerate(methods):
             color = plots.COLORS[0] if len(methods) > len(plots.COLORS) else _color(outcome, method)
             if outcome.runs(cell, method):
-                _, mean, std = ranking.score(outcome, cell, method)
+                _, mean, std = outcome.spread(cell, method, outcome.metric)
                 axes.barh(row, 100 * mean, xerr=np.nan_to_num(100 * std), color=color, height=0.7)
-                axes.text(1, row, f"{100 * mean:.1f}", va="center", color="white", fontsize=8)
+                diverged = outcome.diverged(cell, method)
+                _remark(
+                    axes, row, f"{100 * mean:.1f}" + (f" ({diverged} div.)" if diverged else "")
+                )
             else:
                 reason = "not run" if outcome.study.applies(method, cell) else "not supported"
-                axes.text(1, row, reason, va="center", fontsize=8)
+                axes.text(1, row, reason, va="center", fontsize="small")
         _name_rows(axes, methods)
         axes.tick_params(labelleft=cells.index(cell) % columns == 0)
         axes.grid(False, axis="y")
         axes.set_axisbelow(True)
-        axes.set_xlabel(heading(outcome.metric))
+        axes.set_xlabel(label(heading(outcome.metric), 30))
 
-    panels = [(", ".join(cell), partial(draw, cell)) for cell in cells]
+    panels = [(_cell_title(outcome, cell, outcome.metric), partial(draw, cell)) for cell in cells]
     caption = "Bars show the mean over seeds, and lines the standard deviation."
     title = f"{_title(outcome.metric)} by method"
-    return Drawing("ranking", title, caption, panels, 1 + 0.2 * len(methods), columns, shared="x")
+    height = 1 + _rows_height(methods, gap=0.03)
+    return Drawing("ranking", title, caption, panels, height, columns, shared="x")
 
 
 def _costs(outcome: Outcome) -> Drawing:
     """The final value of the first metric against the rounds and megabytes of a whole run."""
     from matplotlib import ticker
 
+    cells = outcome.cells[:MOST_CELLS]
+    named = list(outcome.study.methods)
+    if len(named) > _MOST_NAMED:
+        by_rank = itertools.zip_longest(*(ranking.ranked(outcome, cell) for cell in cells))
+        named = [*dict.fromkeys(filter(None, itertools.chain(*by_rank)))][:_MOST_NAMED]
+    styles = {method: _style(index, line=False) for index, method in enumerate(named)}
+    unnamed = {"marker": ".", "color": BASELINE_COLOR, "zorder": 1}
+
     def draw(cell: Cell, axis: str, axes: "Axes") -> None:
-        for rank, method in enumerate(ranking.ranked(outcome, cell)):
+        for method in ranking.ranked(outcome, cell):
             cost = statistics.spread(ranking.final_costs(outcome, cell, method, axis)).mean
             if not cost > 0:  # A logarithmic axis cannot show a method that sends nothing.
                 continue
-            accuracy = 100 * ranking.score(outcome, cell, method).mean
-            is_named = rank < _MOST_NAMED
-            color = plots.COLORS[rank % len(plots.COLORS)] if is_named else _BASELINE_COLOR
-            label = plots.text(method) if is_named else None
-            # Squares distinguish the named methods for which the colors repeat.
-            marker = "s" if is_named and rank >= len(plots.COLORS) else "o"
-            axes.plot(cost, accuracy, marker, color=color, label=label, zorder=2 + is_named)
+            accuracy = 100 * outcome.spread(cell, method, outcome.metric).mean
+            axes.plot(cost, accuracy, **styles.get(method, unnamed))
         axes.set_xscale("log")
         # The default labels of a logarithmic axis overlap if it spans about one decade.
         low, high = axes.get_xlim()
-        axes.xaxis.set_major_locator(
-            ticker.LogLocator(subs=(1, 2, 5) if high < 100 * low else (1,))
-        )
+        linear = ticker.MaxNLocator(4, steps=[1, 2, 5, 10])
+        logarithmic = ticker.LogLocator(subs=(1, 3) if high < 100 * low else (1,))
+        axes.xaxis.set_major_locator(linear if high < 10 * low else logarithmic)
         axes.xaxis.set_major_formatter("{x:,.10g}")
         axes.xaxis.set_minor_formatter(ticker.NullFormatter())
         axes.set_xlabel(AXES[axis])
-        axes.set_ylabel(heading(outcome.metric))
-        if axis == "megabytes" and axes.get_legend_handles_labels()[0]:
-            axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), fontsize=8)
+        axes.set_ylabel(label(heading(outcome.metric), 30))
 
-    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)][:MOST_CELLS]
+    treatment = f"{scores.treatment(outcome.metric)}, not in costs"
     panels = [
-        (", ".join(cell), partial(draw, cell, axis))
+        (_with_counts(", ".join(cell), outcome, [cell], treatment), partial(draw, cell, axis))
         for cell, axis in itertools.product(cells, ("rounds", "megabytes"))
     ]
     title = f"{_title(outcome.metric)} against communication rounds and traffic"
-    caption = "Each point is the mean of a method's runs."
+    caption = "Each point is the mean of a method's runs. A method needs a complete run to appear."
     if len(outcome.study.methods) > _MOST_NAMED:
         caption += f" The best {_MOST_NAMED} methods are named."
-    return Drawing("costs", title, caption, panels, 3.0, shared="y")
+    return Drawing("costs", title, caption, panels, 3.0, legend=list(styles.items()), shared="y")

@@ -1,14 +1,12 @@
 """Published accuracies beside ours, in the ways in which papers report them; and at equal megabytes."""
 
 import itertools
-import math
-
-import numpy as np
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL, FEWEST_SEEDS, WIDEST_POINTS, Spread
 from experiments._support import published
 from experiments._support.published import Accuracy
+from experiments.study import ranking, scores
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Study
 
@@ -24,6 +22,8 @@ SPREADS = (
     f"“cannot tell” with fewer than {FEWEST_SEEDS} runs, or if they agree only within a sum above "
     f"{WIDEST_POINTS} points."
 )
+# The relative error of the numbers in records, which have six significant digits.
+_ROUNDING = 1e-5
 
 
 def within(theirs: Accuracy, ours: Spread) -> str:
@@ -81,24 +81,48 @@ def others(outcome: Outcome) -> Table:
 def at_equal_megabytes(outcome: Outcome) -> Table:
     """Head and rows of the accuracies when an agent has sent parts of what the cheapest method sends.
 
-    Between two evaluations they are interpolated.
+    Each run contributes its last evaluation within the budget.
     """
     study, rows = outcome.study, []
-    for cell in study.cells if study.budgets else []:
-        curves = {
-            method: [
-                (outcome.along(run, "megabytes"), run["rows"]["local_accuracy_mean"])
-                for run in outcome.runs(cell, method).values()
-                if run["status"] == "done"
-            ]
-            for method in study.methods
-        }
-        ends = [along[-1] for runs in curves.values() for along, _ in runs]
-        sent = min(filter(None, ends), default=math.nan)  # Some methods send nothing.
-        for method, runs in curves.items():
-            row = study.place(cell, method) | {"budget (MB)": f"{sent:.0f}"}
+    for cell in outcome.cells if study.budgets else []:
+        methods = [method for method in study.methods if outcome.runs(cell, method)]
+        totals = [x for m in methods for x in ranking.final_costs(outcome, cell, m, "megabytes")]
+        budget = min(filter(None, totals), default=0.0)  # Some methods send nothing.
+        for method in methods if totals else []:
+            row = study.place(cell, method) | {"budget (MB)": _megabytes(budget)}
             for part in study.budgets:
-                found = statistics.spread([np.interp(part * sent, *curve) for curve in runs])
-                row[f"accuracy at {100 * part:.0f}% of budget (%)"] = found.text()
-            rows += [row] if runs else []
+                entry = _within_budget(outcome, cell, method, part * budget)
+                row[f"accuracy at {100 * part:g}% of budget (%)"] = entry
+            rows.append(row)
     return as_table(rows)
+
+
+def _within_budget(outcome: Outcome, cell: Cell, method: str, megabytes: float) -> str:
+    """Formats the mean local accuracy at a budget, with the traffic if it was evaluated earlier."""
+    metric = "local_accuracy_mean"
+    limit = megabytes * (1 + _ROUNDING)
+    values, positions = [], []
+    for run in outcome.runs(cell, method).values():
+        if outcome.diverged_at(run, "megabytes") <= limit:
+            values.append(scores.score(run, metric))
+            continue
+        curve = zip(outcome.along(run, "megabytes"), run["rows"].get(metric, []), strict=True)
+        evaluations = [(sent, value) for sent, value in curve if sent <= limit]
+        if not evaluations:
+            return "not evaluated"
+        position, value = evaluations[-1]
+        positions.append(position)
+        values.append(value)
+    remarks = []
+    if positions and min(positions) < megabytes * (1 - _ROUNDING):
+        remarks.append(f"at {_megabytes(statistics.spread(positions).mean)} MB")
+    if diverged := len(values) - len(positions):
+        remarks.append(f"{diverged} diverged")
+    if later := outcome.diverged(cell, method) - diverged:
+        remarks.append(f"{later} diverged later")
+    text = statistics.spread(values).text()
+    return f"{text} ({', '.join(remarks)})" if remarks else text
+
+
+def _megabytes(value: float) -> str:
+    return f"{value:.0f}" if value >= 100 else f"{value:.3g}"

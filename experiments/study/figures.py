@@ -1,21 +1,30 @@
-"""The figures of a study's page, which are PNG files beside it."""
+"""The figures of a study's page."""
 
-import io
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from PIL import Image
 
 from ccl_jax import plots
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.curves import shared_epochs
-from experiments.study.outcome import AXES, Outcome, Table, as_table, capital, heading, lost, scale
-from experiments.study.plan import Cell
+from experiments.study import scores
+from experiments.study.figure_files import BASELINE_COLOR, Drawing, Panel, label
+from experiments.study.outcome import (
+    AXES,
+    Outcome,
+    Table,
+    as_table,
+    capital,
+    heading,
+    is_share,
+    lost,
+    scale,
+)
+from experiments.study.plan import CURVES, Cell
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -23,56 +32,11 @@ if TYPE_CHECKING:
 MOST_CELLS = 8
 """Cells of which curves and partitions are drawn; more would be a wall of pictures."""
 
-# Lighter than the grey among the colours of methods.
-_BASELINE_COLOR = "#B8B8B8"
-
-Panel = tuple[str, Callable[["Axes"], None]]
-"""Its title, and what draws it."""
-
-
-class Drawing(NamedTuple):
-    """A figure of panels, at most `columns` side by side.
-
-    `height` is that of a panel, in inches; a `legend` names the colours of the methods; `shared` are the
-    axes that all panels share: "x", "y" or both.
-    """
-
-    name: str
-    title: str
-    caption: str
-    panels: Sequence[Panel]
-    height: float = 2.8
-    columns: int = 2
-    legend: bool = False
-    shared: str = ""
-
-
-def write(drawing: Drawing, file: Path, methods: Sequence[str]) -> None:
-    """Draws a figure; the ending of the file chooses its format."""
-    columns = min(len(drawing.panels), drawing.columns)
-    rows = -(-len(drawing.panels) // columns)
-    names = [*map(plots.text, methods)] if drawing.legend else []
-    with plots.plain_text():
-        height = rows * drawing.height + 0.22 * math.ceil(len(names) / 3)
-        figure = plots.new_figure(figsize=(9, height), layout="constrained")
-        x, y = ("x" in drawing.shared, "y" in drawing.shared)
-        grid = figure.subplots(rows, columns, squeeze=False, sharex=x, sharey=y).ravel()
-        for axes, (title, draw) in zip(grid, drawing.panels, strict=False):
-            axes.grid()
-            draw(axes)
-            axes.tick_params(labelbottom=True)
-            axes.set_title("\n".join(plots.text(line, 120) for line in title.splitlines()))
-        for axes in grid[len(drawing.panels) :]:
-            axes.set_axis_off()
-        if names:
-            lines = [grid[0].plot([], [], **plots.look(k))[0] for k in range(len(names))]
-            figure.legend(lines, names, loc="outside lower center", ncols=3)
-        out = io.BytesIO()
-        plots.save(figure, out, format=file.suffix[1:], dpi=130)
-    if file.suffix == ".png":  # A palette makes the file a third as large.
-        picture = Image.open(out).convert("RGB").quantize(128, dither=Image.Dither.NONE)
-        picture.save(out := io.BytesIO(), "PNG", optimize=True)
-    file.write_bytes(out.getvalue())
+# Longer names of rows are wrapped, to leave room for the data in a narrow column.
+_ROW_NAME_CHARACTERS = 28
+_MOST_DIFFERENCES = 12
+# A longer list of methods does not fit the title of a panel.
+_LIST_CHARACTERS = 60
 
 
 def of_page(outcome: Outcome) -> list[Drawing]:
@@ -92,7 +56,11 @@ def of_page(outcome: Outcome) -> list[Drawing]:
 
 def differences(outcome: Outcome) -> Drawing:
     """A row for each of `Outcome.short_comparisons`; small strokes are the cells of an average."""
-    study, metric, rows = outcome.study, outcome.metric, outcome.short_comparisons()
+    study, metric, rows = (
+        outcome.study,
+        outcome.metric,
+        outcome.short_comparisons(_MOST_DIFFERENCES),
+    )
     found = []
     for method, cells, average in rows:
         single = [outcome.difference(c, method, metric).mean for c in cells if len(cells) > 1]
@@ -103,30 +71,39 @@ def differences(outcome: Outcome) -> Drawing:
     widest = 10 * widths[(len(widths) - 1) // 2] if widths else 0.0
     shown = (np.delete(x, (1, 2)) if x[2] - x[1] > widest else x for x in found)
     ends = np.nan_to_num([0.0, *itertools.chain(*shown)])
+    if is_share(metric):  # An interval can exceed the range of possible differences.
+        ends = np.clip(ends, -100, 100)
     margin = 0.05 * np.ptp(ends) or 1.0
+    names, any_diverged = [], False
+    for method, cells, _ in rows:
+        cell = cells[0] if len(study.cells) > 1 == len(cells) else ()
+        diverged = outcome.effect(cells, method, metric).diverged
+        any_diverged |= any(diverged)
+        first, second = (f" ({count} div.)" if count else "" for count in diverged)
+        reference = study.reference_of(method)
+        names.append(f"{', '.join([method, *cell])}{first}\nagainst {reference}{second}")
 
     def draw(axes: "Axes") -> None:
-        names = []
         for y, (row, (mean, _, high, *strokes)) in enumerate(zip(rows, found, strict=True)):
             _mark(axes, y, _color(outcome, row.method), strokes, mean, high - mean)
-            runs = itertools.chain(*(outcome.runs(c, row.method).values() for c in row.cells))
-            place = axes.get_yaxis_transform()
-            axes.text(0.01, y - 0.05, lost(runs)[2:], transform=place, va="bottom", fontsize=8)
-            cell = row.cells[0] if len(study.cells) > 1 == len(row.cells) else ()
-            reference = study.reference_of(row.method)
-            names.append(f"{', '.join([row.method, *cell])}\nagainst {reference}")
         _name_rows(axes, names)
         axes.axvline(0, color="black", linewidth=0.8)
         axes.set_xlim(ends.min() - margin, ends.max() + margin)
-        axes.set_xlabel(f"difference in {heading(metric, of_share='points')}")
+        axes.set_xlabel(label(f"difference in {heading(metric, of_share='points')}", 80))
 
     title = "Difference between each method and its baseline"
     caption = (
         "Mean and 95% confidence interval. Ticks mark individual grid points. Very wide intervals are "
         "clipped."
     )
-    panels = [("", draw)] if rows else []
-    return Drawing("differences", title, caption, panels, 1 + 0.46 * max(2, len(rows)))
+    total = len(outcome.short_comparisons(most=study.total))
+    selection = (
+        f"the {len(rows)} most significant of {total} comparisons" if len(rows) < total else ""
+    )
+    panels = [(_with_rule(selection, metric, any_diverged), draw)] if rows else []
+    return Drawing(
+        "differences", title, caption, panels, 1 + max(0.9, _rows_height(names, gap=0.12))
+    )
 
 
 def _mark(
@@ -134,13 +111,62 @@ def _mark(
 ) -> None:
     """A dot, how far it reaches to both sides, and strokes for what it is the mean of."""
     axes.plot(strokes, [y] * len(strokes), "|", color=color, alpha=0.6, markersize=8)
-    axes.errorbar(mean, y, xerr=np.nan_to_num(reach), fmt="o", color=color, markersize=5)
+    shape = "s" if color == BASELINE_COLOR else "o"
+    axes.errorbar(mean, y, xerr=np.nan_to_num(reach), fmt=shape, color=color, markersize=5)
 
 
 def _name_rows(axes: "Axes", names: Sequence[str]) -> None:
-    texts = ["\n".join(map(plots.text, name.splitlines())) for name in names]
+    texts = [label(name, _ROW_NAME_CHARACTERS) for name in names]
     axes.set_yticks(range(len(names)), texts)
     axes.set_ylim(len(names) - 0.5, -0.5)
+
+
+def _rows_height(names: Sequence[str], gap: float) -> float:
+    """Returns the height in inches at which the names of adjacent rows are `gap` apart."""
+    lines = [label(name, _ROW_NAME_CHARACTERS).count("\n") + 1 for name in names]
+    tallest = max(map(sum, itertools.pairwise(lines)), default=2) / 2
+    return len(names) * (0.17 * tallest + gap)
+
+
+def _remark(axes: "Axes", y: float, text: str) -> None:
+    """Writes a remark to the right of a row."""
+    axes.text(1.02, y, text, transform=axes.get_yaxis_transform(), va="center", fontsize="small")
+
+
+def _with_rule(title: str, metric: str, any_diverged: bool) -> str:
+    """Adds the treatment of diverged runs to the title of a panel that has some."""
+    return f"{title}\ndiverged runs: {scores.treatment(metric)}".strip() if any_diverged else title
+
+
+def _cell_title(outcome: Outcome, cell: Cell, metric: str) -> str:
+    any_diverged = any(outcome.diverged(cell, method) for method in outcome.study.methods)
+    return _with_rule(", ".join(cell), metric, any_diverged)
+
+
+def _with_counts(title: str, outcome: Outcome, cells: Sequence[Cell], treatment: str) -> str:
+    """Adds each method's number of diverged runs to the title of a panel."""
+    counts = {}
+    for method in outcome.study.methods:
+        runs = (run for cell in cells for run in outcome.runs(cell, method).values())
+        if count := scores.count_diverged(runs):
+            counts[method] = count
+    listed = "; ".join(f"{method} ({count})" for method, count in counts.items())
+    if len(listed) > _LIST_CHARACTERS:
+        listed = f"{sum(counts.values())} in total"
+    return f"{title}\ndiverged, {treatment}: {listed}".strip() if counts else title
+
+
+def _style(index: int, line: bool = True) -> dict[str, Any]:
+    style = plots.look(index) | {"marker": plots.marker(index), "markersize": 5}
+    return style if line else style | {"linestyle": "none"}
+
+
+def _legend(outcome: Outcome, line: bool = True) -> list[tuple[str, dict[str, Any]]]:
+    started = {method for _, method in outcome.pairs}
+    return [
+        (method if method in started else f"{method} (not run)", _style(index, line))
+        for index, method in enumerate(outcome.study.methods)
+    ]
 
 
 def _title(metric: str) -> str:
@@ -154,26 +180,37 @@ def _color(outcome: Outcome, method: str) -> str:
 def dots(outcome: Outcome, metric: str = "") -> Drawing:
     """A metric of a method and of what it is compared with, a panel a comparison, a row a cell."""
     metric, study = metric or outcome.metric, outcome.study
+    names = [", ".join(cell) for cell in study.cells]
 
     def draw(method: str, axes: "Axes") -> None:
         for row, cell in enumerate(study.cells):
             for shift, each, color in (
-                (-0.13, study.reference_of(method) or "", _BASELINE_COLOR),
+                (-0.13, study.reference_of(method) or "", BASELINE_COLOR),
                 (0.13, method, _color(outcome, method)),
             ):
                 values = [scale(metric) * x for x in outcome.values(cell, each, metric).values()]
                 if values:
                     _, mean, std = statistics.spread(values)
                     _mark(axes, row + shift, color, values, mean, std)
-        _name_rows(axes, list(map(", ".join, study.cells)))
-        axes.set_xlabel(heading(metric))
+            own, baseline = (scores.count_diverged(x.values()) for x in outcome.point(cell, method))
+            remarks = [f"■ {baseline} diverged"] if baseline else []
+            if own:
+                remarks.append(f"● {own} diverged")
+            if not outcome.runs(cell, method):
+                remarks.append("not run")
+            _remark(axes, row, "\n".join(remarks))
+        _name_rows(axes, names)
+        axes.set_xlabel(label(heading(metric)))
 
     compared = dict.fromkeys(row.method for row in outcome.comparisons(average=True))
-    panels = [
-        (f"{m}\nagainst {study.reference_of(m)} (light grey)", partial(draw, m)) for m in compared
-    ]
+    panels: list[Panel] = []
+    for method in compared:
+        reference = study.reference_of(method) or ""
+        diverged = any(outcome.diverged(c, m) for c in study.cells for m in (method, reference))
+        title = _with_rule(f"{method}\nagainst {reference} (grey squares)", metric, diverged)
+        panels.append((title, partial(draw, method)))
     caption = "Ticks mark individual seeds. Dots and bars show their mean and standard deviation."
-    height = 1.1 + (0.28 if len(study.cells) <= 12 else 0.2) * len(study.cells)
+    height = 1 + _rows_height(names, gap=0.11 if len(names) <= 12 else 0.03)
     return Drawing("dots", f"{_title(metric)} by seed", caption, panels, height, shared="xy")
 
 
@@ -190,17 +227,17 @@ def seeds(outcome: Outcome, metrics: Sequence[str] = ()) -> Drawing:
         by_row = [outcome.values(cell, method, metric) for method in methods]
         for seed in sorted(set().union(*by_row)):
             values = [scale(metric) * by_seed.get(seed, math.nan) for by_seed in by_row]
-            axes.plot(values, range(len(methods)), ".-", color=_BASELINE_COLOR, linewidth=0.8)
+            axes.plot(values, range(len(methods)), ".-", color=BASELINE_COLOR, linewidth=0.8)
         for row, method in enumerate(methods):
             mean = scale(metric) * outcome.spread(cell, method, metric).mean
             axes.plot(mean, row, "o", color=_color(outcome, method), markersize=8)
         _name_rows(axes, [method + lost(outcome.runs(cell, method).values()) for method in methods])
         axes.tick_params(labelleft=metric == metrics[0])
-        axes.set_xlabel(heading(metric))
+        axes.set_xlabel(label(heading(metric)))
 
-    cells = [*dict.fromkeys(cell for cell, _ in outcome.pairs)]
+    cells = outcome.cells
     panels = [
-        (", ".join(cell), partial(draw, cell, metric))
+        (_cell_title(outcome, cell, metric), partial(draw, cell, metric))
         for cell, metric in itertools.product(cells[:MOST_CELLS], metrics)
     ]
     caption = "Small dots are runs, and lines join runs with the same seed. Large dots are means."
@@ -221,24 +258,33 @@ def scatter(outcome: Outcome, x: str, y: str) -> Drawing:
 
 
 def _against(kind: str, outcome: Outcome, x: str, y: str, log: bool = False) -> Drawing:
+    has_lines = kind == "lines"
+
     def draw(axes: "Axes") -> None:
         for index, method in enumerate(outcome.study.methods):
-            means, look = [], plots.look(index)
-            for cell in outcome.study.cells:
+            means, runs = [], []
+            for cell in outcome.cells:
                 at, values = (outcome.values(cell, method, name) for name in (x, y))
-                both = [(scale(x) * at[s], scale(y) * values[s]) for s in at.keys() & values.keys()]
-                if both:
-                    points = np.array(both).T
-                    axes.scatter(points[0], points[1], s=18, color=look["color"], alpha=0.75)
-                    means.append(points.mean(axis=1).tolist())
-            if means and kind == "lines":
-                axes.plot(*np.transpose(sorted(means)), **look)
+                runs += [(scale(x) * at[s], scale(y) * values[s]) for s in at if s in values]
+                if at and values:
+                    means.append([scale(n) * outcome.spread(cell, method, n).mean for n in (x, y)])
+            style = _style(index, line=False)
+            style |= {"alpha": 0.45, "markersize": 3} if has_lines else {"alpha": 0.75}
+            axes.plot(*np.transpose(runs), **style)
+            if has_lines:
+                axes.plot(*np.transpose(sorted(means)), **_style(index))
         axes.set_xscale("log" if log else "linear")
-        axes.set_xlabel(heading(x))
-        axes.set_ylabel(heading(y))
+        axes.set_xlabel(label(heading(x)))
+        axes.set_ylabel(label(heading(y), 30))
 
     title = f"{_title(y)} against {heading(x)}"
-    return Drawing(kind, title, "Each dot is a run.", [("", draw)], 3.6, legend=True)
+    # A run needs both coordinates to be drawn, but counts in a mean without the horizontal one.
+    treatment = scores.treatment(y if has_lines or scores.includes_diverged(x) else x)
+    panels = [(_with_counts("", outcome, outcome.cells, treatment), draw)]
+    caption = (
+        "Small markers are runs, and lines join means." if has_lines else "Each marker is a run."
+    )
+    return Drawing(kind, title, caption, panels, 3.6, legend=_legend(outcome, has_lines))
 
 
 def heatmap(
@@ -265,17 +311,18 @@ def heatmap(
             grid[at] = number = numbers.get((cell, method), math.nan)
             seen = outcome.difference(cell, method, metric).verdict in ("higher", "lower")
             shown = f"{number:+.2f}{' *' * seen}" if difference else f"{number:.2f}"
-            diverged = lost(outcome.runs(cell, method).values()).replace(", ", "\n")
+            count = outcome.diverged(cell, method)
+            diverged = f"\n{count} div." if count else ""
             texts[at] = ("–" if math.isnan(number) else shown.replace("-", "−")) + diverged
         plots.matrix(axes, grid, texts, origin="lower", aspect="auto", **limits)
         axes.set_xticks(range(len(xs)), [f"{v:g}" for v in xs])
         axes.set_yticks(range(len(ys)), [f"{v:g}" for v in ys])
-        axes.set_xlabel(x)
-        axes.set_ylabel(y)
+        axes.set_xlabel(label(x))
+        axes.set_ylabel(label(y, 30))
 
     star = " A star marks a difference whose 95% interval excludes 0." * difference
     title = capital(f"{'Difference in ' * difference}{heading(metric)} by {x} and {y}")
-    panels = [(", ".join(cell), partial(draw, cell)) for cell in study.cells]
+    panels = [(_cell_title(outcome, cell, metric), partial(draw, cell)) for cell in study.cells]
     return Drawing("heatmap", title, f"Mean over seeds.{star}", panels, columns=3)
 
 
@@ -293,28 +340,42 @@ def curves(outcome: Outcome) -> Drawing:
     def draw(cell: Cell, axis: str, axes: "Axes") -> None:
         for index, method in enumerate(outcome.study.methods):
             if points := list(_over_seeds(outcome, cell, method, axis)):
-                at, mean, low, high = zip(*points, strict=True)
+                at, mean, low, high, _ = zip(*points, strict=True)
                 plots.curve(axes, at, mean, index, (low, high), len(outcome.study.methods))
         axes.set_xlabel(AXES[axis])
-        axes.set_ylabel(heading(outcome.metric))
+        axes.set_ylabel(label(heading(outcome.metric), 30))
         axes.label_outer(remove_inner_ticks=False)
+        axes.locator_params(axis="x", nbins=4)
 
     known = any(outcome.metric in record["rows"] for record in outcome.records)
-    cells = outcome.study.cells[:MOST_CELLS] if known else []
+    cells = outcome.cells[:MOST_CELLS] if known else []
+    treatment = scores.treatment(outcome.metric)
     panels = [
-        (", ".join(cell), partial(draw, cell, axis))
+        (_with_counts(", ".join(cell), outcome, [cell], treatment), partial(draw, cell, axis))
         for cell, axis in itertools.product(cells, AXES)
     ]
     title = f"{_title(outcome.metric)} during training"
     caption = f"Mean over seeds; bands span the lowest to the highest seed. {outcome.link.text()}"
-    if (more := len(outcome.study.cells) - MOST_CELLS) > 0:
+    if not has_curves(outcome):
+        title = f"Final {heading(outcome.metric, unit=False)} against the cost of a run"
+        caption = (
+            "Each run was evaluated only once; for learning curves, lower `eval_every`. Markers are "
+            f"means, and bars span the lowest to the highest seed. {outcome.link.text()}"
+        )
+    if (more := len(outcome.cells) - MOST_CELLS) > 0:
         caption += f" Grid points not shown: {more}; their curves are in runs.jsonl."
-    return Drawing("curves", title, caption, panels, 2.4, columns=3, legend=True, shared="y")
+    legend = _legend(outcome, has_curves(outcome))
+    return Drawing("curves", title, caption, panels, 2.4, columns=3, legend=legend, shared="y")
+
+
+def has_curves(outcome: Outcome) -> bool:
+    """Returns whether any run was evaluated more than once."""
+    return any(len(record["rows"].get("step", ())) > 1 for record in outcome.records)
 
 
 def table_of_curves(outcome: Outcome) -> Table:
     """Head and rows of the deciding metric over rounds: mean, lowest and highest seed."""
-    heads = "rounds", outcome.metric, "lowest", "highest"
+    heads = "rounds", outcome.metric, "lowest", "highest", "diverged"
     return as_table(
         [
             outcome.study.place(*pair) | dict(zip(heads, map("{:.6g}".format, point), strict=True))
@@ -326,21 +387,30 @@ def table_of_curves(outcome: Outcome) -> Table:
 
 def _over_seeds(
     outcome: Outcome, cell: Cell, method: str, axis: str
-) -> Iterator[tuple[float, float, float, float]]:
-    """The points of a method's curve: where, mean, lowest and highest seed.
+) -> Iterator[tuple[float, float, float, float, int]]:
+    """Yields the points of a curve: position, mean, lowest and highest seed, and diverged runs so far.
 
-    Runs that diverged end where they did.
+    A diverged run continues at chance accuracy. If all runs diverged, the curve ends with the last one.
     """
-    runs = []
-    for record in outcome.runs(cell, method).values():
-        values = record["rows"].get(outcome.metric, [])
+    metric, runs = outcome.metric, outcome.runs(cell, method)
+    evaluations = {}
+    for seed, record in runs.items():
+        values = record["rows"].get(metric, [])
         epochs = record["rows"].get("epoch", range(len(values)))
         points = zip(epochs, outcome.along(record, axis), values, strict=True) if values else ()
-        runs.append({e: (x, y * scale(outcome.metric)) for e, x, y in points if y is not None})
-    runs = [run for run in runs if run]
-    for epoch in shared_epochs(runs):
-        at, values = zip(*(run[epoch] for run in runs if epoch in run), strict=True)
-        yield at[0], float(np.mean(values)), min(values), max(values)
+        evaluations[seed] = {epoch: (x, y) for epoch, x, y in points if y is not None}
+    diverged = {seed: record for seed, record in runs.items() if scores.has_diverged(record)}
+    at_chance = scores.values(diverged, metric)
+    for epoch in shared_epochs([run for run in evaluations.values() if run]):
+        measured = {seed: run[epoch] for seed, run in evaluations.items() if epoch in run}
+        counted = at_chance | {seed: y for seed, (_, y) in measured.items()}
+        shown = scale(metric) * np.array(list(counted.values()))
+        position = next(x for x, _ in measured.values())
+        yield position, shown.mean(), shown.min(), shown.max(), len(diverged.keys() - measured)
+    if at_chance and len(diverged) == len(runs) and metric in CURVES:
+        level = scale(metric) * outcome.spread(cell, method, metric).mean
+        end = max(outcome.diverged_at(record, axis) for record in runs.values())
+        yield end, level, level, level, len(runs)
 
 
 def partitions(outcome: Outcome) -> Drawing:

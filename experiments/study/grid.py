@@ -1,12 +1,22 @@
 """The results of a study as papers print them: a row per method and a column per grid point."""
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from ccl_jax.runs.reporting.statistics import Spread
 from ccl_jax.runs.summary import describe_test_set
-from experiments.study.outcome import Outcome, Table, capital, heading, show_spread
+from experiments.study import records, scores
+from experiments.study.outcome import (
+    Outcome,
+    Table,
+    as_table,
+    capital,
+    describe_cells,
+    heading,
+    show_spread,
+)
 from experiments.study.plan import Cell
 
 
@@ -14,7 +24,7 @@ class Entry(NamedTuple):
     """The result of one method at one grid point.
 
     Attributes:
-      spread: Number, mean and standard deviation of the runs that did not diverge.
+      spread: Number, mean and standard deviation of the runs that count.
       diverged: The number of runs that diverged.
     """
 
@@ -63,7 +73,7 @@ class Grid:
 def of(outcome: Outcome, metric: str) -> Grid:
     """Returns the table of a metric. It omits the methods and grid points that have no run yet."""
     study = outcome.study
-    columns = [cell for cell in study.cells if any(outcome.runs(cell, m) for m in study.methods)]
+    columns = outcome.cells
     rows = {
         method: [_entry(outcome, cell, method, metric) for cell in columns]
         for method in study.methods
@@ -74,9 +84,68 @@ def of(outcome: Outcome, metric: str) -> Grid:
 
 
 def _entry(outcome: Outcome, cell: Cell, method: str, metric: str) -> Entry:
-    runs = outcome.runs(cell, method).values()
-    diverged = sum(record["status"] == "diverged" for record in runs)
-    return Entry(outcome.spread(cell, method, metric), diverged)
+    return Entry(outcome.spread(cell, method, metric), outcome.diverged(cell, method))
+
+
+def differences(outcome: Outcome, metric: str) -> Table:
+    """Returns each method's paired difference at every grid point, and its mean over them."""
+    rows = []
+    for method, included, _ in outcome.comparisons(average=True):
+        selections = [[cell] for cell in outcome.cells_of(method)]
+        if len(included) > 1:
+            selections.append(included)
+        for cells in selections:
+            row = {"method": method, "baseline": outcome.study.reference_of(method) or ""}
+            row["grid point"] = describe_cells(cells)
+            rows.append(row | outcome.effect_columns(cells, method, metric))
+    return as_table(rows)
+
+
+def differences_caption(outcome: Outcome, metric: str) -> str:
+    """Returns the caption of `differences`."""
+    subject = (
+        f"Difference in {heading(metric, of_share='points')} from the baseline, paired by seed, "
+        "with its 95% confidence interval."
+    )
+    return " ".join(filter(None, [subject, outcome.omissions(), _diverged_note(outcome, metric)]))
+
+
+def learning_rate(outcome: Outcome, cell: Cell, method: str) -> str:
+    """Returns the learning rate of a method at a grid point, or "" if it has no run."""
+    runs = list(outcome.runs(cell, method).values())
+    return f"{records.value(runs[0], 'lr'):g}" if runs else ""
+
+
+def learning_rates(outcome: Outcome) -> Table:
+    """Returns the learning rate of each method at each grid point."""
+    rows = []
+    for method in outcome.study.methods:
+        rates = [learning_rate(outcome, cell, method) for cell in outcome.cells]
+        if any(rates):
+            rows.append([method, *(rate or "–" for rate in rates)])
+    return ["method", *(", ".join(cell) or "learning rate" for cell in outcome.cells)], rows
+
+
+def learning_rates_caption(outcome: Outcome) -> str:
+    """Returns the caption of `learning_rates` for a tuned study."""
+    study = outcome.study
+    sources = study.tune.same_lr if study.tune else {}
+    sentences = ["Learning rates, tuned on validation data."]
+    sentences += [f"{m} uses the rate of {sources[m]}." for m in study.methods if m in sources]
+    if fixed := [m for m in study.methods if m not in sources and not study.tuned(m)]:
+        sentences.append(f"Not tuned: {'; '.join(fixed)}.")
+    return " ".join(sentences)
+
+
+def blocks(count: int, largest: int) -> list[slice]:
+    """Divides `count` columns or rows evenly into blocks of at most `largest`."""
+    size = math.ceil(count / math.ceil(count / largest))
+    return [slice(start, start + size) for start in range(0, count, size)]
+
+
+def _diverged_note(outcome: Outcome, metric: str) -> str:
+    diverged = scores.count_diverged(outcome.records)
+    return f"Diverged runs are {scores.treatment(metric)}." if diverged else ""
 
 
 def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
@@ -89,8 +158,8 @@ def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
         sentences = [f"{subject}, for one seed ({listed})."]
     else:
         sentences = [f"{subject}: mean ± standard deviation over {len(seeds)} seeds ({listed})."]
-    if any(record["status"] == "diverged" for record in outcome.records):
-        sentences.append("Runs that diverged are excluded.")
+    if note := _diverged_note(outcome, metric):
+        sentences.append(note)
     if len({record["id"] for record in outcome.records}) < len(outcome.records):
         sentences.append("Entries with identical settings show the same runs.")
     return " ".join(sentences)

@@ -5,12 +5,11 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-import networkx as nx
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import Difference, Spread
-from experiments.study import records
+from experiments.study import effects, records, scores
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
 from experiments.study.wall_clock import Cost, Link
@@ -23,6 +22,7 @@ AXES = {
 }
 MOST_SHORT_ROWS = 8
 """Rows of the table that a page opens with."""
+DIVERGED = "diverged (method, baseline)"
 
 Table = tuple[list[str], list[list[str]]]
 """A head, and rows of as many cells."""
@@ -53,71 +53,46 @@ class Outcome:
         self.study = study
         self.link = link or Link()
         self.metric = study.metrics[0]  # It decides.
-        self.records = [record for _, record in found]
+        stored = [record for _, record in found]
+        self.records = [scores.with_classes(record, stored) for record in stored]
         self._runs: dict[tuple[Cell, str], dict[int, Record]] = {}
-        for job, record in found:
+        for (job, _), record in zip(found, self.records, strict=True):
             self._runs.setdefault((job.cell, job.method), {})[record["seed"]] = record
         every = itertools.product(study.cells, study.methods)
         self.pairs = [pair for pair in every if pair in self._runs]
+        self.cells = list(dict.fromkeys(cell for cell, _ in self.pairs))
 
     def runs(self, cell: Cell, method: str) -> dict[int, Record]:
         """Seed -> record."""
         return self._runs.get((cell, method), {})
 
     def values(self, cell: Cell, method: str, name: str) -> dict[int, float]:
-        """Seed -> a number of the record, of the runs that did not diverge."""
-        done = {s: r for s, r in self.runs(cell, method).items() if r["status"] == "done"}
-        known = {seed: records.value(record, name) for seed, record in done.items()}
-        return {seed: value for seed, value in known.items() if value is not None}
+        """Returns a metric or setting by seed, following the rule for diverged runs."""
+        return scores.values(self.runs(cell, method), name)
+
+    def diverged(self, cell: Cell, method: str) -> int:
+        """Returns the number of runs that diverged."""
+        return scores.count_diverged(self.runs(cell, method).values())
 
     def spread(self, cell: Cell, method: str, name: str) -> Spread:
-        """Mean and standard deviation over the seeds that did not diverge."""
+        """Mean and standard deviation of `values`."""
         return statistics.spread(list(self.values(cell, method, name).values()))
 
     def difference(self, cell: Cell, method: str, name: str) -> Difference:
         """To what the method is compared with, in the same cell, paired by seed."""
-        return self._difference([cell], method, name)
+        return self.effect([cell], method, name).difference
 
-    def _difference(self, cells: Sequence[Cell], method: str, name: str) -> Difference:
-        reference = self.study.reference_of(method) or method
-        groups = self._groups(cells, (method, reference))
-        return statistics.paired(*(self._means(groups, each, name) for each in (method, reference)))
+    def point(self, cell: Cell, method: str) -> effects.Point:
+        """Returns the runs of a method and of its baseline at a grid point."""
+        return self.runs(cell, method), self.runs(cell, self.study.reference_of(method) or method)
 
-    def _groups(self, cells: Sequence[Cell], methods: Sequence[str]) -> list[list[Cell]]:
-        """Groups the cells that share a run of one of the methods.
-
-        For example, RelaySGD runs on the same chain in the cells of all graphs with 32 agents.
-        """
-        graph = nx.Graph()
-        graph.add_nodes_from(cells)
-        for method in methods:
-            first_cell: dict[str, Cell] = {}
-            for cell in cells:
-                for record in self.runs(cell, method).values():
-                    graph.add_edge(cell, first_cell.setdefault(record["id"], cell))
-        return [sorted(group) for group in nx.connected_components(graph)]
-
-    def _means(self, groups: Sequence[Sequence[Cell]], method: str, name: str) -> dict[int, float]:
-        """Returns the mean over groups of cells, for each seed that has a value in every cell.
-
-        Each run counts once in its group, and the groups have equal weights.
-        """
-        values = {cell: self.values(cell, method, name) for group in groups for cell in group}
-        seeds = set.intersection(*map(set, values.values())) if values else set()
-
-        def mean_of(group: Sequence[Cell], seed: int) -> float:
-            by_run = {self.runs(cell, method)[seed]["id"]: values[cell][seed] for cell in group}
-            return sum(by_run.values()) / len(by_run)
-
-        return {
-            seed: sum(mean_of(group, seed) for group in groups) / len(groups)
-            for seed in sorted(seeds)
-        }
+    def effect(self, cells: Sequence[Cell], method: str, name: str) -> effects.Effect:
+        """Returns the mean difference between a method and its baseline over grid points."""
+        return effects.mean_effect([self.point(cell, method) for cell in cells], name)
 
     def _compared(self, cell: Cell, method: str) -> frozenset[tuple[str, str]]:
         """The ids of what is compared, of each seed that both have."""
-        one = self.runs(cell, method)
-        other = self.runs(cell, self.study.reference_of(method) or method)
+        one, other = self.point(cell, method)
         return frozenset((one[seed]["id"], other[seed]["id"]) for seed in one.keys() & other.keys())
 
     def cells_of(self, method: str) -> list[Cell]:
@@ -138,10 +113,14 @@ class Outcome:
         every = [(m, [c]) for c in self.study.cells for m, cells in own.items() if c in cells]
         if average:
             every = [(method, cells) for method, cells in own.items() if cells]
-        return [Comparison(m, cells, self._difference(cells, m, self.metric)) for m, cells in every]
+        comparisons = []
+        for method, cells in every:
+            difference, included, _ = self.effect(cells, method, self.metric)
+            comparisons.append(Comparison(method, [cells[index] for index in included], difference))
+        return comparisons
 
-    def short_comparisons(self) -> list[Comparison]:
-        """At most `MOST_SHORT_ROWS` comparisons.
+    def short_comparisons(self, most: int = MOST_SHORT_ROWS) -> list[Comparison]:
+        """At most `most` comparisons.
 
         Those of all cells; where several methods have too many, averages over cells. Where these are too
         many, those that are farthest from no difference, in units of their intervals.
@@ -150,7 +129,7 @@ class Outcome:
         if len(rows) > MOST_SHORT_ROWS and len({row.method for row in rows}) > 1:
             rows = self.comparisons(average=True)
         clear = lambda d: abs(d.mean) / (d.high - d.mean + 1e-12) if d.n > 1 else 0.0
-        kept = sorted(rows, key=lambda row: -clear(row.difference))[:MOST_SHORT_ROWS]
+        kept = sorted(rows, key=lambda row: -clear(row.difference))[:most]
         return [row for row in rows if row in kept]
 
     def table_of(self, comparisons: Iterable[Comparison]) -> Table:
@@ -159,22 +138,38 @@ class Outcome:
         A mean over cells has no accuracies, because it depends on which two methods are compared.
         """
         rows = []
-        for method, cells, found in comparisons:
+        for method, cells, _ in comparisons:
             reference = self.study.reference_of(method) or ""
-            row = {"grid point": _describe_cells(cells), "method": method, "baseline": reference}
+            row = {"grid point": describe_cells(cells), "method": method, "baseline": reference}
             if len(cells) == 1:
                 baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
                 own, baseline = self._paired_spreads(cells[0], method, reference)
                 row[heading(self.metric)] = show_spread(own, self.metric)
                 row[baseline_heading] = show_spread(baseline, self.metric)
-            rows.append(row | said(found, self.metric) | {"seeds": str(found.n)})
+            rows.append(row | self.effect_columns(cells, method, self.metric))
         return as_table(rows)
+
+    def effect_columns(self, cells: Sequence[Cell], method: str, name: str) -> dict[str, str]:
+        """Returns the columns of a difference, with the numbers of seeds and diverged runs."""
+        difference, _, diverged = self.effect(cells, method, name)
+        counts = ", ".join(map(str, diverged)) if any(diverged) else ""
+        return said(difference, name) | {"seeds": str(difference.n), DIVERGED: counts}
+
+    def omissions(self) -> str:
+        """Names the partly finished grid points that the means over grid points omit, if any."""
+        omitted = [
+            ", ".join([method, *cell])
+            for method, cells, _ in self.comparisons(average=True)
+            for cell in self.cells_of(method)
+            if cell not in cells
+        ]
+        return f"Means omit grid points that lack seeds: {'; '.join(omitted)}." if omitted else ""
 
     def _paired_spreads(self, cell: Cell, method: str, reference: str) -> list[Spread]:
         """Summarizes a method and its baseline over the seeds that both have completed.
 
         The paired difference uses the same seeds, so it equals the difference of the two means even if
-        some runs are missing or have diverged. If the methods have no seed in common, there is no paired
+        some runs are missing. If the methods have no seed in common, there is no paired
         difference, and each summary covers all seeds of its method.
         """
         own, baseline = (self.values(cell, each, self.metric) for each in (method, reference))
@@ -187,22 +182,31 @@ class Outcome:
         """Each method's difference from its baseline in every metric but the first."""
         rows = []
         for method, cells, _ in self.comparisons(average=True):
-            row = {"grid point": _describe_cells(cells), "method": method}
+            row = {"grid point": describe_cells(cells), "method": method}
             row["baseline"] = self.study.reference_of(method) or ""
             for name in self.study.metrics[1:]:
-                difference = self._difference(cells, method, name)
+                difference = self.effect(cells, method, name).difference
                 row[heading(name, of_share="points")] = show_difference(difference, name)
+            row[DIVERGED] = self.effect_columns(cells, method, self.metric)[DIVERGED]
             rows.append(row)
         return as_table(rows if len(self.study.metrics) > 1 else [])
 
     def headline(self) -> str:
         """All comparisons in short."""
         by_verdict: dict[str, list[str]] = {}
+        needed = []
         for method, _, found in self.comparisons(average=True):
+            if is_share(self.metric) and found.seeds_needed:
+                needed.append(found.seeds_needed)
             by_verdict.setdefault(verdict(found, self.metric), []).append(method)
         if not by_verdict:
             return "No comparison is complete yet."
         text = "; ".join(f"{each} for {', '.join(names)}" for each, names in by_verdict.items())
+        if needed:
+            seeds = " to ".join(f"{n:,}" for n in sorted({min(needed), max(needed)}))
+            text += f". Inconclusive comparisons need about {seeds} {statistics.SEEDS_NEEDED}"
+        if diverged := scores.count_diverged(self.records):
+            text += f". Diverged runs, {scores.treatment(self.metric)}: {diverged}"
         return f"{capital(heading(self.metric, unit=False))} compared with the baselines: {text}."
 
     def header(self) -> list[str]:
@@ -225,7 +229,7 @@ class Outcome:
                 row |= said(found, self.metric) | {"baseline": reference}
                 # As of a control for which tuning chose the same.
                 if {one == other for one, other in self._compared(cell, method)} == {True}:
-                    row["verdict"] = "identical runs"
+                    row |= {"verdict": "identical runs", statistics.SEEDS_NEEDED: ""}
             sent = self.spread(cell, method, "bytes_sent_per_agent")
             row["MB sent"] = sent._replace(std=math.nan).text(1e-6)
             rounds = [self.along(run, "rounds")[-1] for run in runs if run["status"] == "done"]
@@ -234,6 +238,8 @@ class Outcome:
 
     def along(self, record: Record, axis: str) -> list[float]:
         """A record's evaluated epochs on one of `AXES`, or in "steps". Time is the busiest agent's."""
+        if not record["rows"]:  # The run diverged before its first evaluation.
+            return []
         steps, most = record["rows"]["step"], record["rows"]["bytes_sent_per_agent_max"]
         if axis == "rounds":
             return [float(rounds) for rounds in records.communication_rounds(record)]
@@ -247,6 +253,15 @@ class Outcome:
         cost = Cost(**record["cost"])
         return [self.link.seconds(cost, *point) for point in zip(steps, most, strict=True)]
 
+    def diverged_at(self, record: Record, axis: str) -> float:
+        """Returns the position on one of `AXES` at which a run diverged, or infinity."""
+        if not scores.has_diverged(record):
+            return math.inf
+        last = {"bytes_sent_per_agent": 0} | record["summary"] | {"step": record["step"]}
+        last.setdefault("bytes_sent_per_agent_max", last["bytes_sent_per_agent"])
+        rows = {name: [value] for name, value in last.items()}
+        return self.along(record | {"rows": rows, "summary": last}, axis)[0]
+
     def reached(self, cell: Cell, method: str, axis: str, target: float) -> Reached:
         """When the deciding accuracy first reached a target, of the evaluated epochs."""
         runs = self.runs(cell, method).values()
@@ -259,7 +274,8 @@ class Outcome:
         return Reached(len(there), len(runs), sum(there) / len(there) if there else math.nan)
 
 
-def _describe_cells(cells: Sequence[Cell]) -> str:
+def describe_cells(cells: Sequence[Cell]) -> str:
+    """Names a grid point, or a mean over several."""
     return ", ".join(cells[0]) if len(cells) == 1 else f"mean of {len(cells)}"
 
 
@@ -322,12 +338,13 @@ def said(found: Difference, name: str) -> dict[str, str]:
     return {
         "difference [95% interval]": show_difference(found, name),
         "verdict": verdict(found, name),
+        statistics.SEEDS_NEEDED: found.seeds_needed_text() if is_share(name) else "",
     }
 
 
 def lost(found: Iterable[Record]) -> str:
     """How many runs diverged, to follow another number; "" for none."""
-    number = sum(record["status"] == "diverged" for record in found)
+    number = scores.count_diverged(found)
     return f", {number} diverged" if number else ""
 
 

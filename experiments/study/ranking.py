@@ -4,21 +4,16 @@ import math
 from collections.abc import Sequence
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import records, tuning
+from experiments.study import grid
 from experiments.study.outcome import Outcome, Table, as_table, heading, lost, show_spread
 from experiments.study.plan import Cell
-
-
-def score(outcome: Outcome, cell: Cell, method: str) -> statistics.Spread:
-    """Summarizes the first metric over all seeds. A run that diverged counts as chance accuracy."""
-    runs = outcome.runs(cell, method).values()
-    return statistics.spread([tuning.score(record, outcome.metric) for record in runs])
 
 
 def ranked(outcome: Outcome, cell: Cell) -> list[str]:
     """Returns the methods that have runs at a grid point, the most accurate first."""
     methods = [method for method in outcome.study.methods if outcome.runs(cell, method)]
-    return sorted(methods, key=lambda method: -score(outcome, cell, method).mean)
+    means = {method: outcome.spread(cell, method, outcome.metric).mean for method in methods}
+    return sorted(methods, key=lambda m: math.inf if math.isnan(means[m]) else -means[m])
 
 
 def table(outcome: Outcome) -> Table:
@@ -28,14 +23,16 @@ def table(outcome: Outcome) -> Table:
         for method in ranked(outcome, cell):
             runs = list(outcome.runs(cell, method).values())
             row = study.place(cell, method) if len(study.cells) > 1 else {"method": method}
-            row[heading(outcome.metric)] = score(outcome, cell, method).text()
-            for name in study.metrics[1:]:
+            for name in study.metrics:
                 row[heading(name)] = show_spread(outcome.spread(cell, method, name), name)
-            row["learning rate"] = f"{records.value(runs[0], 'lr'):g}"
+            row["learning rate"] = grid.learning_rate(outcome, cell, method)
             row["steps"] = _mean_text(list(outcome.values(cell, method, "steps").values()))
             row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
             row["MB sent"] = _mean_text(final_costs(outcome, cell, method, "megabytes"))
-            rows.append(row | {"runs": f"{len(runs)}{lost(runs)}"})
+            row["runs"] = f"{len(runs)}{lost(runs)}"
+            if lost(runs):
+                row["runs"] += " (at chance; not in costs)"
+            rows.append(row)
     return as_table(rows)
 
 

@@ -5,10 +5,10 @@
     python -m experiments.report --study=rounds --bandwidth_mbps=10 --latency_ms=50 --gflops=2
     python -m experiments.report --all
 
-The report is RESULTS/STUDY-DATA/results.md. Its figures (PNG), learning curves (curves.csv) and tables
-for a paper (table.tex, table.md and table.csv) are written to the same directory. If that directory
-contains a finding.md, the report starts with it: write a first paragraph of at most 25 words, followed
-by at most five bullets.
+The report is RESULTS/STUDY-DATA/results.md. Its figures, learning curves (curves.csv) and tables for a
+paper (table.tex, table.md and table.csv) are written to the same directory. Each figure is a PNG file,
+and a PDF file with one column-wide page per panel. If the directory contains a finding.md, the report
+starts with it: write a first paragraph of at most 25 words, followed by at most five bullets.
 
 With --only or fewer --seeds, an existing report is kept, and the new one is written to partial/.
 """
@@ -23,6 +23,7 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax import plots
+from ccl_jax.runs.reporting import chance
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
@@ -34,10 +35,12 @@ from experiments.study import (
     _ranking_figures,
     beside_published,
     command,
+    figure_files,
     figures,
     grid,
     ranking,
     records,
+    scores,
     table_formats,
     tuning,
 )
@@ -57,22 +60,22 @@ _MEANS = (
     f"Beyond {MOST_SHORT_ROWS} comparisons, the table shows means by method, or the most significant."
 )
 _READING = (
-    "Mean ± standard deviation over the seeds that did not diverge. Differences refer to the first "
+    "Mean ± standard deviation over seeds. Differences refer to the first "
     "metric. Worst local accuracy is the minimum over agents. Disagreement is the root mean squared "
     "distance of the agents' models from their average. MB sent is the traffic per agent, and "
     "rounds are sequential messages between neighbours."
 )
 _RANKING = (
-    "Mean ± standard deviation over seeds. In the first accuracy column, a run that diverged counts as "
-    "chance accuracy. Rounds are sequential messages between neighbours. MB sent is the mean "
-    "traffic per agent."
+    "Mean ± standard deviation over seeds. Rounds are sequential messages between neighbours. MB sent "
+    "is the mean traffic per agent."
 )
 _OTHER_METRICS = "Method minus baseline, paired by seed: the mean and its 95% confidence interval."
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
 _MEGABYTES = (
-    "Mean local accuracy, interpolated between evaluations. The budget is the traffic per agent in a "
-    "complete run of the method that sends the least."
+    "Mean local accuracy at the last evaluation within the budget, with its traffic if that is lower. "
+    "The budget is the traffic per agent in a complete run of the method that sends the least."
 )
+_TARGET = "The means omit runs that ended or diverged before they reached the target."
 
 
 def write(outcome: Outcome, results: Path, total: int) -> Path:
@@ -86,10 +89,10 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     if rows:
         with (where / "curves.csv").open("w", encoding="utf-8", newline="") as file:
             csv_files.write_rows(file, [header, *rows])
-    for drawing in drawings:
-        picture = where / f"{drawing.name}.png"
+    for drawing, extension in itertools.product(drawings, ("png", "pdf")):
+        picture = where / f"{drawing.name}.{extension}"
         with plots.attempt(picture.name):
-            figures.write(drawing, picture, list(outcome.study.methods))
+            figure_files.write(drawing, picture)
     return where
 
 
@@ -118,13 +121,19 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     known = records.known(results) if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())
+    rule = chance.RULE if scores.count_diverged(outcome.records) else ""
+    omissions = escape(outcome.omissions())
+
+    def annotated(table: Table, *notes: str) -> str:
+        return markdown(table, " ".join(filter(None, [*notes, rule])))
+
     if study.ranking:
-        summary = [markdown(ranking.table(outcome), _RANKING)]
+        summary = [annotated(ranking.table(outcome), _RANKING)]
     else:
         accuracies = grid.of(outcome, outcome.metric)
         summary = [
             markdown(accuracies.table(), escape(accuracies.caption)),
-            markdown(outcome.table_of(outcome.short_comparisons()), _MEANS),
+            annotated(outcome.table_of(outcome.short_comparisons()), _MEANS, omissions),
         ]
     assumed = outcome.link._asdict().items() - Link()._asdict().items()
     times = [_time(outcome.records), *([f"{_time(tuning_runs)} for tuning"] if tuning_runs else [])]
@@ -133,7 +142,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         f"**{verdict}**",
         _test_images(outcome),
         *map(_image, drawings[:1]),
-        markdown(published, _PUBLISHED),
+        annotated(published, _PUBLISHED),
         *summary,
         found,
         f"Question: {escape(study.question)}" if study.question else "",
@@ -147,19 +156,22 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     folded = [
         (
             "Differences by method",
-            markdown(outcome.table_of(outcome.comparisons(True)), caution(outcome)),
+            annotated(outcome.table_of(outcome.comparisons(True)), caution(outcome), omissions),
         ),
         (
             "Differences in the other metrics",
-            markdown(outcome.table_of_other_metrics(), _OTHER_METRICS),
+            annotated(outcome.table_of_other_metrics(), _OTHER_METRICS),
         ),
-        ("All results", markdown(every, _READING)),
-        ("Other published metrics", markdown(beside_published.others(outcome))),
+        ("All results", annotated(every, _READING)),
+        ("Other published metrics", annotated(beside_published.others(outcome))),
         (
             "Accuracy at equal traffic",
-            markdown(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
+            annotated(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
         ),
-        ("Cost to reach the target accuracy", markdown(_to_target(outcome), outcome.link.text())),
+        (
+            "Cost to reach the target accuracy",
+            markdown(_to_target(outcome), f"{_TARGET} {outcome.link.text()}"),
+        ),
         ("Runs that diverged", markdown(_diverged(outcome))),
     ]
     if study.tune is not None:
@@ -168,7 +180,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             tuning.table_of_runners_up(study, known),
         )
         folded += [("Tuning", markdown(tuned, _how_tuned(study.tune)))]
-        folded += [("Tuning runners-up on the test set", markdown(second))]
+        folded += [("Tuning runners-up on the test set", markdown(second, chance.RULE))]
     folded += [(drawing.title, _image(drawing)) for drawing in drawings[1:]]
     folded += [
         ("Settings and environment", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))
@@ -218,7 +230,9 @@ def caution(outcome: Outcome) -> str:
         f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
         f"“{CANNOT_TELL}” if such an interval is wider than {WIDEST_POINTS} points, or if there are "
         f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
-        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance."
+        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance. "
+        "The number of seeds to detect 1 point is for a paired t-test at the observed standard "
+        "deviation, so it is a rough estimate."
     )
 
 
@@ -234,7 +248,7 @@ def _to_target(outcome: Outcome) -> Table:
             row["runs reaching the target"] = f"{seeds} of {runs}"
             # Three digits, or all before the point: 1888 rather than 1.89e+03.
             row[name] = "never" if not seeds else f"{mean:.0f}" if mean >= 100 else f"{mean:.3g}"
-        rows.append(row)
+        rows.append(row | {"diverged": str(outcome.diverged(*pair) or "")})
     return as_table(rows)
 
 
@@ -269,6 +283,7 @@ def _diverged(outcome: Outcome) -> Table:
         [
             outcome.study.place(*pair)
             | {"seed": str(seed), "step": str(run["step"]), "reason": run["reason"]}
+            | {"counted as (%)": f"{100 * chance.accuracy(scores.classes(run)):.2f}"}
             for pair in outcome.pairs
             for seed, run in outcome.runs(*pair).items()
             if run["status"] == "diverged"

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
+from experiments.study.scores import score
 
 # An unstable run often ends near chance accuracy with finite losses. A method has collapsed if it has
 # less than this fraction of the accuracy of the method whose rate it inherits.
@@ -39,13 +40,6 @@ class Selection:
     ranked: list[str] = dataclasses.field(default_factory=list)
     rejected: dict[str, str] = dataclasses.field(default_factory=dict)
     next_rate: float | None = None
-
-
-def score(record: Record, metric: str) -> float:
-    """A run's metric; chance where it diverged, or 0 if the record does not know its classes."""
-    if record["status"] == "done":
-        return record["summary"].get(metric, 0.0)
-    return 1 / record["classes"] if "classes" in record else 0.0
 
 
 def select(study: Study, known: Mapping[str, Record], method: str, cell: Cell) -> Selection:

@@ -142,8 +142,14 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     # The two tables have 8 and 5 grid points, of which they share the rings of 16 and 32.
     assert counts == [3, 8, 1]
     one_seed = outcome_with_effects("cifar100", {"alpha 0.1": {123: 30}}, seeds=[123])
-    assert _verdict.text([*outcomes, one_seed]).splitlines()[2:] == [
-        f"  mean local accuracy: {difference.text()}, cannot tell",
+    lines = _verdict.text([*outcomes, one_seed]).splitlines()
+    assert lines[1].startswith(f"  consensus accuracy: {difference.text()}, cannot tell; it takes")
+    # Each row's own effect is the mean in its report, although the rows are unfinished.
+    for outcome in outcomes:
+        (reported,) = outcome.comparisons(average=True)
+        assert f"    {outcome.study.data} alone: {reported.difference.text()}" in lines
+    assert "CCL, torus 32, alpha 0.1" in outcomes[0].omissions()
+    assert lines[-3:] == [
         "Diverged runs, which count as chance accuracy: 1.",
         "Unfinished grid points, which are omitted: 8.",
         "Rows with fewer seeds, which are omitted: cifar100.",

@@ -49,6 +49,7 @@ def made_up(job):
         "id": job.identity,
         "settings": plan.settings_of(job.config),
         "seed": seed,
+        "classes": 10,
         "status": "diverged" if lost else "done",
         **({"step": 17, "reason": "the loss is <b>no</b> longer finite"} if lost else {}),
         "summary": {

@@ -3,7 +3,7 @@
 import pytest
 
 from ccl_jax.runs.config import Config
-from experiments.study import catalogue, outcome, records
+from experiments.study import catalogue, figure_files, outcome, records
 from tests.support.reported import STUDY, made_up
 from tests.support.studies import fake_record
 
@@ -23,6 +23,12 @@ class Made:
     def run(self, config, results):
         self.configs.append(config)
         return self.record(config)
+
+
+@pytest.fixture(autouse=True)
+def empty_pdfs(monkeypatch):
+    """A page per panel takes seconds per report, so only test_figures.py draws them."""
+    monkeypatch.setattr(figure_files, "_save_pages", lambda drawing, file: None)
 
 
 @pytest.fixture

@@ -6,11 +6,17 @@ import matplotlib.image
 import numpy as np
 import pytest
 from matplotlib.figure import Figure
+from PIL import Image, ImageColor
 
 from ccl_jax.plots import COLORS
-from experiments.study import catalogue, figures, outcome
+from experiments.study import catalogue, figure_files, figures, outcome
 from tests.support.reported import STUDY, made_up
 from tests.support.seen import Panel
+
+
+@pytest.fixture
+def empty_pdfs():
+    """Overrides the fixture that skips the drawing of PDF files."""
 
 
 def outcome_of(study, change=lambda job, record: None):
@@ -40,10 +46,13 @@ def test_a_page_opens_with_the_figure_that_its_plan_names(found, study):
     ]
 
 
-def test_differences_are_at_their_place(found):
-    ((_, draw),) = figures.differences(found).panels
+def test_differences_are_at_their_place(study):
+    runs = [(job, made_up(job)) for job in study.jobs() if job.config.alpha == 0.1]
+    ((_, draw),) = figures.differences(outcome.Outcome(study, runs)).panels
     panel = Panel(draw)
-    assert {"ccl, alpha 0.1\nagainst plain", "both, alpha 0.1\nagainst ccl"} <= set(panel.words)
+    assert {"ccl, $\\alpha$ = 0.1\nagainst plain", "both, $\\alpha$ = 0.1\nagainst ccl"} <= set(
+        panel.words
+    )
     assert "difference in consensus accuracy (points)" in panel.words
     # ccl is 2 points above its baseline, both 2 below it; without seeds that differ it is a dot.
     for row, color, mean in ((0, COLORS[1], 2), (1, COLORS[2], -2), (2, COLORS[3], 0)):
@@ -58,11 +67,12 @@ def test_a_row_of_which_runs_diverged_says_so(study):
 
     ((_, draw),) = figures.differences(outcome_of(study, lost)).panels
     panel = Panel(draw)
-    assert sorted(word for word in panel.words if "diverged" in word) == [
-        "1 diverged",
-        "3 diverged",
-    ]
-    assert panel.row(COLORS[2], 4) is None and panel.row(COLORS[3], 5)
+    assert {word for word in panel.words if "div." in word} == {
+        "both, $\\alpha$ = 1 (3 div.)\nagainst ccl",
+        "far, $\\alpha$ = 1 (1 div.)\nagainst plain",
+    }
+    left, right = panel.row(COLORS[2], 4)
+    assert left < 10 - 83.1 < right < -69
 
 
 def test_an_interval_that_would_hide_the_others_is_cut_off(study):
@@ -85,13 +95,14 @@ def test_dots_show_the_baseline_in_grey_and_the_method_in_its_colour(found):
     panel = panels(figures.dots(found))["ccl"]
     assert np.mean(panel.row(COLORS[1], 0.13)) == pytest.approx(83.01, abs=0.05)
     assert panel.row(COLORS[0], -0.13) is None
-    x, y = panel.where(figures._BASELINE_COLOR).T
+    x, y = panel.where(figures.BASELINE_COLOR).T
     assert np.any((np.abs(x - 81.01) < 0.02) & (np.abs(y + 0.13) < 0.01))
 
 
 def test_seeds_have_a_panel_for_each_grid_point_and_metric(found):
     drawing = figures.seeds(found, ["consensus_accuracy", "local_accuracy_min"])
-    assert [title for title, _ in drawing.panels] == ["alpha 0.1"] * 2 + ["alpha 1"] * 2
+    second = "alpha 1\ndiverged runs: counted as chance accuracy"
+    assert [title for title, _ in drawing.panels] == ["alpha 0.1"] * 2 + [second] * 2
     consensus, worst, with_diverged, _ = (Panel(draw) for _, draw in drawing.panels)
     assert "worst local accuracy (%)" in worst.words
     for panel, plain in ((consensus, 81.01), (worst, 71.01)):
@@ -146,22 +157,26 @@ def test_seeds_are_averaged_over_equal_epochs(study):
         rows = {"epoch": epochs, "step": steps, "bytes_sent_per_agent_max": steps}
         rows["consensus_accuracy"] = [0.1 * epoch + 0.01 * seed for epoch in epochs]
         found.append((job, made_up(job) | {"seed": seed, "rows": rows}))
+    found[2][1]["status"] = "diverged"
     _, rows = figures.table_of_curves(outcome.Outcome(study, found))
-    assert [row[2:] for row in rows] == [["10", "11", "10", "12"], ["60", "60.5", "60", "61"]]
+    assert [row[2:] for row in rows] == [
+        ["10", "11", "10", "12", "0"],
+        ["60", f"{(60 + 61 + 10) / 3:g}", "10", "61", "1"],
+    ]
 
 
 def test_heat_map_shows_differences_with_a_star_where_seen(found, study):
     drawing = figures.heatmap(found, "lambda_d", "lambda_m", difference=True)
     first, second = panels(drawing).values()
     assert {"+2.00 *", "+0.00"} <= set(first.words)
-    assert any("1 diverged" in word for word in second.words)
+    assert any("1 div." in word for word in second.words)
     # Of what has not been run it does not say so.
     jobs = study.jobs()
     lost = next(job for job in jobs if made_up(job)["status"] == "diverged")
     for job, number in ((jobs[0], 0), (lost, 1)):
         alone = outcome.Outcome(study, [(job, made_up(job))])
         shown = panels(figures.heatmap(alone, "lambda_d", "lambda_m")).values()
-        assert sum(panel.words.count("–\n1 diverged") for panel in shown) == number
+        assert sum(panel.words.count("10.00\n1 div.") for panel in shown) == number
 
 
 @pytest.mark.slow
@@ -171,9 +186,32 @@ def test_names_are_text_and_the_ending_chooses_the_format(tmp_path):
     path.write_text(STUDY.replace("plain", name).replace("alpha 1", "$5 or $6"))
     found = outcome_of(catalogue.load(str(path)))
     with matplotlib.rc_context({"svg.fonttype": "none"}):
-        figures.write(figures.dots(found), tmp_path / "dots.svg", [])
+        figure_files.write(figures.dots(found), tmp_path / "dots.svg")
     texts = re.findall(r">([^<>]+)</text>", (tmp_path / "dots.svg").read_text())
-    assert f"against {name} (light grey)" in texts and "$5 or $6" in texts
-    figures.write(figures.curves(found), tmp_path / "curves.png", list(found.study.methods))
+    assert f"against {name} (grey squares)" in texts and "$5 or $6" in texts
+    figure_files.write(figures.curves(found), tmp_path / "curves.png")
     image = matplotlib.image.imread(tmp_path / "curves.png")
     assert image.shape[1] == 1170 and image.std() > 0 and (image[0, 0] == 1).all()
+
+
+def test_a_pdf_has_a_column_wide_page_per_panel(found, tmp_path):
+    figure_files.write(figures.partitions(found), tmp_path / "figure.pdf")
+    content = (tmp_path / "figure.pdf").read_bytes()
+    # 3.25 inches are 234 points.
+    assert re.findall(rb"/MediaBox\s*\[ 0 0 (\S+)", content) == [b"234", b"234"]
+    assert b"/Type3" not in content
+
+
+def test_the_palette_keeps_the_colours_of_small_markers(tmp_path):
+    def draw(axes):
+        axes.imshow(np.random.default_rng(0).random((20, 20, 3)), aspect="auto")
+        axes.scatter(range(8), range(8), c=COLORS, s=4)
+
+    figure_files.write(figures.Drawing("", "", "", [("", draw)]), tmp_path / "figure.png")
+    with Image.open(tmp_path / "figure.png") as image:
+        present = {color for _, color in image.convert("RGB").getcolors()}
+    assert set(map(ImageColor.getrgb, COLORS)) <= present
+
+
+def test_twelve_methods_differ_without_colour():
+    assert len({figures._style(index)["marker"] for index in range(12)}) == 12

@@ -23,6 +23,7 @@ def test_rows_of_the_table(found):
         "worst local accuracy (%)",
         "difference [95% interval]",
         "verdict",
+        "seeds to detect 1 point (80% power)",
         "baseline",
         "MB sent",
         "rounds",
@@ -31,11 +32,11 @@ def test_rows_of_the_table(found):
     assert len(rows) == 8
     # 80, 81.01, 82.02 at alpha 0.1: mean 81.01, std 1.01 (in points, 0.01 + 0.0001 a seed).
     assert rows["alpha 0.1", "plain"][:2] == ["3", "81.01 ± 1.01"]
-    assert rows["alpha 0.1", "plain"][3:] == ["71.01 ± 1.01", "", "", "", "2.50", "24"]
-    assert rows["alpha 0.1", "ccl"][4:7] == ["+2.00 [+2.00, +2.00]", "higher", "plain"]
-    assert rows["alpha 1", "both"][4:7] == ["−2.00 [−2.00, −2.00]", "lower", "ccl"]
-    # Of `far` at alpha 1 the seeds 0 and 2 are left: 80, 82.2.
-    assert rows["alpha 1", "far"][:2] == ["3, 1 diverged", "81.10 ± 1.56"]
+    assert rows["alpha 0.1", "plain"][3:] == ["71.01 ± 1.01", "", "", "", "", "2.50", "24"]
+    assert rows["alpha 0.1", "ccl"][4:8] == ["+2.00 [+2.00, +2.00]", "higher", "", "plain"]
+    assert rows["alpha 1", "both"][4:8] == ["−2.00 [−2.00, −2.00]", "lower", "", "ccl"]
+    # At alpha 1, the seeds of `far` count as 80, 10 and 82.2.
+    assert rows["alpha 1", "far"][:2] == ["3, 1 diverged", "57.40 ± 41.06"]
 
 
 def overall(found, method):
@@ -46,12 +47,14 @@ def overall(found, method):
 def test_over_all_cells_by_hand(found):
     whole = overall(found, "ccl")
     assert whole.n == 3 and whole.mean == pytest.approx(0.02)
-    assert overall(found, "far").n == 2  # seed 1 diverged in one of the cells
+    # One of six pairs differs: 10% instead of 81.1%.
+    assert overall(found, "far")[:2] == pytest.approx((3, -0.711 / 6))
     head, rows = found.table_of(found.comparisons(average=True))
     assert head[:3] == ["grid point", "method", "baseline"]
     assert rows[0][:3] == ["mean of 2", "ccl", "plain"]
-    assert rows[0][3:] == ["+2.00 [+2.00, +2.00]", "higher", "3"]
-    assert rows[2][-2:] == ["cannot tell", "2"]
+    assert rows[0][3:] == ["+2.00 [+2.00, +2.00]", "higher", "", "3", ""]
+    # The standard deviation is 20.5 points, and (2.8 * 20.5)^2 is about 3,300.
+    assert rows[2][-4:] == ["cannot tell", "about 3,300", "3", "1, 0"]
 
 
 @pytest.mark.parametrize(
@@ -77,7 +80,7 @@ def test_the_baseline_is_shown_when_every_run_of_a_method_diverged(study):
     runs = [(job, made_up(job) | {"status": status[job.method]}) for job in jobs]
     found = outcome.Outcome(study, runs)
     _, (row, _) = found.table_of(found.comparisons())
-    assert (row[4], row[-1]) == ("81.01 ± 1.01", "0")
+    assert (row[3], row[4], row[-1]) == ("10.00 ± 0.00", "81.01 ± 1.01", "3, 0")
 
 
 def test_comparisons_of_the_same_runs_count_once(tmp_path):
@@ -164,7 +167,7 @@ def test_a_page_opens_with_eight_rows_at_most(tmp_path):
     # Three comparisons in four cells: averages.
     _, rows = many.table_of(many.short_comparisons())
     assert len(rows) == 3
-    assert rows[0] == ["mean of 4", "ccl", "plain", "+2.00 [+2.00, +2.00]", "higher", "3"]
+    assert rows[0][:5] == ["mean of 4", "ccl", "plain", "+2.00 [+2.00, +2.00]", "higher"]
 
 
 def test_a_run_is_not_compared_with_itself(tmp_path):
@@ -186,13 +189,13 @@ def test_a_run_is_not_compared_with_itself(tmp_path):
     ]
     rows = {tuple(row[:2]): row for row in found.rows()}
     assert len(rows) == 2 * 6  # All results are below.
-    assert rows["alpha 1", "one"][7:9] == ["identical runs", "plain"]
+    assert rows["alpha 1", "one"][7:10] == ["identical runs", "", "plain"]
     # It is no comparison of no difference either.
     assert len(found.comparisons()) == 7 and "same" not in found.headline()
     alone = found.difference(("alpha 0.1",), "one", found.metric)
     assert overall(found, "one") == alone
     ((_, draw),) = figures.differences(found).panels
-    assert "one, alpha 0.1\nagainst plain" in Panel(draw).words
+    assert "one, $\\alpha$ = 0.1\nagainst plain" in Panel(draw).words
 
 
 def test_where_one_method_is_compared_the_clearest_cells_are_shown(tmp_path):

@@ -137,7 +137,7 @@ def test_accuracies_at_equal_megabytes(outcome):
     # The cheapest sends 10 MB; DPA has sent them at its first evaluation.
     assert rows == [
         ["alpha 0.1", "QG-DSGDm", "10", "50.00 ± 0.00", "89.60 ± 0.28"],
-        ["alpha 0.1", "DPA", "10", "50.00", "50.00"],
+        ["alpha 0.1", "DPA", "10", "not evaluated", "50.00"],
     ]
 
 
@@ -150,7 +150,7 @@ def test_a_method_that_sends_nothing_is_not_the_cheapest(outcome):
     _, rows = beside_published.at_equal_megabytes(Outcome(plan, [(job, silent), (sending, other)]))
     assert [row[1:] for row in rows] == [
         ["DSGD", "10", "50.00", "90.00"],
-        ["GT", "10", "80.00", "80.00"],
+        ["GT", "10", "80.00 (at 0 MB)", "80.00 (at 0 MB)"],
     ]
 
 

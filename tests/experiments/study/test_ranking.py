@@ -46,7 +46,7 @@ def test_the_table_is_sorted_and_counts_a_diverged_run_as_chance(ranked):
     assert (best["consensus accuracy (%)"], best["rounds"]) == ("83.10 ± 1.10", "24")
     # The mean of 80.0, 10.0 and 82.2.
     assert worst["consensus accuracy (%)"].startswith("57.40")
-    assert (worst["rounds"], worst["runs"]) == ("48", "3, 1 diverged")
+    assert (worst["rounds"], worst["runs"]) == ("48", "3, 1 diverged (at chance; not in costs)")
 
 
 def test_the_report_opens_with_the_ranking(ranked, tmp_path, capsys):

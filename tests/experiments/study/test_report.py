@@ -46,23 +46,27 @@ Mean and 95% confidence interval. Ticks mark individual grid points. Very wide i
 | plain | 81.01 ± 1.01 | 81.10 ± 1.10 |
 | ccl | 83.01 ± 1.01 | 83.10 ± 1.10 |
 | both | 81.01 ± 1.01 | 81.10 ± 1.10 |
-| far | 81.01 ± 1.01 | 81.10 ± 1.56 (n = 2, 1 diverged) |
+| far | 81.01 ± 1.01 | 57.40 ± 41.06 (1 diverged) |
 
 Consensus accuracy (%) on all test images of digits: mean ± standard deviation over 3 seeds (0, 1, 2). \
-Runs that diverged are excluded.
+Diverged runs are counted as chance accuracy.
 
 | grid point | method | baseline | consensus accuracy (%) | baseline (%) \
-| difference [95% interval] | verdict | seeds |
-|---|---|---|---|---|---|---|---|
-| alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] | higher | 3 |
-| alpha 0.1 | both | ccl | 81.01 ± 1.01 | 83.01 ± 1.01 | −2.00 [−2.00, −2.00] | lower | 3 |
-| alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [+0.00, +0.00] | no difference seen | 3 |
-| alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] | higher | 3 |
-| alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower | 3 |
-| alpha 1 | far | plain | 81.10 ± 1.56 | 81.10 ± 1.56 | +0.00 [+0.00, +0.00] | cannot tell | 2 |
+| difference [95% interval] | verdict | seeds to detect 1 point (80% power) | seeds \
+| diverged (method, baseline) |
+|---|---|---|---|---|---|---|---|---|---|
+| alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] | higher |  | 3 |  |
+| alpha 0.1 | both | ccl | 81.01 ± 1.01 | 83.01 ± 1.01 | −2.00 [−2.00, −2.00] | lower |  | 3 |  |
+| alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [+0.00, +0.00] \
+| no difference seen | about 3 | 3 |  |
+| alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] | higher |  | 3 |  |
+| alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower |  | 3 |  |
+| alpha 1 | far | plain | 57.40 ± 41.06 | 81.10 ± 1.10 | −23.70 [−125.67, +78.27] \
+| cannot tell | about 13,000 | 3 | 1, 0 |
 
 Differences are paired by seed. In a mean over grid points, those that share a run count as one. \
-Beyond 8 comparisons, the table shows means by method, or the most significant.
+Beyond 8 comparisons, the table shows means by method, or the most significant. \
+Diverged runs count as chance accuracy; other metrics and costs omit them.
 
 - It does.
 
@@ -100,7 +104,7 @@ def test_what_is_folded(found):
         "Settings and environment",
     ]
     assert "about one in twenty" in parts["Differences by method"]
-    assert "| alpha 1 | far | 3, 1 diverged | 81.10 ± 1.56 |" in parts["All results"]
+    assert "| alpha 1 | far | 3, 1 diverged | 57.40 ± 41.06 |" in parts["All results"]
     # 24 rounds of 0.11 s and 20 Mbit at 100 Mbit/s.
     assert (
         "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 24 | 2.5 | 2.84 |"
@@ -132,9 +136,9 @@ def test_the_other_metrics_have_intervals_of_their_own(study):
     parts = folded(page(outcome.Outcome(plan, runs)))
     # The differences are 2, 3 and 4 points, and t(0.975, 2) / sqrt(3) is 2.48.
     assert parts["Differences in the other metrics"].startswith(
-        "| grid point | method | baseline | mean local accuracy (points) |\n"
-        "|---|---|---|---|\n"
-        "| mean of 2 | ccl | plain | +3.00 [+0.52, +5.48] |\n"
+        "| grid point | method | baseline | mean local accuracy (points) "
+        "| diverged (method, baseline) |\n|---|---|---|---|---|\n"
+        "| mean of 2 | ccl | plain | +3.00 [+0.52, +5.48] |  |\n"
     )
     assert "| +2.00 [+2.00, +2.00] |" in parts["Differences by method"]
 
@@ -150,13 +154,17 @@ def test_the_figures_of_the_page_are_beside_it(found, tmp_path):
         assert matplotlib.image.imread(where / name).std() > 0
     assert {file.name for file in where.iterdir()} == {
         *("results.md", "curves.csv", "table.md", "table.tex", "table.csv"),
-        *(f"{drawing.name}.png" for drawing in figures.of_page(found)),
+        *(
+            f"{drawing.name}.{kind}"
+            for drawing in figures.of_page(found)
+            for kind in ("png", "pdf")
+        ),
     }
     lines = (where / "curves.csv").read_text().splitlines()
     assert lines[:3] == [
-        "alpha,method,rounds,consensus_accuracy,lowest,highest",
-        "alpha 0.1,plain,12,50,50,50",
-        "alpha 0.1,plain,24,81.01,80,82.02",
+        "alpha,method,rounds,consensus_accuracy,lowest,highest,diverged",
+        "alpha 0.1,plain,12,50,50,50,0",
+        "alpha 0.1,plain,24,81.01,80,82.02,0",
     ]
     assert len(lines) == 1 + 2 * 4 * 2
 
@@ -246,7 +254,10 @@ def test_what_differs_and_what_was_tuned_is_said(tmp_path):
     parts = folded(page(outcome.Outcome(plan, [(job, made_up(job)) for job in jobs]), results))
     assert "validation set of 25% of the training data (seeds: 9)." in parts["Tuning"]
     # All learning rates are equal in made-up records: the smaller one.
-    assert parts["Tuning"].count("| yes; lr is near the end of its range |") == len(tuned) / 2
+    assert (
+        parts["Tuning"].count("| yes: best eligible score; lr is near the end of its range |")
+        == len(tuned) / 2
+    )
     made = parts["Settings and environment"]
     assert f"tuning time: {len(tuned)} runs in {len(tuned)} min" in made
     assert "- lr: 0.3\n" in made

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from experiments.study import catalogue, grid, outcome, table_formats
-from tests.support.reported import made_up
+from experiments.study import catalogue, grid, latex, outcome, table_formats
+from tests.support.reported import STUDY, made_up
 
 LABELS = ["[plain]_1 & 50%", r"*λ_m ≤ {1} #2 $ ^ ~ \x <a|b>", "=é, −1"]
 PLAN = f"""
@@ -57,7 +57,9 @@ def test_csv_has_the_labels_and_plain_numbers(folder):
 
 
 def test_markdown_has_a_table_and_a_caption_for_each_metric(folder):
-    _, table, caption, _, other = (folder / "table.md").read_text(encoding="utf-8").split("\n\n")
+    _, table, caption, _, _, _, other, _, _ = (
+        (folder / "table.md").read_text(encoding="utf-8").split("\n\n")
+    )
     header, _, first, second, _ = table.splitlines()
     assert header.startswith("| method | ring_16, α 0.1 | ring_16, α 1 | ring & 24, α 0.1 |")
     assert first == f"| {LABELS[0]} |" + 4 * " 81.01 ± 1.01 | 81.10 ± 1.10 |"
@@ -72,11 +74,11 @@ def test_markdown_has_a_table_and_a_caption_for_each_metric(folder):
 def test_latex_escapes_labels_and_groups_the_columns_by_graph(folder):
     lines = (folder / "table.tex").read_text(encoding="utf-8").splitlines()
     assert lines[2].startswith(r"\caption{R\&D: 100\% of my\_methods. Consensus accuracy (\%) on")
-    assert r" & \multicolumn{2}{c}{ring\_16} & \multicolumn{2}{c}{ring \& 24} \\" in lines
-    entries = 2 * r" & 81.01 $\pm$ 1.01 & 81.10 $\pm$ 1.10"
-    assert lines.count(rf"{{[}}plain{{]}}\_1 \& 50\%{entries} \\") == 2
-    assert table_formats.escape_latex(LABELS[1]) == (
-        r"{*}$\lambda$\_m $\leq$ \{1\} \#2 \$ \textasciicircum{} \textasciitilde{} "
+    assert r" & \multicolumn{2}{c}{ring\_16} & \multicolumn{1}{c}{ring \& 24} \\" in lines
+    entries = r" & 81.01 $\pm$ 1.01 & 81.10 $\pm$ 1.10"
+    assert lines.count(rf"{{[}}plain{{]}}\_1 \& 50\%{entries} \\") == 1
+    assert latex.escape(LABELS[1]) == (
+        r"{*}$\lambda_{m}$ $\leq$ \{1\} \#2 \$ \textasciicircum{} \textasciitilde{} "
         r"\textbackslash{}x $<$a$|$b$>$"
     )
 
@@ -87,7 +89,7 @@ def test_latex_compiles_without_packages(folder):
     (folder / "main.tex").write_text(document)
     command = ["pdflatex", "-halt-on-error", "-interaction=nonstopmode", "main.tex"]
     result = subprocess.run(command, cwd=folder, capture_output=True, errors="replace", check=False)
-    assert result.returncode == 0, result.stdout
+    assert result.returncode == 0 and "Overfull" not in result.stdout, result.stdout
 
 
 def test_an_entry_states_its_runs_if_some_are_missing_or_diverged(study):
@@ -95,8 +97,8 @@ def test_an_entry_states_its_runs_if_some_are_missing_or_diverged(study):
     table = grid.of(outcome.Outcome(study, [(job, made_up(job)) for job in jobs]), study.metrics[0])
     rows = {method: entries for method, *entries in table.table()[1]}
     assert rows["ccl"] == ["82.00 (n = 1)", "82.00 (n = 1)"]
-    assert rows["far"] == ["81.01 ± 1.01", "81.10 ± 1.56 (n = 2, 1 diverged)"]
-    assert table.caption.endswith("Runs that diverged are excluded.")
+    assert rows["far"] == ["81.01 ± 1.01", "57.40 ± 41.06 (1 diverged)"]
+    assert table.caption.endswith("Diverged runs are counted as chance accuracy.")
 
 
 def test_a_study_without_axes_and_with_one_seed():
@@ -110,6 +112,32 @@ def test_a_study_without_axes_and_with_one_seed():
         "",
         "Consensus accuracy (%) on all test images of digits, for one seed (7).",
     ]
-    assert r"Method & \multicolumn{1}{c}{consensus accuracy (\%)} \\" in table_formats.latex(
-        table, ""
+    assert r"Method & \multicolumn{1}{c}{consensus accuracy (\%)} \\" in latex.tables(found)
+
+
+def test_latex_and_csv_have_differences_and_tuned_rates(write):
+    study = catalogue.load(write(f"{STUDY}[tune]\nlr = [0.1, 0.3]\nvalidation = 0.2\nseeds = [9]"))
+    tuned_at = ("alpha 0.1",)
+    jobs = study.jobs({("plain", tuned_at): {"lr": 0.1}, ("ccl", tuned_at): {"lr": 0.3}})
+    runs = [(job, made_up(job)) for job in jobs]
+    for job, record in runs:
+        if job.method == "ccl":
+            record["summary"]["consensus_accuracy"] += 0.01 * record["seed"]
+    found = outcome.Outcome(study, runs)
+    # The differences are 2, 3 and 4 points, and t(0.975, 2) / sqrt(3) is 2.484.
+    lines = latex.tables(found).splitlines()
+    assert r"$\alpha$ = 0.1 & +3.00 {[}+0.52, +5.48{]} & higher & 3 \\" in lines
+    assert r"\label{tab:mine-digits-consensus-accuracy-differences}" in lines
+    assert r"ccl & 0.3 & 0.3 \\" in lines
+    plain, ccl, *_ = csv.DictReader(table_formats.csv(found).splitlines())
+    for place in ("alpha 0.1", "overall"):
+        names = ("difference", "95% interval low", "95% interval high")
+        assert [round(float(ccl[f"{place}: {name}"]), 3) for name in names] == [3, 0.516, 5.484]
+        assert plain[f"{place}: difference"] == ""
+    assert (ccl["baseline"], ccl["alpha 1: learning rate"]) == ("plain", "0.3")
+
+
+def test_only_whole_words_are_typeset_as_symbols():
+    assert latex.escape("lambda_m=1, L_mv 0.1, beta2; muon, alphabet, sam_rho") == (
+        r"$\lambda_{m}$=1, $L_{mv}$ 0.1, $\beta_{2}$; muon, alphabet, sam\_rho"
     )

@@ -1,0 +1,82 @@
+"""The mean difference between a method and its baseline over several grid points.
+
+Grid points that share a seed also share initial parameters, and often a partition, so they are not
+independent. The unit of the analysis is therefore the seed: its effect is the mean over the grid points,
+and the confidence interval comes from the variation between seeds.
+"""
+
+from collections.abc import Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+import networkx as nx
+
+from ccl_jax.runs.reporting import statistics
+from experiments.study import scores
+from experiments.study.scores import Runs
+
+Point = tuple[Runs, Runs]
+"""The runs of a method and of its baseline at one grid point."""
+
+
+class Effect(NamedTuple):
+    """A method minus its baseline.
+
+    Attributes:
+      difference: The mean over seeds, with its confidence interval.
+      included: The indices of the grid points in the mean.
+      diverged: The number of paired runs that diverged, for the method and for its baseline.
+    """
+
+    difference: statistics.Difference
+    included: list[int]
+    diverged: tuple[int, int]
+
+
+def mean_effect(points: Sequence[Point], metric: str) -> Effect:
+    """Averages the paired differences over grid points.
+
+    In an unfinished study, the mean uses the largest set of seeds that any grid point has, and omits the
+    grid points that lack one of them. Grid points that share a run count as one.
+    """
+    paired = [method.keys() & baseline.keys() for method, baseline in points]
+    seeds = max(paired, key=lambda each: (len(each), paired.count(each)), default=set())
+    included = [index for index, each in enumerate(paired) if each and each == seeds]
+    groups = _groups([points[index] for index in included])
+    means, diverged = [], []
+    for side in (0, 1):
+        means.append(_means([[point[side] for point in group] for group in groups], metric))
+        runs = (points[index][side][seed] for index in included for seed in seeds)
+        diverged.append(scores.count_diverged(runs))
+    return Effect(statistics.paired(*means), included, (diverged[0], diverged[1]))
+
+
+def _groups(points: Sequence[Point]) -> list[list[Point]]:
+    """Groups the grid points that share a run of the method or of the baseline.
+
+    For example, RelaySGD runs on the same chain for all graphs with 32 agents.
+    """
+    graph = nx.Graph()
+    first_point: dict[tuple[int, str], int] = {}
+    for index, point in enumerate(points):
+        for side, runs in enumerate(point):
+            for record in runs.values():
+                graph.add_edge(index, first_point.setdefault((side, record["id"]), index))
+    return [[points[index] for index in sorted(group)] for group in nx.connected_components(graph)]
+
+
+def _means(groups: Sequence[Sequence[Runs]], metric: str) -> dict[int, float]:
+    """Returns the mean over groups for each seed that has a value at every grid point."""
+    by_id: dict[str, float] = {}
+    seeds = []
+    for group in groups:
+        for runs in group:
+            values = scores.values(runs, metric)
+            by_id |= {runs[seed]["id"]: value for seed, value in values.items()}
+            seeds.append(set(values))
+
+    def group_mean(group: Sequence[Runs], seed: int) -> float:
+        return fmean(by_id[run] for run in {runs[seed]["id"] for runs in group})
+
+    common = sorted(set.intersection(*seeds)) if seeds else []
+    return {seed: fmean(group_mean(group, seed) for group in groups) for seed in common}
