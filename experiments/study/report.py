@@ -17,6 +17,7 @@ import html
 import itertools
 import re
 import shlex
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -37,9 +38,11 @@ from experiments.study import (
     command,
     figure_files,
     figures,
+    findings,
     grid,
     ranking,
     records,
+    reuse,
     scores,
     table_formats,
     tuning,
@@ -117,8 +120,12 @@ def folder_of(study: Study, results: Path) -> Path:
 def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, total: int) -> str:
     """The page as Markdown: what was found, and folded below it all that it rests on."""
     study, count, elsewhere = outcome.study, len(outcome.records), command.results_flag(results)
-    verdict, found = _finding(outcome, folder_of(study, results) / "finding.md")
-    known = records.known(results) if study.tune is not None else {}
+    folder = folder_of(study, results)
+    if findings.objection(study, results, folder):
+        verdict, found = escape(outcome.headline()), ""
+    else:
+        verdict, found = _finding(outcome, folder / findings.FILE)
+    known = reuse.check(study, results).known if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())
     rule = chance.RULE if scores.count_diverged(outcome.records) else ""
@@ -140,6 +147,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     parts = [
         f"# {escape(study.title)} ({study.label})",
         f"**{verdict}**",
+        *(f"> {escape(note)}" for note in _notes(study, results)),
         _test_images(outcome),
         *map(_image, drawings[:1]),
         annotated(published, _PUBLISHED),
@@ -191,6 +199,16 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         if inside
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _notes(study: Study, results: Path) -> list[str]:
+    """Returns the reasons why the report may not show the runs that its reader expects."""
+    check = reuse.check(study, results)
+    notes = check.notes(command.all_jobs(study, results, check.known))
+    notes += reuse.changes_since_run(study, results)
+    notes += tuning.failures(study, check.known)
+    notes.append(findings.objection(study, results, folder_of(study, results)))
+    return list(filter(None, notes))
 
 
 def _test_images(outcome: Outcome) -> str:
@@ -267,8 +285,17 @@ def _how_tuned(tune: Tune) -> str:
             f"If the best learning rate is at an end of the grid, up to {tune.extend} more are tried "
             "beyond that end."
         )
+    sentences.append("A diverged run counts as chance accuracy, and its candidate is not eligible.")
+    if tune.margin:
+        sentences.append(
+            f"An eligible rate is a factor of {tune.margin:g} below every diverged one."
+        )
+    if tune.check_same_lr:
+        sentences.append(
+            "A rate is also rejected if a method that inherits it diverges, or reaches less than half "
+            "of the tuned method's accuracy."
+        )
     sentences += [
-        "A diverged run counts as chance accuracy.",
         "If the winner's lead is within the standard deviation over seeds, the runner-up is also "
         "evaluated on the test set.",
         "Grid points that are not listed reuse the settings tuned for "
@@ -295,7 +322,18 @@ _SETTINGS = (
     *("dataset", "model", "epochs", "eval_every", "batch_size", "lr", "schedule", "agents"),
     *("topology", "alpha", "seed"),
 )
-_VERSIONS = ("python", "jax", "flax", "optax", "numpy", "device", "cpu", "git_commit", "date")
+_VERSIONS = (
+    "ccl_jax",
+    "python",
+    "jax",
+    "flax",
+    "optax",
+    "numpy",
+    "device",
+    "cpu",
+    "git_commit",
+    "date",
+)
 
 
 def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
@@ -304,6 +342,10 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     facts = {name: [records.value(run, name) for run in outcome.records] for name in _SETTINGS}
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
     facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
+    runs = [*outcome.records, *tuning_runs]
+    facts |= {f"checksum of {name}": sums for name, sums in reuse.checksums_of(runs).items()}
+    if unverified := reuse.count_unverified(runs):
+        facts["runs without checksums of their data"] = [unverified]
     text = lambda values: ", ".join(dict.fromkeys(map(str, values)))
     return [f"{escape(name)}: {escape(text(own))}" for name, own in facts.items() if text(own)]
 
@@ -363,6 +405,8 @@ def read(values: flags.FlagValues) -> Outcome:
 def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
     results = Path(str(values["results"].value))
     found = command.collect(wanted, results)
+    for note in _notes(wanted, results):
+        print(f"note: {note}", file=sys.stderr)
     if not found:
         raise ValueError(
             f"{results} contains no runs of {wanted.name} on {wanted.label}. Run `python -m "

@@ -234,6 +234,9 @@ def table_of_runners_up(study: Study, known: Known) -> Table:
         own, other = (found.spread(cell, method, metric) for found in (first, second))
         row = {"chosen": choice.label, "accuracy (%)": show_spread(own, metric)}
         row |= {"runner-up": choice.runner_up, "runner-up accuracy (%)": show_spread(other, metric)}
+        if first.diverged(cell, method) or second.diverged(cell, method):
+            row["diverged"] = str(first.diverged(cell, method))
+            row["runner-up diverged"] = str(second.diverged(cell, method))
         values = (found.values(cell, method, metric) for found in (second, first))
         difference = statistics.paired(*values)
         row |= said(difference, metric) | {"seeds": str(difference.n)}

@@ -2,13 +2,14 @@
 
 import dataclasses
 import itertools
+import json
 import re
 from pathlib import Path
 
 import matplotlib.image
 import pytest
 
-from experiments.study import catalogue, command, figures, outcome, records, report
+from experiments.study import catalogue, command, figures, inputs, outcome, records, report
 from tests.support.reported import STUDY, made_up
 
 
@@ -378,3 +379,11 @@ def test_the_page_names_the_test_images_of_each_grid_point():
     plan = catalogue.load("finetuning", "elpv", seeds=[0])
     text = report._test_images(outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()]))
     assert "elpv-random (known modules)" in text and "elpv (new modules)" in text
+
+
+def test_committed_findings_are_tied_to_their_plans():
+    """After you edit a finding, regenerate its report."""
+    for file in catalogue.FOLDER.parents[1].glob("results/*/finding.md"):
+        binding = json.loads(file.with_suffix(".json").read_text())
+        assert binding["text"] == inputs.digest(file.read_text().split()), file
+        assert "finding.md is omitted" not in file.with_name("results.md").read_text()

@@ -57,7 +57,7 @@ def test_tuning_takes_the_best_rate_on_held_out_data(load):
     assert [row[3:] for row in rows[:3]] == [
         ["lr 0.03", "74.50 ± 0.71", "2", ""],
         ["lr 0.1", "81.50 ± 0.71", "2", "yes: best eligible score"],
-        ["lr 10", "0.00 ± 0.00", "2, 2 diverged", "no: diverged"],
+        ["lr 10", "10.00 ± 0.00", "2, 2 diverged", "no: diverged"],
     ]
     lost = {name: record | {"status": "diverged"} for name, record in known.items()}
     assert tuning.choices(plan, lost) == {}
@@ -157,8 +157,7 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     assert len(jobs) == 4 and {job.config.validation for job in jobs} == {0.0}
     told = tuning.table_of_tuning(plan, close)[1][1][-1]
     assert (
-        told
-        == "yes: best eligible score; not clearly ahead of lr 0.1 "
+        told == "yes: best eligible score; not clearly ahead of lr 0.1 "
         "(1.50 points, standard deviation 12.02)"
     )
     both = [*plan.jobs(tuning.choices(plan, close)), *jobs]
