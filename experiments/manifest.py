@@ -5,6 +5,8 @@
 The command prints the images and patients of each class and site, draws a contact sheet of decoded
 images, and writes manifest.csv with one row for each file. Correct that file in a spreadsheet if
 necessary, and pass it to a training command as --labels=manifest.csv.
+
+If a folder cannot be read, --template writes one row for each image, with empty cells to fill in.
 """
 
 import collections
@@ -104,25 +106,42 @@ def _show(values: flags.FlagValues) -> None:
         values.site_column,
         skip=values.skip,
     )
-    manifest = folders.read_manifest(root, layout)
+    read = folders.read_template if values.template else folders.read_manifest
+    manifest = read(root, layout)
     with commands.new_text(output) as file:
         folders.write_csv(manifest, file)
-    classes = _by_site_and_class(manifest)
-    sheet = output.with_name(output.stem + folders.CONTACT_SHEET)
-    on_pixels = list(images.reading_notes([root / str(row.file) for row in manifest.images]))
-    if values.figures:
-        on_pixels += _draw_contact_sheet(root, classes, sheet)
-    for note in (*manifest.account(), *manifest.notes, *(f"{root}: {each}." for each in on_pixels)):
-        print(f"note: {note}", file=sys.stderr)
-    print(f"{_summary(classes)}\n\nManifest: {output}")
-    if values.figures and sheet.exists():
-        print(f"Contact sheet: {sheet}")
+    if values.template:
+        _describe_template(manifest, output)
+    else:
+        _describe(manifest, output, values.figures)
     command = [
         *launcher.words("site_report"),
         f"--data_dir={root}",
         f"--labels={output.absolute()}",
     ]
     print(f"To train with this manifest: {shlex.join(command)}")
+
+
+def _describe_template(manifest: folders.Manifest, output: Path) -> None:
+    for note in manifest.notes:
+        print(f"note: {note}", file=sys.stderr)
+    print(f"Template with {len(manifest.rows):,} images: {output}")
+    print("Fill in the label of each image, or write a reason into the column skipped.")
+    print("The columns site, patient and split are optional. Check any values that they contain.")
+
+
+def _describe(manifest: folders.Manifest, output: Path, figures: bool) -> None:
+    root = manifest.root
+    classes = _by_site_and_class(manifest)
+    sheet = output.with_name(output.stem + folders.CONTACT_SHEET)
+    on_pixels = list(images.reading_notes([root / str(row.file) for row in manifest.images]))
+    if figures:
+        on_pixels += _draw_contact_sheet(root, classes, sheet)
+    for note in (*manifest.account(), *manifest.notes, *(f"{root}: {each}." for each in on_pixels)):
+        print(f"note: {note}", file=sys.stderr)
+    print(f"{_summary(classes)}\n\nManifest: {output}")
+    if figures and sheet.exists():
+        print(f"Contact sheet: {sheet}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -139,6 +158,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         "are also skipped, unless one entry is none",
     )
     flags.DEFINE_bool("figures", True, "draw the contact sheet", flag_values=values)
+    text = "write one row for each image with an empty label to fill in; works for any folder"
+    flags.DEFINE_bool("template", False, text, flag_values=values)
     return commands.run(lambda: _show(values), values, argv, __doc__)
 
 

@@ -15,7 +15,7 @@ from ccl_jax.data.sets.folders import (
     _table_labels,
     _tables,
 )
-from ccl_jax.data.sets.folders._files import Stock
+from ccl_jax.data.sets.folders._files import Stock, take_stock
 from ccl_jax.data.sets.folders._lookup import FileIndex
 from ccl_jax.data.sets.folders._manifest import is_column
 
@@ -87,7 +87,7 @@ def read_folder(
     root: pathlib.Path, labels: str | None = None, column: str | None = None
 ) -> tuple[Stock, Reading]:
     """Lists a folder and reads its labels."""
-    facts = _facts.collect(root, Layout(labels, column, NONE, NONE))
+    facts = _facts.collect(take_stock(root), Layout(labels, column, NONE, NONE))
     manifest = _resolve.resolve(facts, fewest_classes=2)
     rows = manifest.images
     source = rows[0].label.source

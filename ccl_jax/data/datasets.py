@@ -53,6 +53,8 @@ class Request:
     folders_first: bool = False
     lenient: bool = False
     skip: str | None = None
+    unchecked: bool = False
+    offer_flags: bool = True
 
 
 class TfdsName(NamedTuple):
@@ -183,6 +185,8 @@ def load(
     legacy: bool = False,
     folders_first: bool = False,
     lenient: bool = False,
+    unchecked: bool = False,
+    offer_flags: bool = True,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -215,6 +219,10 @@ def load(
         if a label file is unusable, and ignores tables of patients or studies.
       lenient: Whether to read image files as for a stored run of format 4, which uses the most
         plausible reading of a doubtful folder instead of raising an error.
+      unchecked: Whether to read them as for a stored run of format 5, which accepts tables that
+        contradict themselves or the folders.
+      offer_flags: Whether messages about a folder may suggest other values for the arguments above.
+        Each suggestion is first tried, which reads the folder's tables again.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -266,6 +274,8 @@ def load(
         folders_first=folders_first,
         lenient=lenient,
         skip=skip,
+        unchecked=unchecked,
+        offer_flags=offer_flags,
     )
     found: Any = None
     try:

@@ -25,6 +25,7 @@ from absl import flags
 
 from ccl_jax import launcher, plots, privacy
 from ccl_jax.data.dataset import Dataset
+from ccl_jax.data.sets import folders
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import preparation, signals, trainer
@@ -287,7 +288,9 @@ def _write_report(
         _csv.write_privacy(workdir / "privacy.csv", guarantee.epsilon, costs)
         plain = _results.scores(images, predictions.without_privacy)
         parts.append(_text.privacy(guarantee.statement, costs, plain, together))
-    parts += [_text.paragraph(f"warning: {line}") for line in _leakage.warnings(images, copies)]
+    warnings = [note for note in trainer.notes(run) if note.endswith(folders.SHARED_TESTS)]
+    warnings += _leakage.warnings(images, copies)
+    parts += [_text.paragraph(f"warning: {line}") for line in warnings]
     parts += map(_text.paragraph, _text.advice(config, together))
     text = "\n\n".join(parts)
     with commands.new_text(workdir / "report.txt") as file:

@@ -204,7 +204,7 @@ class Published:
             return Arrays(*in_memory(found[0]), *in_memory(found[1]), found[2])
         if request.searched:  # Whatever else lies there can be another set of the same shape.
             raise FilesMissing(self._lacking(f"{place} does not contain the dataset"))
-        other = self._read_other(place, request.lenient)
+        other = self._read_other(place, request)
         if verify:
             raise ValueError(
                 f"{place}: no checksums are published for this file format. Omit "
@@ -212,7 +212,7 @@ class Published:
             )
         return other
 
-    def _read_other(self, place: pathlib.Path, lenient: bool) -> Arrays:
+    def _read_other(self, place: pathlib.Path, request: Request) -> Arrays:
         """Reads arrays, a table, or image files with a list of labels."""
         files = [place] if place.suffix == ".npz" else list(place.glob("*.npz"))
         try:
@@ -225,7 +225,9 @@ class Published:
                     f"{place} contains no labelled images. Pass the folder or archive of "
                     f"{self.title} as --data_dir."
                 )
-            listed = folders.find_published(place, names=self.class_names, lenient=lenient)
+            listed = folders.find_published(
+                place, names=self.class_names, lenient=request.lenient, unchecked=request.unchecked
+            )
         except ValueError as error:
             if place.is_file():
                 raise

@@ -22,6 +22,7 @@ from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.images import constant_notes, decode, reading_notes
 from ccl_jax.data.sets import _imagenette, folders
 from ccl_jax.data.sets.file_names import is_image
+from ccl_jax.data.sets.formats import tables
 from ccl_jax.data.sets.tfds import prepared
 
 AnyKind = Dataset | StreamedDataset
@@ -131,23 +132,44 @@ def load_folder(request: Request) -> AnyKind:
             f"--dataset={request.name} requires a folder of images, but {missing}. Pass the folder "
             "as --data_dir."
         )
-    found = folders.find(
-        place,
-        request.labels,
-        request.label_column,
-        group_column=request.group_column,
-        site_column=request.site_column,
-        legacy=request.legacy,
-        folders_first=request.folders_first,
-        lenient=request.lenient,
-        skip=request.skip,
-    )
+    found = _list_folder(request, place)
     dataset = decode_folder(request, found)
     if isinstance(dataset, Dataset):
         return with_own_constants(dataset, place)
     train, test = found.train.paths, found.test.paths
     overlap = overlap_note(place, shared_files(train, test), test)
     return dataclasses.replace(dataset, notes=(*dataset.notes, *overlap))
+
+
+def _list_folder(request: Request, place: pathlib.Path) -> folders.Found:
+    try:
+        return folders.find(
+            place,
+            request.labels,
+            request.label_column,
+            group_column=request.group_column,
+            site_column=request.site_column,
+            legacy=request.legacy,
+            folders_first=request.folders_first,
+            lenient=request.lenient,
+            skip=request.skip,
+            unchecked=request.unchecked,
+            offer_flags=request.offer_flags,
+        )
+    except folders.NothingSaid as error:
+        if not (request.offer_flags and _is_table_of_images(request, place)):
+            raise
+        advice = "To read the table with one image per row, pass --dataset=table."
+        raise folders.NothingSaid(f"{error} {advice}") from None
+
+
+def _is_table_of_images(request: Request, place: pathlib.Path) -> bool:
+    if request.labels or request.group_column or request.site_column or request.skip:
+        return False  # Tables do not accept these flags.
+    try:
+        return bool(tables.read(place, request.image_size or 32, column=request.label_column))
+    except ValueError:
+        return False
 
 
 def decode_folder(request: Request, found: folders.Found) -> AnyKind:
@@ -207,7 +229,9 @@ def _with_published_split(request: Request, root: pathlib.Path) -> _Files:
     """Accuracies on held-out training images would be mistaken for those on the published split."""
     if not request.lenient:
         _check_unpacked(request, root)
-    found = folders.find_published(root, folders.FOLDERS, lenient=request.lenient)
+    found = folders.find_published(
+        root, folders.FOLDERS, lenient=request.lenient, unchecked=request.unchecked
+    )
     # The test images may have been drawn, or selected by a list.
     is_substitute = found.test.paths[0].is_relative_to(root / "train")
     if is_substitute and not request.lenient:

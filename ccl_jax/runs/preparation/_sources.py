@@ -1,5 +1,6 @@
 """Reads the datasets that a Config names: its main dataset, and those of further domains."""
 
+import contextlib
 import dataclasses
 from pathlib import Path
 from typing import Any
@@ -71,7 +72,7 @@ def read_source(
         "skip": config.skip,
         "verify_checksums": config.verify_checksums,
     }
-    of_others: dict[str, Any] = {}
+    of_others: dict[str, Any] = {"offer_flags": False}
     if name.startswith("folder") and columns.group_column == folders.NONE:
         of_others["group_column"] = columns.group_column
     try:
@@ -83,19 +84,16 @@ def read_source(
             legacy=columns.legacy,
             folders_first=columns.folders_first,
             lenient=columns.lenient,
+            unchecked=columns.unchecked,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,
             **(of_others if beside else of_first),
         )
     except folders.NothingSaid as error:
-        if not by_site or config.labels:
+        if not by_site or config.labels or not place:
             raise
-        raise ValueError(
-            f"--partition=sites found no sites in {place}. Arrange the images as "
-            f"{place}/<site>/<class>/, add a site column to the label file, or use another "
-            "partition such as --partition=iid."
-        ) from error
+        raise ValueError(_describe_lack_of_sites(config, Path(place))) from error
     if config.domain and isinstance(dataset, StreamedDataset):
         raise ValueError(
             f"{source_name(*source)} is streamed, but domains must fit in memory. Use a dataset that is "
@@ -103,6 +101,18 @@ def read_source(
         )
     # Sites compare their constants before a run is built.
     return without_measured_constants(config, dataset)
+
+
+def _describe_lack_of_sites(config: Config, root: Path) -> str:
+    sentences = [
+        f"--partition=sites found no sites in {root}. Arrange the images as {root}/<site>/<class>/, "
+        "or add a site column to the label file."
+    ]
+    with contextlib.suppress(ValueError):
+        options: dict[str, Any] = vars(layout(config)) | {"offer_flags": False}
+        folders.find(root, column=options.pop("label_column"), **options)
+        sentences.append("To train without sites, pass --partition=iid.")
+    return " ".join([*sentences, folders.template_advice(root)])
 
 
 def without_measured_constants(

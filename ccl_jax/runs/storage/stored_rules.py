@@ -15,6 +15,7 @@ _FORMAT_WITH_SPREADING = 4
 _FORMAT_WITH_MATRIX_AXES = 4
 _FORMAT_WITH_MANIFEST = 4
 _FORMAT_WITH_STRICT_FOLDERS = 5
+_FORMAT_WITH_CHECKED_FOLDERS = 6
 
 
 def layout(config: Config) -> Layout:
@@ -39,6 +40,7 @@ def layout(config: Config) -> Layout:
         folders_first,
         lenient,
         config.skip,
+        unchecked=_format(config) < _FORMAT_WITH_CHECKED_FOLDERS,
     )
 
 

@@ -1,6 +1,5 @@
 """Reads the images of sites, for a real site or for a simulation of all of them."""
 
-import contextlib
 import dataclasses
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -44,16 +43,7 @@ def read_several(config: Config) -> dict[str, Dataset]:
     check_not_empty(config)
     if config.dataset != "folder":
         return {place.name: read_site(config, place) for place in places(config)}
-    try:
-        found = folders.find_sites(root, layout)
-    except ValueError as error:
-        # The caller knows that there are sites, so try each folder even if the layout is unusual.
-        with contextlib.suppress(ValueError):
-            return _decode_all(config, folders.find_in_folders(places(config), layout))
-        raise error
-    if len(found) < 2:
-        found = folders.find_in_folders(places(config), layout)
-    return _decode_all(config, found)
+    return _decode_all(config, folders.find_several(root, layout, lambda: places(config)))
 
 
 def check_not_empty(config: Config) -> None:

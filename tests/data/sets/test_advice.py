@@ -1,4 +1,4 @@
-"""Every flag and path that a loader's error offers is accepted, and applies to that input."""
+"""Every flag and path that a loader's error or note offers is accepted, and applies to that input."""
 
 import re
 import shlex
@@ -9,51 +9,58 @@ from hypothesis import strategies as st
 
 from ccl_jax import _messages
 from ccl_jax.data.sets import folders
+from ccl_jax.data.sets.file_names import is_image
 from ccl_jax.data.sets.photographs import IMAGENETTE_CLASSES
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.preparation import _sources, run_data
 from tests.data.sets import public_layouts
 from tests.data.sets.public_layouts import write
 
 _FLAG = r"--\w+=(?:'[^']*'|\S*[^\s.,;:)])"
-# Adjacent flags form one offer, and NAME stands for each entry of the list that follows it.
-_OFFER = re.compile(rf"({_FLAG}(?: {_FLAG})*)(?: with one of: (.*?)\.(?:\s|$))?")
+_OFFER = re.compile(rf"{_FLAG}(?: {_FLAG})*")  # Adjacent flags form one offer.
 _PATH = re.compile(r"(?:such as|for example|levels of|those of) (\S+\.(?:png|jpg|JPEG|tar))")
 
 
 def offers(message):
-    """Returns the settings of each offer in a message, except commands and placeholders."""
-    found = []
-    for flags, names in _OFFER.findall(re.sub("`[^`]*`", "", message)):
-        offer = dict(flag.removeprefix("--").split("=", 1) for flag in shlex.split(flags))
-        if names:
-            found += [offer | {"label_column": name} for name in names.split(", ")]
-        else:
-            found.append(offer)
-    return found
+    """Returns the settings of each offer in a message, except commands."""
+    message = re.sub(r"NAME with one of: (\w+)\.", r"\1.", message)  # From a table of pixels.
+    return [
+        dict(flag.removeprefix("--").split("=", 1) for flag in shlex.split(flags))
+        for flags in _OFFER.findall(re.sub("`[^`]*`", "", message))
+    ]
 
 
 def for_training(flags):
-    run_data.first_set(Config(**{"dataset": "folder-full"} | flags))
+    return run_data.first_set(Config(**{"dataset": "folder-full"} | flags)).notes
 
 
 def for_sites(flags):
     flags = dict(flags)
-    folders.read_manifest(flags.pop("root"), folders.Layout(**flags))
+    return folders.read_manifest(flags.pop("root"), folders.Layout(**flags)).notes
+
+
+def for_one_site(flags):
+    flags = dict(flags)
+    return folders.find_site(flags.pop("root"), folders.Layout(**flags)).notes
+
+
+def error_and_notes(load, flags):
+    try:
+        with _messages.in_command():
+            return "", " ".join(load(flags))
+    except ValueError as error:
+        return str(error), ""
 
 
 def error_of(load, flags):
-    try:
-        with _messages.in_command():
-            load(flags)
-    except ValueError as error:
-        return str(error)
-    return ""
+    return error_and_notes(load, flags)[0]
 
 
 def follow(load, flags, root):
     """Follows all offers, and returns their number."""
-    message = error_of(load, flags)
+    error, notes = error_and_notes(load, flags)
+    assert not error or "dataset" in flags or error.endswith("--template`.")
+    message = error or notes
     for path in _PATH.findall(message):
         assert any(str(file).endswith(path) for file in root.rglob("*")), message
     for offer in offers(message):
@@ -61,10 +68,31 @@ def follow(load, flags, root):
     return len(offers(message))
 
 
-def follow_in_both_readers(root):
-    return follow(for_training, {"data_dir": str(root)}, root) + follow(
-        for_sites, {"root": root}, root
+def follow_in_all_readers(root):
+    check_template(root)
+    count = follow(for_training, {"data_dir": str(root)}, root)
+    return count + sum(follow(load, {"root": root}, root) for load in (for_sites, for_one_site))
+
+
+def check_template(root):
+    """Whatever the tree, a template that has been filled in is read literally."""
+    template = folders.read_template(root, folders.Layout())
+    assert len(template.rows) == sum(map(is_image, root.rglob("*")))
+    if len(template.rows) < 4:
+        return
+    expected = [
+        (str(row.file), "ab"[k % 2], "test" if k < 2 else "train")
+        for k, row in enumerate(template.rows)
+    ]
+    file = root.with_suffix(".csv")
+    file.write_text(
+        "\n".join(["path,label,split,skipped", *(",".join([*row, ""]) for row in expected)])
     )
+    for manifest in (
+        folders.read_manifest(root, folders.Layout(str(file))),
+        folders.find(root, str(file)).manifest,
+    ):
+        assert {(str(r.file), r.label.text, r.split.text) for r in manifest.images} == set(expected)
 
 
 @pytest.mark.parametrize(
@@ -81,17 +109,31 @@ def follow_in_both_readers(root):
 )
 def test_the_advice_for_public_layouts_works(name, tmp_path):
     getattr(public_layouts, name)(tmp_path)
-    assert follow_in_both_readers(tmp_path) > 0
+    assert follow_in_all_readers(tmp_path) > 0
 
 
 LEVELS = {
     "class": [("cat", "dog"), ("0", "1"), ("benign", "malignant", "normal")],
-    "site": [("north", "south"), ("site_1", "site_2")],
+    "site": [("north", "south"), ("site_1", "site_2"), ("client_0", "client_1", "test")],
     "split": [("train", "test"), ("train", "holdout"), ("seg_train", "seg_test", "seg_pred")],
     "container": [("images",), ("SOB",), ("part_1", "part_2")],
     "view": [("40X", "100X")],
     "patient": ["patient_{}", "P{:02}", "{}", "SOB_14-{}"],
 }
+
+COLUMNS = {
+    "label": lambda k: "ab"[k % 2],
+    "grade": lambda k: str(k % 3 - 1),
+    "outcome": lambda k: ("good", "bad", "")[k % 3],
+    "split": lambda k: ("train", "train", "test")[k % 3],
+    "patient": lambda k: f"P{k // 2}",
+    "hospital": lambda k: ("east", "west", "")[k // 2 % 3],
+}
+SIDE_TABLES = st.dictionaries(
+    st.sampled_from(["a.csv", "metadata.csv", "test.csv"]),
+    st.lists(st.sampled_from(list(COLUMNS)), max_size=3, unique=True),
+    max_size=2,
+)
 
 
 @st.composite
@@ -111,11 +153,18 @@ def trees(draw):
 
 def check_trees(count, tmp_path_factory):
     @settings(max_examples=count, deadline=None, derandomize=True, database=None)
-    @given(trees())
-    def check(paths):
+    @given(trees(), st.just({}) | SIDE_TABLES)
+    def check(paths, tables):
         root = tmp_path_factory.mktemp("tree")
         write(root, [f"{path}{k}.png" for path in paths for k in range(2)])
-        followed.append(follow_in_both_readers(root))
+        images = sorted(file.relative_to(root) for file in root.rglob("*.png"))
+        for name, columns in tables.items():
+            lines = [
+                ",".join([str(image), *(COLUMNS[c](k) for c in columns)])
+                for k, image in enumerate(images)
+            ]
+            write(root, [], {name: [",".join(["file", *columns]), *lines]})
+        followed.append(follow_in_all_readers(root))
 
     followed = []
     check()
@@ -186,7 +235,6 @@ TABLES = {
         FLAT,
         {"a.csv": rows("file,label,patient", FLAT, lambda k: f"{k % 2},P{k % 2}")},
     ),
-    "only validation images": ([f"zip/val/{path}" for path in IMAGES], {}),
     "a class only for testing": (
         [*(f"train/{p}" for p in IMAGES), "test/cat/0.png", "test/fox/0.png"],
         {},
@@ -264,8 +312,6 @@ def table_with_another_label_column(root):
         ("imagenette", own_classes),
         ("imagenet", own_classes),
         ("mnist", table_with_another_label_column),
-        ("cifar10", own_sites),
-        ("mnist", own_sites),
         ("folder", own_table),
         ("table", table_with_another_label_column),
     ],
@@ -274,3 +320,37 @@ def test_the_advice_of_other_loaders_works(dataset, build, tmp_path, monkeypatch
     monkeypatch.setenv("CCL_DOWNLOAD", "0")
     build(tmp_path)
     assert follow(for_training, {"dataset": dataset, "data_dir": str(tmp_path)}, tmp_path) > 0
+
+
+@pytest.mark.parametrize("dataset", ["cifar10", "mnist"])
+def test_published_datasets_offer_no_flags_for_folders(dataset, tmp_path):
+    own_sites(tmp_path)
+    message = error_of(for_training, {"dataset": dataset, "data_dir": str(tmp_path)})
+    assert "--template" in message and not offers(message)
+
+
+def test_further_domains_offer_no_flags(tmp_path):
+    config = Config(domain=(f"folder:{tmp_path}",))
+    own_sites(tmp_path)
+    message = error_of(lambda _: _sources.read_source(config, ("folder", str(tmp_path)), 8), {})
+    assert "--template" in message and not offers(message)
+
+
+def test_an_offer_that_fails_is_replaced_by_its_problem(tmp_path):
+    write(tmp_path, ["patient_1/a.png", "patient_2/b.png"])
+    message = error_of(for_sites, {"root": tmp_path})
+    assert "also failed" in message and not offers(message)
+
+
+def test_an_offer_keeps_the_files_that_are_already_skipped(tmp_path):
+    write(tmp_path, [*IMAGES, "old/a.png", "unlabeled/b.png"])
+    assert {"skip": "old,unlabeled"} in offers(
+        error_of(for_sites, {"root": tmp_path, "skip": "old"})
+    )
+
+
+@pytest.mark.parametrize("images, helps", [(IMAGES, True), (FLAT, False)])
+def test_another_partition_is_offered_only_if_it_helps(images, helps, tmp_path):
+    write(tmp_path, images)
+    message = error_of(for_training, {"data_dir": str(tmp_path), "partition": "sites"})
+    assert ({"partition": "iid"} in offers(message)) == helps

@@ -251,7 +251,7 @@ def test_a_label_file_corrects_folders_and_an_unknown_column_is_ambiguous(tmp_pa
     table(tmp_path / "a.csv", "file,sex", rows)
     assert labels(tmp_path) == truth
     table(tmp_path / "a.csv", "file,outcome", rows)
-    with pytest.raises(Ambiguous, match=r"--labels=a\.csv or --labels=folders"):
+    with pytest.raises(Ambiguous, match=r"--labels=a\.csv .* --labels=folders"):
         read(tmp_path)
 
 

@@ -43,8 +43,12 @@ def test_public_layouts_are_read_correctly_with_the_offered_flag(name, reader, t
     root = tmp_path / "data"
     truth = getattr(public_layouts, name)(root)
     for value in FLAGS[name].values():
-        with pytest.raises(ValueError, match=re.escape(value)):
-            reader(root)
+        try:
+            message = " ".join(reader(root).notes)
+            assert name == "breast_histopathology"  # Numbered patients look like numbered sites.
+        except ValueError as error:
+            message = str(error)
+        assert re.search(f"='?{value}", message)
     manifest = reader(root, **FLAGS[name])
     rows = {str(row.file): row for row in manifest.images}
     assert {path: row.label.text for path, row in rows.items()} == {
@@ -207,7 +211,8 @@ def test_a_site_with_one_class_does_not_turn_its_patients_into_classes(tmp_path)
 def test_masks_are_skipped_unless_they_are_requested(mask, tmp_path):
     expected = values(read(tree(tmp_path, "{s}/{c}/img_{k}.png")))
     manifest = read(tree(tmp_path, mask))
-    assert values(manifest) == expected and "--skip=none" in str(manifest.account())
+    assert values(manifest) == expected and "skipped masks" in str(manifest.account())
+    assert "--skip=none" in str(manifest.notes) or mask.startswith("GroundTruth")
     assert len(read(tmp_path, labels="class", skip="none").images) == 48
 
 

@@ -266,7 +266,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
             {"a.csv": table(FLAT)},
             r"a\.csv lists 0000\.png, which matches several images\. Add the folder",
         ),
-        ({}, {"a.csv": "x"}, r"no images .* If a\.csv is a table .*dataset=.?table"),
+        ({}, {"a.csv": "x"}, r"no images .* Check .*data_dir"),
         ({}, {"train/ant.tar": ""}, r"no images .* archive train/ant\.tar: unpack it"),
         (
             FLAT,
@@ -276,9 +276,9 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
         (
             FLAT,
             {"a.csv": "file,label\nx.png,ant"},
-            r"named label\. a\.csv lists none of the images",
+            r"may be in a\.csv, which cannot be matched",
         ),
-        (FLAT, {"cases.xlsx": ""}, r"named label\. cases\.xlsx cannot be read as a table"),
+        (FLAT, {"cases.xlsx": ""}, r"may be in cases\.xlsx, which cannot be matched"),
         (PARTS, {}, "no labels were found, and the images are in photos_part_0, photos_part_1"),
         (
             {
@@ -289,7 +289,7 @@ def test_where_several_readings_fit_the_user_is_asked(tmp_path, images, files, c
             {},
             "detection or segmentation dataset .folders Masks, images",
         ),
-        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"only in val/ .* pass .*data_dir=.*val"),
+        (several("val/{0}/{1}.png", "ant", "bee"), {}, r"only in val/ .* --template"),
         (
             several("train/{0}/{1}.png", "ant", "bee") | {"val/cow/0.png": "cow"},
             {},
@@ -334,7 +334,7 @@ def test_what_was_read_is_said(tmp_path):
     said = (
         "10 training and 4 test images; 2 classes from the folder names (ant 7, bee 7).",
         "used 14 of 27 files and skipped 13. Labels: the folder names. Sites: none found. Patients: "
-        "none found, so each image counts as independent (--group_column=NAME selects a column).",
+        "none found, so each image counts as independent.",
         "skipped validation images, because test images exist: val/ant/0.png and 9 more.",
         "skipped test images without a label: test/9.png.",
         "skipped broken symbolic links: train/ant/x.png.",

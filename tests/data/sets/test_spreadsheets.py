@@ -207,6 +207,6 @@ def test_two_manifests_must_agree(tmp_path):
     assert labels(tmp_path) == IN_CLASS_FOLDERS
     rows[1][1] = "other"
     workbook(tmp_path / "manifest.xlsx", rows)
-    with pytest.raises(Ambiguous, match=r"--labels=manifest\.csv or --labels=manifest\.xlsx"):
+    with pytest.raises(Ambiguous, match=r"--labels=manifest\.csv .* or --labels=manifest\.xlsx"):
         read(tmp_path)
     assert labels(tmp_path, labels="manifest.xlsx")[rows[1][0]] == "other"

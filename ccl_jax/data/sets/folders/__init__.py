@@ -2,7 +2,8 @@
 
 There are three stages: `_facts` collects paths, headers and tables; `_resolve` chooses the label, site
 and patient of each image; `_validate` checks the result and completes the split. docs/data.md states
-the rules.
+the rules. `_trials` tries the flags that a message offers, and `read_template` lists a folder that no
+rule can read.
 
 `read_manifest` returns the table, and `write_csv` saves it. `find`, `find_site`, `find_sites` and
 `find_in_folders` convert it to training and test images, and `find_all` to images for prediction.
@@ -24,7 +25,11 @@ from ccl_jax.data.sets.folders._reader import (
     read_manifest,
     site_folders,
 )
+from ccl_jax.data.sets.folders._reader import find_several as find_several
 from ccl_jax.data.sets.folders._settings import FOLDERS, NONE, Ambiguous, Layout, NothingSaid
+from ccl_jax.data.sets.folders._template import read_template as read_template
+from ccl_jax.data.sets.folders._trials import template_advice as template_advice
+from ccl_jax.data.sets.folders._validate import SHARED_TESTS as SHARED_TESTS
 
 __all__ = [
     "CONTACT_SHEET",

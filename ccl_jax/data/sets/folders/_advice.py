@@ -1,47 +1,47 @@
 """Describes a tree of folders to the user, with the values of --labels that fit it."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
-from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.folders import _doubts, _roles
+from ccl_jax.data.sets.folders import _doubts, _identifiers, _roles
 from ccl_jax.data.sets.folders._layout import FolderReading, Tree
-from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, flag
+from ccl_jax.data.sets.folders._offers import Message, Offer, offer
+from ccl_jax.data.sets.folders._settings import FOLDERS, SITES
 
 _MOST_CLASS_LEVELS = 3
 
 
-def explain(tree: Tree, problem: str, doubted: FolderReading | None = None) -> str:
+def explain(tree: Tree, problem: str, doubted: FolderReading | None = None) -> Message:
     """Returns the error for folders that cannot be read without a flag."""
-    sentences = [f"{problem}.", show_levels(tree)]
-    if layouts := fitting_layouts(tree):
-        sentences.append(f"Pass {offer(tree, layouts)}.")
-    if doubted is None:
-        return " ".join(sentences)
-    names = doubted.classes | set(doubted.sites.values())
-    containers = sorted(filter(_roles.is_container, names))
-    if containers and len(doubted.classes.difference(containers)) > 1:
-        sentences.append(f"To omit these folders, pass {flag('skip', ','.join(containers))}.")
-    elif not layouts:
-        sentences.append("Add a CSV file with a column of file names and a column named label.")
-    if _roles.may_be_patients(set(doubted.sites.values())) and "patient/class" in layouts:
-        sentences.append(f"--group_column={FOLDERS} also declares these folders to be patients.")
-    has_splits = _roles.are_splits(set(doubted.sites.values()))
-    is_usable = len(doubted.classes) > 1 and _trains_on_all(tree, doubted.pattern.split("/"))
-    if doubted.pattern not in layouts and is_usable and not has_splits:
-        sentences.append(f"To use them nevertheless, pass {offer(tree, [doubted.pattern])}.")
-    return " ".join(sentences)
+    offers = layout_offers(tree)
+    if doubted is not None:
+        names = doubted.classes | set(doubted.sites.values())
+        if containers := sorted(filter(_roles.is_container, names)):
+            offers.append(offer("omit these folders", skip=",".join(containers)))
+        if not any(map(_roles.is_only_split, set(doubted.sites.values()))):
+            offers.append(offer("use them nevertheless", labels=doubted.pattern))
+    return Message(f"{problem}. {show_levels(tree)}", *offers)
+
+
+def layout_offers(tree: Tree) -> list[Offer]:
+    """Offers each layout that fits the names of the folders."""
+    return [offer("select a layout", labels=each) for each in _fitting_layouts(tree)]
 
 
 def report(tree: Tree, reading: FolderReading) -> list[str]:
     """Returns a note that states a reading, unless the tree consists of plain classes and sites."""
     pattern = reading.pattern
+    doubt = _doubts.about_reading(tree, reading).text
     if pattern == SITES and tree.has_patients_at(0):
         pattern = "patient/class"
-    elif _is_plain(tree, reading):
+    elif not doubt and _is_plain(tree, reading):
         return []
-    note = f"the folders are read as with --labels={pattern}. {show_levels(tree)}"
-    others = [each for each in fitting_layouts(tree) if _meaning(each) != _meaning(pattern)]
-    return [f"{note} For another reading, pass {offer(tree, others)}." if others else note]
+    others = [each for each in _fitting_layouts(tree) if _meaning(each) != _meaning(pattern)]
+    offers = [offer("select another layout", labels=each) for each in others]
+    if "patient/class" in others and _roles.may_be_patients(set(reading.sites.values())):
+        offers.append(offer("declare the folders to be patients", group_column=FOLDERS))
+    start = f"{doubt}. The" if doubt else "the"
+    note = f"{start} folders are read as {tree.name_of(pattern)}. {show_levels(tree)}"
+    return [Message(note, *offers)]
 
 
 def _is_plain(tree: Tree, reading: FolderReading) -> bool:
@@ -51,7 +51,7 @@ def _is_plain(tree: Tree, reading: FolderReading) -> bool:
     pairs = {(site, reading.labels[image]) for image, site in reading.sites.items()}
     sites = set(reading.sites.values())
     share_classes = len(pairs) > len(reading.classes)
-    are_named = _roles.are_sites(sites) or not _roles.are_identifiers(sites)
+    are_named = _roles.resemble_sites(sites) or not _roles.are_identifiers(sites)
     return depths == {2} and share_classes and are_named
 
 
@@ -70,21 +70,7 @@ def show_levels(tree: Tree) -> str:
     return f"The folder levels of {first} are {levels[0]}, and those of {last} are {levels[1]}."
 
 
-def offer(tree: Tree, patterns: Iterable[str]) -> str:
-    """Lists layouts as flags, each with the classes, sites and patients that it gives."""
-    offers = []
-    for pattern in patterns:
-        words = pattern.split("/")
-        parts = [
-            f"{noun} {spelling.examples(sorted(_names(tree.usual_paths, words.index(word))))}"
-            for word, noun in (("class", "classes"), ("site", "sites"), ("patient", "patients"))
-            if word in words
-        ]
-        offers.append(f"--labels={pattern} ({'; '.join(parts)})")
-    return " or ".join(offers)
-
-
-def fitting_layouts(tree: Tree) -> list[str]:
+def _fitting_layouts(tree: Tree) -> list[str]:
     """Returns the layouts that give at least two classes, and no level a role against its names."""
     paths = tree.usual_paths
     roles = _evident_roles(tree)
@@ -93,9 +79,14 @@ def fitting_layouts(tree: Tree) -> list[str]:
         roles[patients] = "patient"
         free.remove(patients)
     layouts = [_with_classes_at(tree, level, roles) for level in free[:_MOST_CLASS_LEVELS]]
+    # Numbered outer folders may be patients or sites.
+    if roles.get(0) == "patient" and _roles.are_numbered(_names(paths, 0)):
+        layouts += [each.replace("patient", "site") for each in layouts if "site" not in each]
     if tree.depth == 2 and "split" not in roles.values():
         offered = {each.split("/").index("class") for each in layouts}
-        layouts += [p for p in tree.patterns() if p.split("/").index("class") not in offered]
+        are_numbers = all(map(str.isdecimal, _names(paths, 0)))  # These may be class indices.
+        patterns = [*tree.patterns(), "class/part"] if are_numbers else tree.patterns()
+        layouts += [p for p in patterns if p.split("/").index("class") not in offered]
     return [each for each in dict.fromkeys(layouts) if _fits(tree, each.split("/"))]
 
 
@@ -114,6 +105,8 @@ def _evident_roles(tree: Tree) -> dict[int, str]:
             roles[level] = "split"
         elif len(names) == 1 or _roles.are_containers(names) or _roles.are_splits(names):
             roles[level] = "part"
+        elif _roles.are_certainly_sites(names) and "site" not in roles.values():
+            roles[level] = "site"
         elif _roles.are_patients(names) or tree.has_patients_at(level):
             roles[level] = "part" if "patient" in roles.values() else "patient"
     return roles
@@ -142,7 +135,7 @@ def _with_classes_at(tree: Tree, level: int, roles: Mapping[int, str]) -> str:
     words[level] = "class"
     outer = next(each for each in range(tree.depth) if each not in roles)
     pairs = {(path[outer], path[level]) for path in tree.usual_paths}
-    if outer < level and len(pairs) > len(_names(tree.usual_paths, level)):
+    if "site" not in words and outer < level and len(pairs) > len(_names(tree.usual_paths, level)):
         words[outer] = "site"
     # A layout omits the images that have fewer levels than it names.
     while len(words) > tree.least_depth and words[-1] == "part":
@@ -150,27 +143,14 @@ def _with_classes_at(tree: Tree, level: int, roles: Mapping[int, str]) -> str:
     return "/".join(words)
 
 
-def _trains_on_all(tree: Tree, words: Sequence[str]) -> bool:
-    """Whether the classes and sites of the test images also have training images."""
-    splits = [(tree.levels[folder], split) for folder, split in tree.splits.items()]
-    if "split" in words:
-        at = words.index("split")
-        splits = [(path, _roles.split_of(path[at]) or "") for path in tree.usual_paths]
-    tested = [path for path, split in splits if split not in ("train", "")]
-    trained = [path for path, split in splits if split == "train"]
-    return all(
-        _roles.are_containers([name])
-        for level, word in enumerate(words)
-        if word in ("class", "site")
-        for name in _names(tested, level) - _names(trained, level)
-    )
-
-
 def _fits(tree: Tree, words: Sequence[str]) -> bool:
     names = {word: _names(tree.usual_paths, level) for level, word in enumerate(words)}
     if len(names["class"]) < 2 or len(names.get("patient", ())) == len(names["class"]):
         return False
-    return _trains_on_all(tree, words) and not (
-        _doubts.about_names(names["class"], "classes")
-        or _doubts.about_names(names.get("site", ()), "sites")
-    )
+    sites = names.get("site", set())
+    if any(map(_identifiers.PERSON_NAME.match, sites)) or _roles.are_certainly_sites(
+        names["class"]
+    ):
+        return False
+    has_wrong_sites = _doubts.about_names(sites, "sites").text and not _roles.are_patients(sites)
+    return not (has_wrong_sites or _doubts.about_names(names["class"], "classes").is_decisive)

@@ -130,22 +130,19 @@ class Facts:
 
 
 def collect(
-    root: pathlib.Path,
+    listed: _files.Stock,
     layout: Layout,
     remedy: str = "",
     site: str = "",
     classes: Collection[str] = (),
+    use_manifests: bool = True,
 ) -> Facts:
-    """Lists a folder and joins its tables.
+    """Sets skipped files aside, and joins the tables of a folder.
 
     `remedy` is the advice for a folder without images. For `site` and `classes`, see `Facts`.
     """
-    stock = _skipping.without_matches(_files.take_stock(root, layout.legacy), layout.skip, site)
+    stock = _skipping.without_matches(listed, layout.skip, site)
     if not stock.images:
-        if stock.tables and not remedy:
-            remedy = (
-                f"If {stock.tables[0]} is a table with one image per row, pass --dataset=table."
-            )
         raise NothingSaid(_files.describe_lack_of_images(stock, remedy or "Check --data_dir."))
     selected, meaning = _selected_files(stock, layout)
     facts = Facts(stock, layout, selected, layout.pattern, site, classes)
@@ -154,12 +151,14 @@ def collect(
     if layout.strict and not any(map(is_off, _skipping.parse(layout.skip))):
         facts.stock = _skipping.without_masks(stock)
     errors = _read_tables(facts)
+    if not use_manifests:
+        facts.manifests.clear()
     if facts.manifests:
         facts.stock = stock  # A manifest itself says which images are skipped.
     elif facts.unmatched:
         _join_tables(facts, meaning)
     for file, error in errors.items():
-        cells = _tables.first_cells(root / str(file))
+        cells = _tables.first_cells(stock.root / str(file))
         if facts.manifests:
             if "manifest" in words(file.name) and layout.strict and not selected:
                 raise error

@@ -28,7 +28,7 @@ _SPREADSHEET = "spreadsheets that are not used"
 _OTHER_OBJECT = "DICOM objects that are not images"
 _BROKEN_LINK = "broken symbolic links"
 CONVERTED = "DICOM or HEIC files next to a converted copy of the same name"
-_ACCOMPANYING = "documentation, code and per-image metadata"
+ACCOMPANYING = "documentation, code and per-image metadata"
 
 UNREADABLE = (UNSUPPORTED, NEEDS_PYDICOM, NEEDS_PILLOW_HEIF, NO_DICOM_IMAGE, _BROKEN_LINK)
 """The reasons that apply to files which may have been meant as images."""
@@ -123,19 +123,19 @@ def _kind(entry: os.DirEntry[str], legacy: bool) -> str:
     lower = entry.name.lower()
     suffix = f".{lower.rpartition('.')[2]}"
     if suffix in pillow_suffixes():
-        return _ACCOMPANYING if lower.endswith(CONTACT_SHEET) else _IMAGE
+        return ACCOMPANYING if lower.endswith(CONTACT_SHEET) else _IMAGE
     if lower.removesuffix(".gz").endswith(_TABLES):
         return _TABLE
     if suffix in spreadsheets.SUFFIXES:
         return _SPREADSHEET
     if lower.endswith(_BESIDE) or lower == "dicomdir":
-        return _ACCOMPANYING
+        return ACCOMPANYING
     if not legacy and suffix in _heic.SUFFIXES:
         return _HEIC if _heic.is_installed() else NEEDS_PILLOW_HEIF
     if not legacy and dicom.is_dicom(entry.path):
         return _DICOM if dicom.is_installed() else NEEDS_PYDICOM
     is_document = entry.name.isupper() and entry.name.isalpha()  # For example LICENSE.
-    return _ACCOMPANYING if is_document else UNSUPPORTED
+    return ACCOMPANYING if is_document else UNSUPPORTED
 
 
 def _mark_companions(kinds: dict[File, str]) -> list[tuple[File, File]]:
@@ -150,7 +150,7 @@ def _mark_companions(kinds: dict[File, str]) -> list[tuple[File, File]]:
     pairs = []
     for file, kind in kinds.items():
         if kind == _TABLE and file.stem in stems:  # Detection datasets have boxes for each image.
-            kinds[file] = _ACCOMPANYING
+            kinds[file] = ACCOMPANYING
         elif kind == _IMAGE and (original := originals.get(File(file.folder, file.stem))):
             if kinds[original].startswith(_OTHER_OBJECT):
                 kinds[file] = kinds[original]
@@ -175,7 +175,7 @@ def describe_lack_of_images(stock: Stock, remedy: str) -> str:
     """Returns the error for a folder without images. `remedy` applies if its files suggest none."""
     problem = f"{stock.root} contains no images in a readable format (.jpg, .png, .webp, ...)."
     for reason, files in stock.set_aside.items():
-        if reason not in (_ACCOMPANYING, _SPREADSHEET):
+        if reason not in (ACCOMPANYING, _SPREADSHEET):
             return f"{problem} It has {len(files):,} {reason}, for example {files[0]}."
     if archive := first_archive(stock):
         remedy = f"It contains the archive {archive}: unpack it first."

@@ -83,7 +83,7 @@ def of_sites(manifest: Manifest) -> dict[str, Found]:
     """Returns the images by site. Images without sites form a single site."""
     root = manifest.root
     sites = {}
-    for name, rows in by_site(manifest.images).items():
+    for name, rows in _with_shared_images(by_site(manifest.images)).items():
         labels, class_names = number_classes(root, rows)
         if name and not manifest.has_separate_sites:
             present, labels = np.unique(labels, return_inverse=True)
@@ -94,14 +94,21 @@ def of_sites(manifest: Manifest) -> dict[str, Found]:
     return sites
 
 
+def _with_shared_images(sites: dict[str, list[Row]]) -> dict[str, list[Row]]:
+    """Deals out the test images without a site. They are sorted by class, so the shares are similar."""
+    shared = sites.pop("", []) if len(sites) > 1 else []
+    return {name: sites[name] + shared[index :: len(sites)] for index, name in enumerate(sites)}
+
+
 def _found(
     root: pathlib.Path, rows: Sequence[Row], labels: np.ndarray, class_names: tuple[str, ...]
 ) -> Found:
     has_groups = all(row.group.name for row in rows)
+    has_sites = all(row.site.text for row in rows if row.split.text == TRAIN or row.is_drawn)
     images = FolderImages(
         tuple(root / str(row.file) for row in rows),
         labels.astype(np.int32),
-        sites=np.array([row.site.text for row in rows]) if all(r.site.text for r in rows) else None,
+        sites=np.array([row.site.text for row in rows]) if has_sites else None,
         groups=np.array([row.group.name for row in rows]) if has_groups else None,
         units=np.array([row.group.unit for row in rows]) if has_groups else None,
         identifiers=np.array([row.group.identifier for row in rows]) if has_groups else None,

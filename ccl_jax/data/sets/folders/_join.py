@@ -11,7 +11,8 @@ from ccl_jax.data.sets.file_names import File, part_of, pillow_suffixes, suffixe
 from ccl_jax.data.sets.folders import _columns, _identifiers, _lookup
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._lookup import Divider, FileIndex
-from ccl_jax.data.sets.folders._settings import Ambiguous, flag
+from ccl_jax.data.sets.folders._offers import Message, Offer, offer
+from ccl_jax.data.sets.folders._settings import Ambiguous
 from ccl_jax.data.sets.folders._tables import Rows
 
 FILE = "file"
@@ -101,15 +102,15 @@ class Join:
             if (is_consistent and is_complete) or _count(by_file) > 2 * _count(by_group):
                 return self._file_table(file_key)
             if is_named or not _columns.group_unit(self._names[group_key]):
-                raise Ambiguous(
+                problem = (
                     f"The rows of {self._file} are ambiguous: their numbers fit both the file names and "
-                    f"the patients, with different results. Pass {self._flag(FILE)} or "
-                    f"{self._flag(PATIENT)}."
+                    "the patients, with different results."
                 )
+                raise Ambiguous(Message(problem, self._offer(FILE), self._offer(PATIENT)))
         return self._table(group_key, by_group, is_by_file=False)
 
-    def _flag(self, meaning: str) -> str:
-        return flag("labels", f"{self._file}:{meaning}")
+    def _offer(self, meaning: str) -> Offer:
+        return offer(f"read each row as a {meaning}", labels=f"{self._file}:{meaning}")
 
     def _file_table(self, key: int) -> Table:
         return self._table(key, self._by_file(key), is_by_file=True)
@@ -161,12 +162,12 @@ class Join:
         unlisted = sum(image.folder in folders for image in set(self._scope) - listed)
         is_doubtful = unlisted > (0 if self._may_be_patients(key) else len(listed) / 2)
         if is_doubtful and _lookup.has_small_numbers(self._matching_cells(key)):
-            raise Ambiguous(
+            problem = (
                 f"The numbers in column {key + 1} of {self._file} are ambiguous: as file names, they "
                 f"leave {unlisted:,} images unlisted. If they are patients, name the column patient_id "
-                "and add a table with the columns file and patient_id. If they are file names, pass "
-                f"{self._flag(FILE)}."
+                "and add a table with the columns file and patient_id."
             )
+            raise Ambiguous(Message(problem, self._offer(FILE)))
         return table
 
     def _by_path(self, key: int) -> Matches:
@@ -207,8 +208,7 @@ class Join:
             if len(files) > 1:
                 raise ValueError(
                     f"{self._file} lists {row[key]}, which matches several images. Add the folder to "
-                    "each file name in the label file, or pass the folder with the intended images as "
-                    "--data_dir and the path of the label file as --labels."
+                    "each file name in the label file."
                 )
         return matches
 

@@ -14,10 +14,10 @@ from ccl_jax.data.sets.folders import (
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading
 from ccl_jax.data.sets.folders._manifest import Value
+from ccl_jax.data.sets.folders._offers import Message, offer
 from ccl_jax.data.sets.folders._settings import (
     FOLDERS,
     Ambiguous,
-    flag,
 )
 from ccl_jax.data.sets.folders._table_labels import Candidates, Certainty, correspond
 
@@ -67,12 +67,11 @@ def resolve(facts: Facts, folders: Sequence[FolderReading], notes: list[str]) ->
         if each not in labels.tables and not all(map(_columns.is_origin, each.columns))
     ]
     for each in unused[:_MOST_NOTES]:
-        selection = _selection(facts, each)
+        offers = [offer("use them", labels=_selection(facts, each))]
         if len(each.columns) > 1:
-            selection += f" --label_column=NAME with one of: {', '.join(each.columns)}"
-        notes.append(
-            f"the values in {each.source} are not used as labels. To use them, pass {selection}."
-        )
+            columns = _table_labels.column_offers(each.table, each.columns)[:_MOST_NOTES]
+            offers = [offer("use them", **offers[0].flags, **column.flags) for column in columns]
+        notes.append(Message(f"the values in {each.source} are not used as labels.", *offers))
     if not labels.values:
         return None
     for reading in folders:
@@ -83,14 +82,16 @@ def resolve(facts: Facts, folders: Sequence[FolderReading], notes: list[str]) ->
         is_certain = best.certainty >= (Certainty.NAMED if has_classes else Certainty.LIKELY)
         is_partial = has_classes and len(labels.values) <= len(reading.labels) / 2
         if facts.layout.label_column is None and (is_partial or not is_certain):
-            by_folders = (FOLDER_NAMES, reading.classes, f"--labels={reading.flag}")
+            by_folders = (FOLDER_NAMES, reading.classes, reading.flag)
             raise Ambiguous(_ambiguity(facts, _option(facts, best), by_folders))
         if has_classes:
-            notes.append(
+            note = Message(
                 f"the labels are read from {best.source}, not from the folder names "
-                f"({_some(reading.classes)}). To change this, pass --labels={reading.flag}. If the "
-                f"outermost folders are sites, pass --site_column={FOLDERS}."
+                f"({_some(reading.classes)}).",
+                offer("change this", labels=reading.flag),
+                offer("read the outermost folders as sites", site_column=FOLDERS),
             )
+            notes.append(note)
     return labels
 
 
@@ -122,13 +123,14 @@ def _label_tables(facts: Facts) -> list[Candidates]:
     found = [each for each in found if each.columns]
     if layout.label_column is not None and not found:
         if tables:
-            raise ValueError(
-                f"{root / str(tables[0].file)} has no column {layout.label_column}."
-                + (_table_labels.column_advice(tables[0]) or " Omit --label_column.")
+            problem = (
+                f"{root / str(tables[0].file)} has no column {layout.label_column}. Its other "
+                f"columns are: {', '.join(tables[0].columns) or 'none'}."
             )
+            raise ValueError(Message(problem, *_table_labels.column_offers(tables[0])))
         raise ValueError(
-            f"--label_column requires a label file, but no file in {root} lists its images. Pass "
-            "--labels=FILE, or omit --label_column."
+            f"--label_column requires a label file, but no file in {root} lists its images. Add one, "
+            "or omit --label_column."
         )
     if layout.strict and len(found) > 1:
         # A table of some of the images, such as one of bounding boxes, follows the complete one.
@@ -222,7 +224,7 @@ def _combine(listed: Labels, folders: FolderReading, notes: list[str]) -> Labels
     return Labels({image: values[image] for image in order if image in values} | values, folders)
 
 
-_Option = tuple[str, Collection[str], str]  # A source, its classes, and the flag that selects it.
+_Option = tuple[str, Collection[str], str]  # A source, its classes, and its value of --labels.
 
 
 def _option(facts: Facts, found: Candidates) -> _Option:
@@ -230,7 +232,7 @@ def _option(facts: Facts, found: Candidates) -> _Option:
 
 
 def _selection(facts: Facts, found: Candidates) -> str:
-    """The flag that selects a table, and those with the same columns for the remaining images."""
+    """The value of --labels for a table, and those with the same columns for the remaining images."""
     files = [found.table.file]
     listed = set(found.table.images)
     suffix = found.table.file.name.rpartition(".")[2]
@@ -238,13 +240,14 @@ def _selection(facts: Facts, found: Candidates) -> str:
         if table.columns.keys() >= found.columns.keys() and listed.isdisjoint(table.images):
             files.append(table.file)
             listed.update(table.images)
-    return flag("labels", ",".join(map(str, files)))
+    return ",".join(map(str, files))
 
 
 def _ambiguity(facts: Facts, *options: _Option) -> str:
     sources = " or ".join(f"from {source} ({_some(classes)})" for source, classes, _ in options)
-    flags = " or ".join(selection for _, _, selection in options)
-    return f"{facts.stock.root}: the labels are ambiguous. They could come {sources}. Pass {flags}."
+    offers = [offer(f"use {source}", labels=selection) for source, _, selection in options]
+    problem = f"{facts.stock.root}: the labels are ambiguous. They could come {sources}."
+    return Message(problem, *offers)
 
 
 def _some(names: Collection[str]) -> str:

@@ -1,5 +1,7 @@
 """Chooses the labels: flags come before label files, and label files before folder names."""
 
+from collections.abc import Sequence
+
 from ccl_jax.data.sets.folders import (
     _advice,
     _doubts,
@@ -11,6 +13,7 @@ from ccl_jax.data.sets.folders import (
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._label_files import Labels, with_source
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading
+from ccl_jax.data.sets.folders._offers import Offer, add_offers, offer
 from ccl_jax.data.sets.folders._settings import (
     FOLDERS,
     NAMES,
@@ -18,7 +21,6 @@ from ccl_jax.data.sets.folders._settings import (
     Ambiguous,
     NothingSaid,
     WrongRole,
-    flag,
 )
 
 
@@ -53,16 +55,19 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
         if layout.label_column is not None:
             raise
         if not folders:
-            raise type(error)(f"{error}{_no_labels.names_advice(facts)}") from None
+            add_offers(error, *_no_labels.prefix_offers(facts))
+            raise
         if not layout.folders_first:
-            if isinstance(error, Ambiguous):
-                raise
-            raise type(error)(f"{error}{_folders_instead(facts, folders[0])}") from None
+            if not isinstance(error, Ambiguous):
+                add_offers(error, *_folders_instead(facts, folders))
+            raise
         notes.append(f"as when the run was started, a label file is not used: {error}")
         labels = None
     if labels:
         if labels.folders and labels.folders.sites:
             _check(facts, labels.folders)
+            if facts.guesses_layout and _doubts.about_reading(facts.tree, labels.folders).text:
+                notes += _advice.report(facts.tree, labels.folders)
         return labels
     if not folders:
         raise NothingSaid(_no_labels.explain(facts, readings))
@@ -70,11 +75,7 @@ def resolve(facts: Facts, notes: list[str], fewest_classes: int, expect_sites: b
         folders = [facts.tree.read(SITES)]
     if len(folders) > 1:
         problem = f"{facts.stock.root}: the labels are ambiguous"
-        message = _advice.explain(facts.tree, problem)
-        is_for_training = fewest_classes > 1  # The other commands have no --partition.
-        if is_for_training and SITES in _advice.fitting_layouts(facts.tree):
-            message += " To assign one site to each agent, pass --partition=sites."
-        raise Ambiguous(message)
+        raise Ambiguous(_advice.explain(facts.tree, problem))
     _check(facts, folders[0])
     if facts.guesses_layout and not facts.site:
         notes += _advice.report(facts.tree, folders[0])
@@ -86,25 +87,20 @@ def _check(facts: Facts, reading: FolderReading) -> None:
     if not facts.guesses_layout:
         return
     tree, root = facts.tree, facts.stock.root
-    if doubt := _doubts.about_roles(tree, reading):
-        message = _advice.explain(tree, f"{root}: {doubt}", reading)
-        raise WrongRole(message + _no_labels.on_unused_tables(facts), doubt)
-    if reading.sites and not tree.has_patients_at(0):
-        doubt = _doubts.about_sites(tree)
-    else:
-        doubt = _doubts.about_inner_folders(tree, reading)
-    if doubt:
-        raise Ambiguous(_advice.explain(tree, f"{root}: {doubt}"))
+    if (doubt := _doubts.about_roles(tree, reading)).is_decisive:
+        message = _advice.explain(tree, f"{root}: {doubt.text}", reading)
+        raise WrongRole(_no_labels.with_unused_tables(facts, message), doubt.text)
+    if (doubt := _doubts.about_reading(tree, reading)).is_decisive:
+        raise Ambiguous(_advice.explain(tree, f"{root}: {doubt.text}"))
 
 
-def _folders_instead(facts: Facts, reading: FolderReading) -> str:
-    """The advice to ignore an unusable label file; "" if the folders are no alternative."""
-    if len(reading.classes) < 2 or _doubts.about_roles(facts.tree, reading):
-        return ""
-    flags = f"--labels={reading.flag}"
-    if unreadable := [str(file) for file in facts.unreadable_origins()]:
-        flags += f" {flag('skip', ','.join(unreadable))}"
-    return f" To use the folder names as labels instead, pass {flags}."
+def _folders_instead(facts: Facts, readings: Sequence[FolderReading]) -> list[Offer]:
+    """Offers the folder names as an alternative to an unusable label file."""
+    return [
+        offer("use the folder names as labels", labels=reading.flag)
+        for reading in readings
+        if len(reading.classes) > 1 and not _doubts.about_roles(facts.tree, reading).is_decisive
+    ]
 
 
 def _folder_readings(facts: Facts) -> list[FolderReading]:

@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import itertools
 import pathlib
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders import _files, _identifiers, _roles
 from ccl_jax.data.sets.folders._files import Stock
-from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, Layout, flag
+from ccl_jax.data.sets.folders._settings import FOLDERS, SITES, Layout
 
 FOLDER_NAMES = "the folder names"
 
@@ -53,6 +54,7 @@ class Tree:
     Attributes:
       levels: The names that may be classes, sites or patients.
       splits: The split of each folder inside train/, test/ or val/.
+      has_shared_tests: Whether some test folders lack the outer level, whose name is then empty.
     """
 
     def __init__(self, stock: Stock, layout: Layout, classes: Collection[str] = ()) -> None:
@@ -66,7 +68,10 @@ class Tree:
                 f"The layout {layout.pattern} repeats a role. Name one level for each role, and write "
                 "part for the other levels."
             )
-        self.levels, self.splits = _take_levels(stock, stated, classes)
+        may_share = layout.checked and (not stated or self._stated[1:2] == ["class"])
+        shared = _with_shared_tests(stock) if may_share else None
+        self.has_shared_tests = shared is not None
+        self.levels, self.splits = shared or _take_levels(stock, stated, classes)
 
     @functools.cached_property
     def _training_folders(self) -> collections.Counter[str]:
@@ -109,6 +114,10 @@ class Tree:
         images = [image for image in self._stock.images if image.folder in folders]
         return min(images), max(images)
 
+    def name_of(self, pattern: str) -> str:
+        """Returns a layout for messages: as a flag, unless flags do not apply to this folder."""
+        return f"with --labels={pattern}" if self._layout.offer_flags else pattern
+
     def stated(self, role: str) -> dict[File, str]:
         """Returns the "site" or "patient" of each image, if the layout in --labels names that level."""
         if role not in self._stated:
@@ -126,6 +135,7 @@ class Tree:
             image: names[level]
             for image in self._stock.images
             if len(names := self.levels.get(image.folder, ())) >= max(depth, level + 1)
+            and names[level]
         }
 
     def read(self, pattern: str) -> FolderReading:
@@ -157,13 +167,16 @@ class Tree:
         if depths[1] >= depths.total() - depths[0] - depths[1]:
             return ["class"]
         outer, inner, shared = self._outer_levels
-        if _roles.are_containers(inner) or (not shared and _roles.are_numbered(inner)):
+        are_counters = not (shared or self.has_shared_tests) and _roles.are_numbered(inner)
+        if _roles.are_containers(inner) or are_counters:
             return ["class"]
         # Unpacking one archive for each split gives train/train/ and test/test/.
         repeats_splits = self._layout.strict and self.splits and all(map(part_of, outer))
+        if repeats_splits and self._layout.checked and "train" not in map(part_of, outer):
+            return [SITES]  # For example test_lab_a/ and test_lab_b/.
         if _roles.are_containers(outer) or repeats_splits:
             return ["part/class"]
-        if shared and _roles.are_origins(outer):
+        if self.has_shared_tests or (shared and _roles.are_origins(outer)):
             return [SITES]
         if self.has_patients_at(1):
             return ["class"]
@@ -174,7 +187,7 @@ class Tree:
     @functools.cached_property
     def _outer_levels(self) -> tuple[set[str], set[str], bool]:
         """The names at the first two levels, and whether the outer folders share the inner names."""
-        pairs = {names[:2] for names in self.levels.values() if len(names) > 1}
+        pairs = {names[:2] for names in self.levels.values() if len(names) > 1 and names[0]}
         inner = {second for _, second in pairs}
         return (
             {first for first, _ in pairs},
@@ -184,7 +197,7 @@ class Tree:
 
     def has_patients_at(self, level: int) -> bool:
         """Returns whether the folders of a level are patients, by their names or the headers."""
-        names = {path[level] for path in self.levels.values() if len(path) > level}
+        names = {path[level] for path in self.levels.values() if len(path) > level} - {""}
         if self._layout.legacy or not names:
             return False
         if all(map(_identifiers.PERSON_NAME.match, names)):
@@ -222,12 +235,48 @@ class Tree:
         return is_one_to_one and len(names) > (2 if _roles.are_numbered(names) else 5)
 
 
+def _paths(stock: Stock) -> Levels:
+    folders = {image.folder for image in stock.images}
+    return {folder: (*filter(None, composed(folder).split("/")),) for folder in folders}
+
+
+def _without_common_start(paths: Levels) -> Levels:
+    by_level = zip(*paths.values(), strict=False)
+    common = len([*itertools.takewhile(lambda names: len(set(names)) == 1, by_level)])
+    return {folder: path[common:] for folder, path in paths.items()}
+
+
+def _with_shared_tests(stock: Stock) -> tuple[Levels, dict[str, str]] | None:
+    """The levels and splits of test/<class>/ next to <site>/<class>/; None for other trees."""
+    tests: Levels = {}
+    others: Levels = {}
+    splits = {}
+    for folder, path in _without_common_start(_paths(stock)).items():
+        at = next((k for k, name in enumerate(path[:-1]) if _roles.is_only_split(name)), None)
+        if at is not None:
+            splits[folder] = _roles.split_of(path[at]) or ""
+            is_shared = at == 0 and splits[folder] != "train"
+            (tests if is_shared else others)[folder] = path[:at] + path[at + 1 :]
+        elif len(path) > 1:
+            splits[folder], others[folder] = "train", path
+    others = _without_common_start(others)
+    if not tests or any(len(path) < 2 for path in others.values()):
+        return None
+    classes = {path[0] for path in tests.values()}
+    common = classes & {path[1] for path in others.values()}
+    sites = {path[0] for path in others.values()}
+    if len(common) < 2 or classes & sites or _roles.are_containers(common):
+        return None
+    if any(map(_roles.split_of, sites)):
+        return None
+    return others | {folder: ("", *path) for folder, path in tests.items()}, splits
+
+
 def _take_levels(
     stock: Stock, stated: Sequence[str], classes: Collection[str]
 ) -> tuple[Levels, dict[str, str]]:
     """The levels of each folder, and its split. Folders next to train/ and test/ are omitted."""
-    folders = {image.folder for image in stock.images}
-    paths = {folder: (*filter(None, composed(folder).split("/")),) for folder in folders}
+    paths = _paths(stock)
     levels, enclosing = _without_shared(stock, paths, classes)
     if "split" in stated:
         return _with_stated_split(stock.root, paths, stated.index("split"), len(enclosing))
@@ -301,8 +350,7 @@ def _without_shared(
         is_innermost = all(len(names) == 1 for names in levels.values())
         if name.lower() in _roles.SPLIT_NAMES and part_of(name) != "train":
             problem = f"has images only in {name}/ and no training images"
-            inside = None if is_innermost else stock.root.joinpath(*enclosing, name)
-            raise ValueError(_lack_of_training_images(stock, problem, inside))
+            raise ValueError(_lack_of_training_images(stock, problem))
         if is_innermost or name in classes:
             break  # It may be a class.
         enclosing.append(name)
@@ -310,13 +358,12 @@ def _without_shared(
     return levels, enclosing
 
 
-def _lack_of_training_images(stock: Stock, problem: str, inside: pathlib.Path | None = None) -> str:
+def _lack_of_training_images(stock: Stock, problem: str) -> str:
     if archive := _files.first_archive(stock, "train"):
         return (
             f"{stock.root} {problem}. Unpack each archive, such as {archive}, into its own folder."
         )
-    other = f", or pass {flag('data_dir', inside)}" if inside and inside.is_dir() else ""
-    return f"{stock.root} {problem}. Put the training images in a folder named train{other}."
+    return f"{stock.root} {problem}. Put the training images in a folder named train."
 
 
 def are_diagnoses(pairs: Collection[tuple[Hashable, str]]) -> bool:

@@ -20,9 +20,7 @@ TRAIN, TEST, VALIDATION = "train", "test", "val"
 LABEL_FILE = "label file"
 """The value of `Row.skipped` for a table that describes the images."""
 
-_NO_PATIENTS = (
-    "none found, so each image counts as independent (--group_column=NAME selects a column)"
-)
+_NO_PATIENTS = "none found, so each image counts as independent"
 
 
 class Value(NamedTuple):

@@ -10,7 +10,8 @@ from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._manifest import Group, Manifest, Row, Value, drawn, is_column
-from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, flag, is_off
+from ccl_jax.data.sets.folders._offers import Message, offer
+from ccl_jax.data.sets.folders._settings import Ambiguous, Layout, is_off
 from ccl_jax.data.sets.folders._tables import Rows
 
 _COLUMNS = (
@@ -56,10 +57,9 @@ def read(stock: Stock, tables: Mapping[File, Rows], layout: Layout, notes: list[
     (file, records), *others = ((f, _records(f, table, layout)) for f, table in tables.items())
     for other, other_records in others:
         if _content(other_records) != _content(records):
-            raise Ambiguous(
-                f"{stock.root} contains several manifests that disagree. Pass {flag('labels', file)} "
-                f"or {flag('labels', other)}."
-            )
+            problem = f"{stock.root} contains several manifests that disagree: {file} and {other}."
+            offers = [offer("select one", labels=each) for each in tables]
+            raise Ambiguous(Message(problem, *offers))
     if layout.strict:
         records = _without_markers(file, records, notes)
     images = {_path(image): image for image in stock.images}

@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection, Sequence
 
 from ccl_jax.data.sets import spelling
-from ccl_jax.data.sets.file_names import File, composed, words
+from ccl_jax.data.sets.file_names import File, composed, part_of, words
 from ccl_jax.data.sets.folders import (
     _advice,
     _columns,
@@ -13,9 +13,11 @@ from ccl_jax.data.sets.folders import (
     _roles,
     _skipping,
     _table_labels,
+    _unread,
 )
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._layout import FolderReading, Tree
+from ccl_jax.data.sets.folders._offers import Message, Offer, offer
 from ccl_jax.data.sets.folders._settings import (
     NAMES,
 )
@@ -29,54 +31,48 @@ def explain(facts: Facts, readings: Sequence[FolderReading]) -> str:
     """Explains why no labels were found, and how to provide them."""
     stock = facts.stock
     classes = set().union(*(each.classes for each in readings))
-    also = on_unused_tables(facts)
-    if facts.pattern and facts.layout.labels_from_paths:
-        tree = Tree(stock, dataclasses.replace(facts.layout, labels=None))
-        if tree.depth:
-            problem = f"{stock.root}: no labels were found with the layout {facts.pattern}"
-            return _advice.explain(tree, problem)
-    if classes and facts.tree.is_archive_structure(readings[0]):
-        return (
-            f"{stock.root}: no labels were found, and the folders seem to be patients, studies or "
-            "series. Add a CSV file with the columns patient_id and label. If the folders are classes, "
-            f"pass --labels={readings[0].flag.replace('site', 'part')}.{also}"
-        )
-    if not facts.pattern and _advice.fitting_layouts(facts.tree):
-        return _advice.explain(facts.tree, f"{stock.root}: no labels were found") + also
-    where = f"are in {_some(classes)}" if classes else "are all in one folder"
-    if advice := names_advice(facts):
-        return f"{stock.root}: no labels were found, and the images {where}.{advice}{also}"
+    tree = Tree(stock, dataclasses.replace(facts.layout, labels=None))
+    offers = [*_advice.layout_offers(tree), *prefix_offers(facts)]
     masks = stock.set_aside.get(_skipping.MASKS, ())
     names = classes | {mask.folder.rpartition("/")[2] for mask in masks} - {""}
-    if masks or {name.lower() for name in names} & _roles.OTHER_TASKS:
-        return (
-            f"{stock.root} looks like a detection or segmentation dataset (folders "
-            f"{_some(names or ['.'])}). Only classification is supported: put the images in one folder "
-            f"per class, or add a CSV file with a column of file names and a column named label.{also}"
+    problem = f"{stock.root}: no labels were found"
+    if facts.pattern and facts.layout.labels_from_paths and tree.depth:
+        problem += f" with the layout {facts.pattern}. {_advice.show_levels(tree)}"
+    elif classes and facts.tree.is_archive_structure(readings[0]):
+        problem += (
+            ", and the folders seem to be patients, studies or series. Add a CSV file with the columns "
+            "patient_id and label."
         )
-    return (
-        f"{stock.root}: no labels were found, and the images {where}. Move them into one folder "
-        f"per class, or add a CSV file with a column of file names and a column named label.{also}"
-    )
+        offers = [offer("use them as classes", labels=readings[0].flag.replace("site", "part"))]
+    elif not offers and (masks or {name.lower() for name in names} & _roles.OTHER_TASKS):
+        problem = (
+            f"{stock.root} looks like a detection or segmentation dataset (folders "
+            f"{_some(names or ['.'])}). Only classification is supported."
+        )
+    elif tree.depth > 1:
+        problem += f". {_advice.show_levels(tree)}"
+    else:
+        where = f"in {_some(classes)}" if classes else "all in one folder"
+        problem += f", and the images are {where}. Move them into one folder per class."
+    return with_unused_tables(facts, Message(problem, *offers))
 
 
-def on_unused_tables(facts: Facts) -> str:
-    """Explains why the tables of a folder gave no labels."""
-    stock = facts.stock
+def with_unused_tables(facts: Facts, message: Message) -> Message:
+    """Extends a message by the reason why the tables of a folder gave no labels."""
     if facts.layout.labels_from_paths:
-        return ""
+        return message
     for table in facts.tables:
-        if advice := _table_labels.column_advice(table):
-            return f" {table.file} has no column that is named like labels.{advice}"
-    joined = {table.file for table in facts.tables}
-    for file in (*stock.tables, *stock.spreadsheets):
-        if file in stock.spreadsheets and file not in joined and file not in facts.unmatched:
-            return f" {file} cannot be read as a table of images."
-        if file not in joined and not file.name.lower().endswith(".txt"):
-            return (
-                f" {file} lists none of the images. If it has their labels, add a column of paths."
-            )
-    return ""
+        if offers := _table_labels.column_offers(table):
+            reason = f"{table.file} has no column that is named like labels."
+            return Message(f"{message} {reason}", *offers, *message.offers)
+    if files := _unread.label_files(facts):
+        reason = (
+            f"The labels may be in {spelling.examples(map(str, files))}, which cannot be matched to "
+            "the images. A label file needs a column of file names, as in a CSV file with the header "
+            "path,label."
+        )
+        return Message(f"{message} {reason}", *message.offers)
+    return message
 
 
 def prefixes(facts: Facts) -> dict[File, str]:
@@ -87,15 +83,17 @@ def prefixes(facts: Facts) -> dict[File, str]:
     return {image: match[1] for image, match in found.items() if match and match[1]}
 
 
-def names_advice(facts: Facts) -> str:
-    """Returns a sentence that offers the prefixes of the file names, if they could be classes."""
-    names = set(prefixes(facts).values())
-    if not 1 < len(names) <= len(facts.stock.images) / 2 or _doubts.about_names(names, "classes"):
-        return ""
-    return (
-        f" The file names begin with possible class names ({_some(names)}). Pass --labels={NAMES} to "
-        "use these prefixes."
-    )
+def prefix_offers(facts: Facts) -> list[Offer]:
+    """Offers the prefixes of the file names, if most images have one that could be a class."""
+    found = prefixes(facts)
+    names = set(found.values())
+    training = [i for i in facts.stock.images if part_of(i.folder) in (None, "train")]
+    is_usual = len(found) > len(training) / 2
+    if not (is_usual and 1 < len(names) <= len(found) / 2):
+        return []
+    if _doubts.about_names(names, "classes").text:
+        return []
+    return [offer("use the prefixes of the file names", labels=NAMES)]
 
 
 def unusable_label_files(facts: Facts) -> dict[File, str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
-from ccl_jax.data.sets.folders import _columns, _files, _identifiers, _linking, _roles
+from ccl_jax.data.sets.folders import _agreement, _columns, _files, _identifiers, _linking, _roles
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._identifiers import HEADERS, PATIENT_FOLDER
 from ccl_jax.data.sets.folders._join import Table
@@ -15,7 +15,8 @@ from ccl_jax.data.sets.folders._label_files import Labels
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._linking import CONFIDENTIAL, Source
 from ccl_jax.data.sets.folders._manifest import Group
-from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, is_off
+from ccl_jax.data.sets.folders._offers import Message, offer
+from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NONE, is_off
 
 _AUTO = "auto"
 _PER_SITE = "site/"  # The prefix of --group_column if each site numbers its own patients.
@@ -46,19 +47,21 @@ def resolve(
     pairs = {(group.name, sites[image]) for image, group in groups.items() if image in sites}
     site_counts = collections.Counter(group for group, _ in pairs)
     if shared := sum(count > 1 for count in site_counts.values()):
-        notes.append(
+        note = Message(
             f"{shared:,} of the {len(site_counts):,} patients occur at several sites. Each is treated "
-            "as one person. If every site numbers its own patients, pass "
-            f"--group_column={_PER_SITE}{name}."
+            "as one person.",
+            offer("let every site number its own patients", group_column=_PER_SITE + name),
         )
+        notes.append(note)
     if not groups:
         inside = {_inside_class(image, label.text) for image, label in labels.values.items()} - {""}
         if len(inside) > 1 and not _roles.are_containers(inside):
-            notes.append(
+            note = Message(
                 f"the folders inside the class folders ({spelling.examples(sorted(inside))}) are not "
-                f"treated as groups. If each holds one patient or recording, pass "
-                f"--group_column={FOLDERS}."
+                "treated as groups.",
+                offer("treat each as one patient or recording", group_column=FOLDERS),
             )
+            notes.append(note)
     return groups
 
 
@@ -76,6 +79,9 @@ def _detected(facts: Facts, labels: Labels) -> list[Source]:
 def _selected(facts: Facts, labels: Labels, name: str) -> list[Source]:
     if name not in (FOLDERS, DICOM) or facts.has_column(name):
         name, cells = facts.required_cells("--group_column", name)
+        for table in facts.tables if facts.layout.checked else ():
+            if column := table.column_named(name):
+                _check_one_patient_each(table, column)
         is_key = any(table.key == name for table in facts.tables)
         prefix = CONFIDENTIAL if is_key and facts.stock.headers else ""
         return [Source(f"the column {name}", cells, prefix, _columns.group_unit(name) or PATIENT)]
@@ -132,16 +138,9 @@ def _from_file_tables(facts: Facts, labels: Labels) -> list[Source]:
 
 
 def _check_one_patient_each(table: Table, column: str) -> None:
-    patients: dict[File, str] = {}
-    for image, cell in zip(table.images, table.columns[column], strict=True):
-        if spelling.may_be_missing(cell):
-            continue
-        first = patients.setdefault(image, cell)
-        if first != cell and spelling.key(first) != spelling.key(cell):
-            raise ValueError(
-                f"{table.file} lists {image} with the patients {first} and {cell}. Correct one of the "
-                "rows, or pass --group_column=none to ignore the patients."
-            )
+    _agreement.check_rows(
+        table, column, "patients", offer("ignore the patients", group_column=NONE)
+    )
 
 
 def _from_group_tables(facts: Facts, labels: Labels) -> Iterator[Source]:

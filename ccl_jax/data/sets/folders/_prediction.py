@@ -1,7 +1,6 @@
 """Lists images for a trained model, whose classes are known and whose images need no labels."""
 
 import pathlib
-import re
 from collections.abc import Sequence
 
 import numpy as np
@@ -9,12 +8,12 @@ import numpy as np
 from ccl_jax.data.sets import _imagenette, spelling
 from ccl_jax.data.sets.file_names import composed
 from ccl_jax.data.sets.folders._facts import Facts, collect
+from ccl_jax.data.sets.folders._files import take_stock
 from ccl_jax.data.sets.folders._images import FolderImages
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._manifest import Manifest, Row, Value
 from ccl_jax.data.sets.folders._resolve import resolve
 from ccl_jax.data.sets.folders._settings import NONE, Layout, NothingSaid
-from ccl_jax.data.sets.folders._skipping import MASKS
 
 
 def find_all(
@@ -24,8 +23,9 @@ def find_all(
 
     The labels are known if a label file or a folder gives each image one of the `classes`.
     """
-    layout = Layout(group_column=NONE, site_column=NONE)
-    facts = collect(root, layout, "Pass a folder with image files.")
+    # Contradictions about the split do not affect predictions.
+    layout = Layout(group_column=NONE, site_column=NONE, unchecked=True)
+    facts = collect(take_stock(root), layout, "Pass a folder with image files.")
     indices = {name: index for index, name in enumerate(classes)}
     if set(classes) == set(_imagenette.CLASS_NAMES.values()):  # Its folders are WordNet IDs.
         indices |= {folder: indices[name] for folder, name in _imagenette.CLASS_NAMES.items()}
@@ -36,9 +36,7 @@ def find_all(
         folders = reversed(composed(image.folder).split("/"))
         name = next((name for name in folders if name in indices), "")
         rows.append(listed.get(image) or Row(image, Value(name, FOLDER_NAMES)))
-    for row in facts.other_rows():  # The command for predictions has no --skip to offer.
-        rows.append(row._replace(skipped="masks of other images") if row.skipped == MASKS else row)
-    manifest = Manifest(root, rows)
+    manifest = Manifest(root, [*rows, *facts.other_rows()])
     images = sorted(manifest.images, key=lambda row: indices.get(row.label.text, 0))
     unlabelled = [row.file for row in images if not row.label.text]
     if 0 < len(unlabelled) < len(images):
@@ -61,11 +59,7 @@ def _listed_rows(facts: Facts, classes: Sequence[str], notes: list[str]) -> list
     except NothingSaid:
         return []  # The files may list only names or patients.
     except ValueError as error:
-        # The flags in the advice only exist for training.
-        sentences = [
-            each for each in re.split(r"(?<=\.) (?=[A-Z-])", str(error)) if " --" not in f" {each}"
-        ]
-        notes.append(f"A file that may list images is not used for labels: {' '.join(sentences)}")
+        notes.append(f"A file that may list images is not used for labels: {error}")
         return []
     spellings = {spelling.class_key(name): name for name in classes}
     rows = [row for row in manifest.rows if row.skipped and facts.manifests]

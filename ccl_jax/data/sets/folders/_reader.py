@@ -3,9 +3,10 @@
 import collections
 import contextlib
 import dataclasses
+import functools
 import gc
 import pathlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
@@ -17,13 +18,15 @@ from ccl_jax.data.sets.folders import (
     _no_labels,
     _roles,
     _table_labels,
+    _unread,
 )
 from ccl_jax.data.sets.folders._facts import Facts, collect
-from ccl_jax.data.sets.folders._files import take_stock
+from ccl_jax.data.sets.folders._files import Stock, take_stock
 from ccl_jax.data.sets.folders._images import Found
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES, FolderReading, Tree
 from ccl_jax.data.sets.folders._manifest import LABEL_FILE, Manifest, Row, Value, number_classes
+from ccl_jax.data.sets.folders._offers import Message, add_offers, located, offer
 from ccl_jax.data.sets.folders._resolve import resolve, site_column
 from ccl_jax.data.sets.folders._settings import (
     DICOM,
@@ -35,6 +38,7 @@ from ccl_jax.data.sets.folders._settings import (
     WrongRole,
     is_off,
 )
+from ccl_jax.data.sets.folders._trials import read_with_advice
 from ccl_jax.data.sets.folders._validate import check_patients, check_training_classes, validate
 
 _OUTSIDE = "files outside the site folders"
@@ -65,6 +69,8 @@ def find(
     folders_first: bool = False,
     lenient: bool = False,
     skip: str | None = None,
+    unchecked: bool = False,
+    offer_flags: bool = True,
 ) -> Found:
     """Lists a folder as one dataset.
 
@@ -72,12 +78,8 @@ def find(
     """
     folders_first = folders_first or legacy
     layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient, skip)
-    manifest = resolve(collect(root, layout), fewest_classes=2)
-    if layout.strict:
-        _check_classes(manifest, layout)
-    else:
-        check_training_classes(manifest, any_source=False)
-    manifest = validate(manifest, layout, names=names)
+    layout = dataclasses.replace(layout, unchecked=unchecked, offer_flags=offer_flags)
+    manifest = read_with_advice(functools.partial(_read_pooled, names=names), root, layout)
     found = _images.pooled(manifest, names)
     return found._replace(notes=(_images.summarize(manifest, found), *found.notes))
 
@@ -85,10 +87,7 @@ def find(
 @_without_garbage_collection()
 def find_site(root: pathlib.Path, layout: Layout) -> Found:
     """Lists the folder of one site, which may lack classes that other sites have."""
-    manifest = resolve(collect(root, layout))
-    if layout.strict:
-        check_patients(manifest)
-    return _images.pooled(validate(manifest, layout))
+    return _images.pooled(read_with_advice(_read_site, root, layout, fewest_classes=1))
 
 
 @_without_garbage_collection()
@@ -99,24 +98,102 @@ def find_sites(root: pathlib.Path, layout: Layout) -> dict[str, Found]:
 
 def find_in_folders(folders: Sequence[pathlib.Path], layout: Layout) -> dict[str, Found]:
     """Like `find_sites`, for adjacent folders that are known to be sites."""
-    facts = collect(folders[0].parent, layout)
-    names = [folder.name for folder in folders]
-    if _shared_files(facts, names) and not layout.folders_first:
-        return find_sites(facts.stock.root, dataclasses.replace(layout, site_column=FOLDERS))
-    return _images.of_sites(_read_separately(facts, names))
+    read = functools.partial(_read_folders, folders=folders)
+    return _images.of_sites(read_with_advice(read, folders[0].parent, layout))
+
+
+@_without_garbage_collection()
+def find_several(
+    root: pathlib.Path, layout: Layout, folders: Callable[[], Sequence[pathlib.Path]]
+) -> dict[str, Found]:
+    """Like `find_sites`, but if that finds no sites, they are the result of calling `folders`."""
+
+    def read(stock: Stock, layout: Layout) -> Manifest:
+        try:
+            manifest = _read_sites(stock, layout)
+        except ValueError:
+            with contextlib.suppress(ValueError):
+                return _read_folders(stock, layout, folders())
+            raise
+        has_sites = len({row.site.text for row in manifest.images} - {""}) > 1
+        return manifest if has_sites else _read_folders(stock, layout, folders())
+
+    return _images.of_sites(read_with_advice(read, root, layout))
 
 
 @_without_garbage_collection()
 def read_manifest(root: pathlib.Path, layout: Layout) -> Manifest:
-    """Returns the manifest of a folder, in which every site has training and test images."""
-    if not root.is_dir():
-        raise ValueError(f"{root} is not a folder. Pass the folder that contains your images.")
-    facts = collect(root, layout)
-    if folders := _separate_sites(facts):
-        return _read_separately(facts, folders)
+    """Returns the manifest of a folder, with training images and own or shared test images by site."""
+    return read_with_advice(_read_sites, root, layout)
+
+
+def _read_pooled(stock: Stock, layout: Layout, names: Sequence[str] | None) -> Manifest:
+    facts = collect(stock, layout)
+    manifest = resolve(facts, fewest_classes=2)
+    if layout.strict:
+        _check_classes(manifest, layout)
+    else:
+        check_training_classes(manifest, any_source=False)
+    return _with_unread_files(facts, validate(manifest, layout, names=names))
+
+
+def _read_site(stock: Stock, layout: Layout) -> Manifest:
+    facts = collect(stock, layout)
+    manifest = resolve(facts)
+    if layout.strict:
+        check_patients(manifest)
+    return _with_unread_files(facts, validate(manifest, layout), is_whole_dataset=False)
+
+
+def _read_folders(stock: Stock, layout: Layout, folders: Sequence[pathlib.Path]) -> Manifest:
+    facts = collect(stock, layout)
+    names = [folder.name for folder in folders]
+    if not layout.folders_first and (_shared_files(facts, names) or _has_shared_tests(facts)):
+        return _read_sites(stock, dataclasses.replace(layout, site_column=FOLDERS))
+    return _with_unread_files(facts, _read_separately(facts, names))
+
+
+def _read_sites(stock: Stock, layout: Layout) -> Manifest:
+    facts = collect(stock, layout)
+    folders = _separate_sites(facts)
+    try:
+        manifest = _read_separately(facts, folders) if folders else _read_jointly(facts)
+    except ValueError as error:
+        if facts.manifests or not _may_have_patient_folders(facts):
+            raise
+        if not (folders and _label_files(facts)):
+            add_offers(error, *_advice.layout_offers(facts.tree))
+            raise
+        manifest = _read_jointly(
+            facts
+        )  # Each patient has a label file, and too few images for a site.
+    return _with_unread_files(facts, manifest)
+
+
+def _read_jointly(facts: Facts) -> Manifest:
+    layout = facts.layout
     manifest = resolve(facts, expect_sites=layout.labels is None or bool(facts.selected))
     _check_classes(manifest, layout)
     return validate(manifest, layout, per_site=True)
+
+
+def _may_have_patient_folders(facts: Facts) -> bool:
+    return facts.guesses_layout and _roles.may_be_patients(set(facts.tree.names_at(0).values()))
+
+
+def _has_shared_tests(facts: Facts) -> bool:
+    return facts.layout.checked and facts.tree.has_shared_tests
+
+
+def _with_unread_files(facts: Facts, manifest: Manifest, is_whole_dataset: bool = True) -> Manifest:
+    """Reports the unread files that may hold labels or a split. Only a site may have a single class."""
+    on_labels = _unread.about_single_class(facts, manifest)
+    if on_labels and is_whole_dataset and facts.layout.checked:
+        raise ValueError(on_labels)
+    notes = filter(
+        None, [on_labels, _unread.about_split(facts, manifest), _unread.about_masks(facts)]
+    )
+    return dataclasses.replace(manifest, notes=(*manifest.notes, *notes))
 
 
 def _check_classes(manifest: Manifest, layout: Layout) -> None:
@@ -140,11 +217,11 @@ def _separate_sites(facts: Facts) -> list[str]:
     are_splits = len({part_of(top[-1]) for top in tops} - {None}) > 1
     if are_splits or not (layout.site_column in (None, FOLDERS) or is_off(layout.site_column)):
         return []
-    if layout.strict and facts.pattern not in (None, SITES):
+    if (layout.strict and facts.pattern not in (None, SITES)) or _has_shared_tests(facts):
         return []
     if layout.labels == SITES or layout.site_column == FOLDERS:
         return folders
-    if facts.guesses_layout and _doubts.about_names([top[-1] for top in tops], "sites"):
+    if facts.guesses_layout and not _may_be_site_names([top[-1] for top in tops], layout):
         return []
     if layout.labels is None:
         if facts.tree.has_patients_at(0):
@@ -156,11 +233,19 @@ def _separate_sites(facts: Facts) -> list[str]:
     return folders if listing >= set(tops) else []
 
 
+def _may_be_site_names(names: Sequence[str], layout: Layout) -> bool:
+    doubt = _doubts.about_names(names, "sites")
+    if layout.unchecked:
+        return not (doubt.text or _roles.may_be_patients(names))
+    return not (doubt.is_decisive or _roles.are_patients(names))
+
+
 def _may_have_sites(facts: Facts) -> bool:
     if not facts.guesses_layout:
         return True
     has_classes = len({path[1:] for path in facts.tree.levels.values() if path[1:]}) > 1
-    return has_classes and not _doubts.about_sites(facts.tree)
+    doubt = _doubts.about_sites(facts.tree)
+    return has_classes and not (doubt.text if facts.layout.unchecked else doubt.is_decisive)
 
 
 def _label_files(facts: Facts) -> list[File]:
@@ -208,7 +293,10 @@ def _read_separately(facts: Facts, folders: Sequence[str]) -> Manifest:
             {row.file: row.label.text for row in unsplit if row.file.folder in facts.tree.levels},
             {row.file: row.site.text for row in unsplit if row.file.folder in facts.tree.levels},
         )
-        notes += [f"{facts.stock.root}: {note}" for note in _advice.report(facts.tree, reading)]
+        notes += [located(facts.stock.root, note) for note in _advice.report(facts.tree, reading)]
+    elif _may_have_patient_folders(facts):
+        note = f"{facts.stock.root}: the {len(folders):,} numbered folders are read as sites."
+        notes.append(Message(note, offer("read them as patients", labels="patient")))
     counts = collections.Counter(
         identifier
         for site in sites.values()
@@ -236,7 +324,8 @@ def _resolve_site(whole: Facts, folder: str, classes: Collection[str]) -> Manife
     layout = dataclasses.replace(whole.layout, site_column=NONE)
     if layout.labels == SITES:
         layout = dataclasses.replace(layout, labels=None if layout.folders_first else FOLDERS)
-    facts = collect(whole.stock.root / folder, layout, site=folder, classes=classes)
+    stock = take_stock(whole.stock.root / folder, layout.legacy)
+    facts = collect(stock, layout, site=folder, classes=classes)
     try:
         return resolve(facts)
     except WrongRole as error:
@@ -304,7 +393,14 @@ def for_partition(root: pathlib.Path, layout: Layout, partition: str) -> Layout:
         return layout
     if layout.labels_from_paths or layout.pattern:
         return layout
-    facts = collect(root, layout)
+    try:
+        return _for_partition(collect(take_stock(root, layout.legacy), layout), partition)
+    except ValueError:
+        return layout  # Reading the folder raises the error again, with advice.
+
+
+def _for_partition(facts: Facts, partition: str) -> Layout:
+    layout = facts.layout
     if facts.manifests or layout.site_column in (FOLDERS, DICOM):
         return layout
     if site_column(facts, {layout.label_column or ""}, [])[0]:

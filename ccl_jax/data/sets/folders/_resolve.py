@@ -12,6 +12,7 @@ from ccl_jax.data.sets.folders import (
     _splits,
 )
 from ccl_jax.data.sets.folders._facts import Facts
+from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._label_files import Labels
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
 from ccl_jax.data.sets.folders._manifest import (
@@ -22,7 +23,8 @@ from ccl_jax.data.sets.folders._manifest import (
     Value,
     has_negative_numbers,
 )
-from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NothingSaid, flag, is_off
+from ccl_jax.data.sets.folders._offers import Message, located, offer
+from ccl_jax.data.sets.folders._settings import DICOM, FOLDERS, NONE, NothingSaid, is_off
 
 
 def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -> Manifest:
@@ -39,7 +41,7 @@ def resolve(facts: Facts, fewest_classes: int = 1, expect_sites: bool = False) -
             facts, _labels.resolve(facts, notes, fewest_classes, expect_sites), notes
         )
         notes += [note for table in facts.tables for note in table.notes]
-    lines = (note if note.startswith(f"{root}/") else f"{root}: {note}" for note in notes)
+    lines = (located(root, note) for note in notes)
     return Manifest(root, [*rows, *facts.other_rows()], tuple(dict.fromkeys(lines)))
 
 
@@ -47,10 +49,11 @@ def _check_origins_are_readable(facts: Facts) -> None:
     """Ignoring a table of patients would put images of one patient on both sides of the split."""
     for file in facts.unreadable_origins():
         if not facts.may_label(file):
-            raise ValueError(
-                f"The patients or sites in {file} cannot be read: {facts.problems[file].error} To "
-                f"ignore this file, pass {flag('skip', file)}."
+            problem = (
+                f"The patients or sites in {file} cannot be read: {facts.problems[file].error}"
             )
+            files = ",".join(map(str, facts.unreadable_origins()))
+            raise ValueError(Message(problem, offer("ignore the unreadable tables", skip=files)))
 
 
 def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
@@ -59,9 +62,9 @@ def _image_rows(facts: Facts, labels: Labels, notes: list[str]) -> list[Row]:
     unlabelled = [image for image in facts.stock.images if image not in labels.values]
     published = imagenet.find_labels(facts.stock.root, unlabelled)
     values = labels.values | {i: Value(y, "ImageNet's label files") for i, y in published.items()}
-    splits = _splits.given(facts, notes)
+    splits = _splits.given(facts, values, notes)
     names = _class_names(facts, values, splits, notes)
-    site_source, sites = _sites(facts, labels, notes)
+    site_source, sites = sites_of(facts, labels, notes)
     groups = _patients.resolve(facts, labels, sites, notes)
     rows = []
     for image in dict.fromkeys([*values, *unlabelled]):
@@ -87,11 +90,12 @@ def _check_class_indices(facts: Facts, labels: Labels) -> None:
     texts = {value.text for value in labels.values.values()}
     if labels.tables and facts.layout.label_column is None and has_negative_numbers(texts):
         table, columns, _ = labels.tables[0]
-        raise ValueError(
+        message = Message(
             f"{facts.stock.root / str(table.file)} contains the negative label {min(texts)}. Number "
-            f"the classes from 0, or pass {flag('label_column', min(columns))} to treat each number "
-            "as the name of a class."
+            "the classes from 0.",
+            offer("treat each number as the name of a class", label_column=min(columns)),
         )
+        raise ValueError(message)
 
 
 def _class_names(
@@ -113,8 +117,8 @@ def _class_names(
     return names
 
 
-def _sites(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[File, str]]:
-    """The source of the sites, and the site of each image that has one."""
+def sites_of(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[File, str]]:
+    """Returns the source of the sites, and the site of each image that has one."""
     layout, setting = facts.layout, facts.layout.site_column
     if setting is None and not layout.labels_from_paths and (stated := facts.tree.stated("site")):
         return FOLDER_NAMES, stated
@@ -142,18 +146,20 @@ def _sites(facts: Facts, labels: Labels, notes: list[str]) -> tuple[str, dict[Fi
     if by_folder and (layout.labels_from_paths or not facts.tree.has_patients_at(0)):
         return FOLDER_NAMES, dict(by_folder)
     if setting is None and len(set(institutions.values())) > 1:
-        notes.append(
-            f"the DICOM headers name several institutions. To use them as sites, pass "
-            f"--site_column={DICOM}."
-        )
+        note = "the DICOM headers name several institutions."
+        notes.append(Message(note, offer("use them as sites", site_column=DICOM)))
     return "", {}
 
 
 def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str, dict[File, str]]:
     """Returns the name and the cells of the column of sites; both are empty without one."""
     setting = facts.layout.site_column
+    if is_off(setting):
+        return "", {}
     if setting is not None:
-        return ("", {}) if is_off(setting) else facts.required_cells("--site_column", setting)
+        for table in facts.tables:
+            _check_one_site_each(facts, table, setting)
+        return facts.required_cells("--site_column", setting)
     candidates = [
         (table, name)
         for table in reversed(facts.tables)
@@ -167,11 +173,15 @@ def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str
     chosen: dict[File, str] = {}
     sites: dict[File, str] = {}
     for table, name in candidates:
-        if chosen.setdefault(table.file, name) == name:
+        if (used := chosen.setdefault(table.file, name)) == name:
+            _check_one_site_each(facts, table, name)
             sites = table.cells(name) | sites
         else:
-            notes.append(
-                f"the sites are read from the column {chosen[table.file]}, not from the column {name}. "
-                f"To change this, pass {flag('site_column', name)}."
-            )
+            note = f"the sites are read from the column {used}, not from the column {name}."
+            notes.append(Message(note, offer("change this", site_column=name)))
     return " or ".join(dict.fromkeys(chosen.values())), sites
+
+
+def _check_one_site_each(facts: Facts, table: Table, name: str) -> None:
+    if facts.layout.checked and (column := table.column_named(name)):
+        _agreement.check_rows(table, column, "sites", offer("ignore the sites", site_column=NONE))

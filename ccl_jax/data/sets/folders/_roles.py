@@ -20,6 +20,8 @@ _GROUPS = frozenset(
 _CERTAIN_CONTAINERS = frozenset(
     ["images", "imgs", "unlabeled", "unlabelled", "thumbnails", "annotations", "labels"]
 )
+# With a number, these words also suggest sites.
+_OTHER_SITE_WORDS = frozenset(["plant", "node", "worker", "party", "silo", "lab", "institution"])
 _SITE_WORDS = frozenset(
     [
         *("site", "hospital", "clinic", "center", "centre", "client", "agent", "user"),
@@ -71,6 +73,22 @@ def are_origins(names: Collection[str]) -> bool:
 def are_sites(names: Collection[str]) -> bool:
     """Whether most names contain a word such as hospital."""
     return _most(lambda name: _stems([name]) & _SITE_WORDS, names)
+
+
+def resemble_sites(names: Collection[str]) -> bool:
+    """Like `are_sites`, but also for numbered names such as node_1."""
+    return are_sites(names) or (are_numbered(names) and bool(_stems(names) & _OTHER_SITE_WORDS))
+
+
+def are_certainly_sites(names: Collection[str]) -> bool:
+    """Whether names are like site_1 and hospital_a, unlike the classes hospital and camera_1."""
+    return are_sites(names) and are_numbered(names) and any(map(_columns.site_rank, _stems(names)))
+
+
+def is_only_split(name: str) -> bool:
+    """Whether a name is like train or test_set, unlike "blood test" and the ambiguous dev."""
+    others = _stems([name]) - _GROUPS - {"set", "global", "shared", "common"}
+    return bool(others) and name.lower() != "dev" and all(map(split_of, others))
 
 
 def are_patients(names: Collection[str]) -> bool:

@@ -51,6 +51,9 @@ class Layout:
         are used if a label file is unusable or doubtful.
       lenient: For runs of formats 1 to 4. Every folder gets its most plausible reading, masks are
         images, and tables are parsed and chosen as they were then.
+      unchecked: For runs of formats 1 to 5. Contradictions are settled by precedence, test folders are
+        never shared by sites, and many numbered folders are not sites.
+      offer_flags: Whether messages may offer flags. False if the flags do not apply to this folder.
     """
 
     labels: str | None = None
@@ -61,11 +64,18 @@ class Layout:
     folders_first: bool = False
     lenient: bool = False
     skip: str | None = None
+    unchecked: bool = False
+    offer_flags: bool = True
 
     @property
     def strict(self) -> bool:
-        """Whether the current rules apply, rather than those of a stored run."""
+        """Whether the rules of format 5 or later apply."""
         return not (self.lenient or self.folders_first or self.legacy)
+
+    @property
+    def checked(self) -> bool:
+        """Whether the current rules apply, rather than those of a stored run."""
+        return self.strict and not self.unchecked
 
     @property
     def pattern(self) -> str | None:

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator, Sequence
 
 from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders._files import Stock, without_suffix
-from ccl_jax.data.sets.folders._settings import NONE, flag, is_off
+from ccl_jax.data.sets.folders._settings import flag, is_off
 
-MASKS = f"masks of other images (--skip={NONE} keeps them)"
+MASKS = "masks of other images"
 """The reason for skipping a mask."""
 
 _MATCHING = "files that match --skip"

@@ -1,15 +1,16 @@
 """Finds the split that columns, folders and lists of files define."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from ccl_jax.data.sets.file_names import PARTS, File, part_of, words
-from ccl_jax.data.sets.folders import _roles, _table_labels
+from ccl_jax.data.sets.folders import _agreement, _roles, _table_labels
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
-from ccl_jax.data.sets.folders._manifest import TRAIN, VALIDATION, Value
-from ccl_jax.data.sets.folders._settings import Ambiguous, flag
+from ccl_jax.data.sets.folders._manifest import TEST, TRAIN, VALIDATION, Value
+from ccl_jax.data.sets.folders._offers import Message, offer
+from ccl_jax.data.sets.folders._settings import Ambiguous
 
 BY_NAME = "the name of "
 """The start of the source of a split that the name of a list gives."""
@@ -17,14 +18,16 @@ BY_NAME = "the name of "
 _SPLIT_WORD = re.compile("|".join(sorted(_roles.SPLIT_NAMES, reverse=True)), re.IGNORECASE)
 
 
-def given(facts: Facts, notes: list[str]) -> dict[File, Value]:
-    """A column comes before a folder such as test/, and that before a file name such as test.csv."""
+def given(facts: Facts, labelled: Collection[File], notes: list[str]) -> dict[File, Value]:
+    """A column may divide a folder such as train/, which comes before a file name such as test.csv."""
     splits = {
         image: Value(split, FOLDER_NAMES)
         for image in facts.stock.images
         if (split := facts.tree.splits.get(image.folder))
     }
     tables = _tables_with_a_say(facts)
+    for table in tables if facts.layout.checked else ():
+        _check_column(facts, table, splits, labelled, notes)
     files = {table.file for table in tables}
     for table in facts.tables:
         column, cells = _table_labels.split_column(table)
@@ -36,7 +39,66 @@ def given(facts: Facts, notes: list[str]) -> dict[File, Value]:
                 f"the column {name} of {table.file} is not used. A split must be in the label file, "
                 "with train, test or val in every row."
             )
+    for table in tables if facts.layout.checked else ():
+        _check_list(facts, table, splits, labelled)
     return _by_name(facts, tables, splits.keys()) | splits
+
+
+def _check_column(
+    facts: Facts,
+    table: Table,
+    splits: Mapping[File, Value],
+    labelled: Collection[File],
+    notes: list[str],
+) -> None:
+    """Refuses a column that contradicts itself or the folders. A selected file overrides the folders."""
+    offers = [offer(f"ignore {table.file}", skip=table.file)]
+    column, listed = _table_labels.split_column(table)
+    if column:
+        _agreement.check_rows(table, column, "splits", offers[0], lambda c: part_of(c) or c.lower())
+        offers.append(offer("use its split", labels=table.file))
+    elif incomplete := table.column_named("split"):
+        cells = table.cells(incomplete).items()
+        listed = {image: TEST for image, cell in cells if part_of(cell) == TEST}
+    if problem := _contradiction(table, listed, splits, labelled):
+        if not (column and table.file in facts.selected):
+            raise Ambiguous(Message(f"{facts.stock.root}: {problem} Correct one of them.", *offers))
+        notes.append(f"{problem} The selected file is used.")
+
+
+def _check_list(
+    facts: Facts, table: Table, splits: Mapping[File, Value], labelled: Collection[File]
+) -> None:
+    """Refuses a list such as test.txt that names training images.
+
+    The opposite is usual, because users move images out of train/ without editing train.csv.
+    """
+    split = part_of(table.file.name)
+    if not split or words(table.file.name) & {*PARTS[TRAIN]}:
+        return
+    if table.key or _table_labels.split_column(table)[0]:
+        return
+    listed = {image: split for image in table.images if splits.get(image, Value()).text == TRAIN}
+    if problem := _contradiction(table, listed, splits, labelled):
+        ignore = offer(f"ignore {table.file}", skip=table.file)
+        raise Ambiguous(Message(f"{facts.stock.root}: {problem} Correct one of them.", ignore))
+
+
+def _contradiction(
+    table: Table,
+    listed: Mapping[File, str],
+    splits: Mapping[File, Value],
+    labelled: Collection[File],
+) -> str:
+    """Describes the images that a table moves between existing splits; it may create a new one."""
+    moved = [i for i in listed if i in labelled and i in splits and splits[i].text != listed[i]]
+    existing = {splits[image].text for image in labelled if image in splits} if moved else ()
+    if not (moved := [image for image in moved if listed[image] in existing]):
+        return ""
+    return (
+        f"{table.file} contradicts {splits[moved[0]].source} about the split of {len(moved):,} "
+        f"images. For example, it lists {moved[0]} as {listed[moved[0]]}."
+    )
 
 
 def _tables_with_a_say(facts: Facts) -> list[Table]:
@@ -49,7 +111,7 @@ def _tables_with_a_say(facts: Facts) -> list[Table]:
         for table in facts.tables
         if facts.may_label(table.file)
         or (facts.layout.labels_from_paths and part_of(table.file.name))
-        or not _table_labels.has_labels(table)
+        or not _table_labels.has_labels(table, facts.layout)
     ]
 
 
@@ -86,4 +148,4 @@ def _conflict(
         return f"{problem} Remove it from one of them."
     lists = [str(table.file) for table in tables if part_of(table.file.name)]
     others = [name for name in lists if _SPLIT_WORD.sub("", name) != fold]
-    return f"{problem} To use the split of {file}, pass {flag('skip', ','.join(others))}."
+    return Message(problem, offer(f"use the split of {file}", skip=",".join(others)))

@@ -12,7 +12,8 @@ from ccl_jax.data.sets.file_names import File, part_of, words
 from ccl_jax.data.sets.folders import _columns, _multi_label
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
-from ccl_jax.data.sets.folders._settings import Layout, flag
+from ccl_jax.data.sets.folders._offers import Message, Offer, offer
+from ccl_jax.data.sets.folders._settings import Layout
 from ccl_jax.data.sets.formats import csv_files, spreadsheets
 
 _ONE_HOT = "one-hot columns"
@@ -20,6 +21,7 @@ _YES = {"1", "1.0", "true", "yes"}
 _NO = {"0", "0.0", "false", "no"}
 _METADATA_FILES = {"meta", "metadata", "info", "clinical", "patients", "subjects", "participants"}
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
+_AXIS = re.compile("(?<![a-z])[xy]|[xy]$")
 
 Columns = dict[str, Sequence[str]]
 
@@ -55,6 +57,8 @@ def candidates(table: Table, layout: Layout) -> Candidates:
     taken = (split_column(table)[0], table.key)
     columns = {name: cells for name, cells in table.columns.items() if name not in taken}
     varied = {name: cells for name, cells in columns.items() if len(set(cells)) > 1}
+    if layout.checked:
+        varied = {name: cells for name, cells in varied.items() if not _is_coordinate(table, name)}
     names = [name for word in csv_files.LABELS for name in varied if name.lower() == word][:1]
     if not names and (one_hot := _from_one_hot(varied)):
         return Candidates(table, {_ONE_HOT: one_hot}, Certainty.NAMED)
@@ -83,9 +87,9 @@ def candidates(table: Table, layout: Layout) -> Candidates:
     return Candidates(table, {name: columns[name] for name in names}, certainty)
 
 
-def has_labels(table: Table) -> bool:
+def has_labels(table: Table, layout: Layout) -> bool:
     """Returns False for a table that only has metadata, or nothing but file names."""
-    return candidates(table, Layout()).certainty > Certainty.METADATA
+    return candidates(table, Layout(unchecked=not layout.checked)).certainty > Certainty.METADATA
 
 
 def with_known_classes(found: Candidates, classes: Collection[str]) -> Candidates:
@@ -98,18 +102,25 @@ def with_known_classes(found: Candidates, classes: Collection[str]) -> Candidate
     return Candidates(found.table, columns, Certainty.LIKELY) if len(columns) == 1 else found
 
 
-def column_advice(table: Table, names: Iterable[str] | None = None) -> str:
-    """Returns a sentence that offers the columns with several classes; "" if there are none."""
+def _is_coordinate(table: Table, name: str) -> bool:
+    """Whether a column is one of a pair such as x_min and y_min. A plain y usually has labels."""
+    other = _AXIS.sub(lambda axis: "y" if axis[0] == "x" else "x", name.lower())
+    is_paired = len(name) > 1 and other != name.lower() and table.column_named(other)
+    return bool(is_paired) and not words(name) & ({*_columns.LABEL_WORDS} - {"y"})
+
+
+def column_offers(table: Table, names: Iterable[str] | None = None) -> list[Offer]:
+    """Offers the columns that have several classes."""
     usable = []
     for name in table.columns if names is None else names:
         values = {cell for cell in table.columns[name] if not spelling.is_missing(cell)}
         is_taken = names is None and (_columns.is_origin(name) or name == split_column(table)[0])
-        if 1 < len(values) <= max(2, len(table.images) // 2) and not is_taken:
+        if 1 < len(values) <= max(2, len(table.images) // 2) and not (
+            is_taken or _is_coordinate(table, name)
+        ):
             usable.append(name)
     usable = [name for name in usable if not _columns.is_metadata(name)] or usable
-    if not usable:
-        return ""
-    return f" To select a column, pass --label_column=NAME with one of: {', '.join(usable)}."
+    return [offer("select a column", label_column=name) for name in usable]
 
 
 def _certainty_of_unknown(file: File, names: Sequence[str], is_only_column: bool) -> Certainty:
@@ -134,8 +145,9 @@ def read(
     table = found.table
     path = root / str(table.file)
     if len(found.columns) > 1:
-        advice = column_advice(table, found.columns) or column_advice(table)
-        raise ValueError(f"{root}: the label column of {table.file} is ambiguous.{advice}")
+        offers = column_offers(table, found.columns) or column_offers(table)
+        problem = f"{root}: the label column of {table.file} is ambiguous."
+        raise ValueError(Message(f"{problem} It could be: {', '.join(found.columns)}.", *offers))
     ((column, cells),) = found.columns.items()
     is_selected = layout.label_column is not None
     if not layout.legacy:
@@ -155,18 +167,17 @@ def read(
         if not label and TEST not in (splits.get(image), *map(part_of, image.folder.split("/")))
     ]
     if unlabelled and any(cells) and not is_selected:
-        skipping = " Images without a label in the selected column are skipped."
-        advice = column_advice(table)
-        raise ValueError(
+        problem = (
             f"{path}: {len(unlabelled)} of {len(labels)} images have no label, for example "
             f"{unlabelled[0]}. Add the labels, or remove these rows. Markers such as n/a count as "
-            f"empty cells.{advice and advice + skipping}"
+            "empty cells."
         )
+        purpose = "select a column and skip its empty cells"
+        offers = [each._replace(purpose=purpose) for each in column_offers(table)]
+        raise ValueError(Message(problem, *offers))
     if unlabelled and not any(cells) and part_of(table.file.name) != TEST:
-        raise ValueError(
-            f"{root}: the column {column} of {table.file} is empty. Fill in the labels."
-            f"{column_advice(table)}"
-        )
+        problem = f"{root}: the column {column} of {table.file} is empty. Fill in the labels."
+        raise ValueError(Message(problem, *column_offers(table)))
     foreign = next((label for label in cells if not label.isascii()), None)
     is_text = path.suffix not in (".parquet", ".mat") and not spreadsheets.is_spreadsheet(path.name)
     if foreign and is_text and not csv_files.is_unicode(path):
@@ -183,11 +194,12 @@ def _check_single_labels(
     """Refuses cells with several labels. Returns a note if in doubt, or if the user chose the column."""
     combined = _multi_label.certain(labels)
     if combined and not is_selected:
-        raise ValueError(
+        message = Message(
             f"{path} has several labels for an image, for example {combined}. Multi-label "
-            "classification is not supported: keep one label per image, or pass "
-            f"{flag('label_column', column)} to treat each distinct cell of that column as a class."
+            "classification is not supported: keep one label per image.",
+            offer("treat each distinct cell as a class", label_column=column),
         )
+        raise ValueError(message)
     if combined := combined or _multi_label.suspected(labels):
         return [
             f"cells of {path.name} such as {combined} may hold several labels, but each distinct cell "

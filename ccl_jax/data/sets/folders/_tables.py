@@ -34,7 +34,7 @@ def read_rows(
     if ending == "mat":
         return _of_records(_read_matlab(path))
     if ending in ("jsonl", "ndjson", "json"):
-        return _of_records(_read_json(path))
+        return _of_records(_read_json(path, keep_repeated=layout.checked))
     if ending == "parquet":
         import pyarrow.parquet  # Which starts threads.
 
@@ -114,7 +114,7 @@ def _read_matlab(path: pathlib.Path) -> list[dict[str, Any]]:
     return max(arrays, key=len, default=[])
 
 
-def _read_json(path: pathlib.Path) -> list[Any]:
+def _read_json(path: pathlib.Path, keep_repeated: bool) -> list[Any]:
     """The records of a JSON file: one a line, a list of them, or labels by the names of images."""
     text = csv_files.read_text(path)
     try:
@@ -127,7 +127,10 @@ def _read_json(path: pathlib.Path) -> list[Any]:
             f"{path} cannot be read as JSON or JSON Lines ({error}). Correct the file."
         ) from error
     if isinstance(found, dict) and all(isinstance(label, (str, int)) for label in found.values()):
-        return [{"file": name, "label": label} for name, label in found.items()]
+        pairs = list(found.items())
+        if keep_repeated:  # Otherwise, the last label of an image hides the others.
+            pairs = json.loads(text, parse_float=str, object_pairs_hook=list)
+        return [{"file": name, "label": label} for name, label in pairs]
     return found if isinstance(found, list) else [found]
 
 

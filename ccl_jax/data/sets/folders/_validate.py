@@ -25,10 +25,18 @@ from ccl_jax.data.sets.folders._manifest import (
     number_classes,
     own_group,
 )
-from ccl_jax.data.sets.folders._settings import Layout, flag
+from ccl_jax.data.sets.folders._offers import Message, Offer, offer
+from ccl_jax.data.sets.folders._settings import NONE, Layout
 from ccl_jax.data.sets.folders._splits import BY_NAME
 
+SHARED_TESTS = (
+    "test images belong to no site, so each site is tested on an equal share of them. Results on a "
+    "site's own test images therefore describe the shared test set, not that site's data."
+)
+"""The end of the note on test images without a site."""
+
 _MOST_SKIPPED_FOLDERS = 10
+_IGNORE_PATIENTS = offer("ignore the patients", group_column=NONE)
 
 
 def validate(
@@ -66,6 +74,8 @@ def validate(
     if per_site and any(row.site.text for row in images):
         images = _hold_out_by_site(root, images, needs_draw)
     notes = [f"{root}: {note}" for note in _describe_groups(manifest.sources("group"), images)]
+    if per_site and 0 < (shared := sum(not row.site.text for row in images)) < len(images):
+        notes.append(f"{root}: {shared:,} {SHARED_TESTS}")
     skipped = sorted((row for row in rows if row.skipped), key=lambda row: not row.label.text)
     given = {row.split.text for row in manifest.images}
     return dataclasses.replace(
@@ -97,22 +107,20 @@ def check_training_classes(manifest: Manifest, any_source: bool) -> None:
     first = untrained[0]
     is_folder = first.split.source == FOLDER_NAMES
     where = f"{tested}/" if is_folder else f"the split {tested} ({first.split.source})"
-    raise ValueError(
+    problem = (
         f"{manifest.root}: class {first.label.text!r} is in {where} but has no training images. Add "
         f"training images of this class, or remove images such as {first.file}."
-        + (_skipping_advice(untrained) if len(training) > 1 else "")
     )
+    raise ValueError(Message(problem, *_skipping_offers(untrained)))
 
 
-def _skipping_advice(untrained: Sequence[Row]) -> str:
-    if all(row.label.source == FOLDER_NAMES for row in untrained):
-        folders = sorted({row.file.folder for row in untrained})
-        if len(folders) <= _MOST_SKIPPED_FOLDERS and not any("," in name for name in folders):
-            return f" To skip such classes, pass {flag('skip', ','.join(folders))}."
-    sources = {row.split.source for row in untrained}
-    if len(sources) == 1 and (source := sources.pop()).startswith(BY_NAME):
-        return f" To ignore this list, pass {flag('skip', source.removeprefix(BY_NAME))}."
-    return ""
+def _skipping_offers(untrained: Sequence[Row]) -> list[Offer]:
+    folders = sorted({row.file.folder for row in untrained})
+    if untrained[0].label.source == FOLDER_NAMES and len(folders) <= _MOST_SKIPPED_FOLDERS:
+        return [offer("skip such classes", skip=",".join(folders))]
+    if (source := untrained[0].split.source).startswith(BY_NAME):
+        return [offer("ignore this list", skip=source.removeprefix(BY_NAME))]
+    return []
 
 
 def check_patients(manifest: Manifest) -> None:
@@ -120,11 +128,12 @@ def check_patients(manifest: Manifest) -> None:
     pairs = {(row.label.text, row.group.name) for row in manifest.images if row.group.unit != IMAGE}
     labels = {row.label.text for row in manifest.images}
     if 1 < len(pairs) == len(labels) == len(dict(pairs)) == len({group for _, group in pairs}):
-        raise ValueError(
+        problem = (
             f"{manifest.root}: the classes from {manifest.sources('label')} coincide with the patients "
             f"from {manifest.sources('group')}, so a model would learn to recognise the patients. "
-            "Provide other labels or more patients. If this is intended, pass --group_column=none."
+            "Provide other labels or more patients."
         )
+        raise ValueError(Message(problem, _IGNORE_PATIENTS))
 
 
 def _with_two_splits(manifest: Manifest) -> list[Row]:
@@ -175,10 +184,11 @@ def _hold_out(
         with contextlib.suppress(ValueError):
             return _draw(rows, labels)
         if layout.group_column is not None:
-            raise ValueError(
+            problem = (
                 f"{root}: no class has two groups with --group_column={layout.group_column}, so none "
-                "can be held out for testing. Add images of other groups, or pass --group_column=none."
+                "can be held out for testing. Add images of other groups."
             )
+            raise ValueError(Message(problem, _IGNORE_PATIENTS))
         rows = [row._replace(group=Group()) for row in rows]
     try:
         return _draw(rows, labels)
@@ -187,12 +197,14 @@ def _hold_out(
 
 
 def _hold_out_by_site(root: pathlib.Path, rows: list[Row], needs_draw: bool) -> list[Row]:
-    if missing := next((row for row in rows if not row.site.text), None):
-        raise ValueError(
+    shared = [row for row in rows if not row.site.text]
+    if missing := next((row for row in shared if row.split.text != TEST or row.is_drawn), None):
+        problem = (
             f"{root}: {missing.file} has no value in {missing.site.source}; markers such as n/a count "
-            "as empty cells. Fill in its site, or pass --site_column=none to ignore the column."
+            "as empty cells. Fill in its site."
         )
-    rows = _ordered(root, rows)
+        raise ValueError(Message(problem, offer("ignore the sites", site_column=NONE)))
+    rows = _ordered(root, [row for row in rows if row.site.text])
     has_groups = bool(rows[0].group.name)
     if needs_draw and has_groups:
         # One draw for all sites, because a patient can have images at several of them.
@@ -201,17 +213,18 @@ def _hold_out_by_site(root: pathlib.Path, rows: list[Row], needs_draw: bool) -> 
         with contextlib.suppress(ValueError):  # The site with too few groups is named below.
             rows = _draw(rows, sites * len(classes) + labels)
     result = []
-    for site, own in by_site(rows).items():
-        splits = {row.split.text for row in own}
+    for index, (site, own) in enumerate(by_site(rows).items()):
+        # `_images.of_sites` deals the shared test images out to the sites in turn.
+        splits = {row.split.text for row in own} | ({TEST} if index < len(shared) else set())
         if TEST not in splits or (needs_draw and (not has_groups or TRAIN not in splits)):
             own = _draw_at_site(root, site, own)
         elif TRAIN not in splits:
             raise ValueError(
                 f"Site {site} has only test images. Mark some of its images as training images, or "
-                "remove the site."
+                "leave their site empty so that all sites share them."
             )
         result += own
-    return result
+    return result + shared
 
 
 def _draw_at_site(root: pathlib.Path, site: str, rows: Sequence[Row]) -> list[Row]:
