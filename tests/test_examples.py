@@ -7,6 +7,7 @@ import json
 import os
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +23,7 @@ from ccl_jax.models import pretrained
 from ccl_jax.runs import trackers
 from ccl_jax.training import metrics
 from experiments import cli
+from experiments.paper import command as paper
 from experiments.parity.trained import LOSS_TOLERANCE
 from experiments.study import catalogue, command, records, tuning
 from experiments.study.outcome import Outcome
@@ -257,7 +259,6 @@ def test_numbers_of_the_tables_are_those_of_the_studies():
         known |= {cell for row in Outcome(study, there).rows() for cell in row}
     summaries = ("docs/results.md", "experiments/results/published-fmnist/details.md")
     found = NUMBER.findall("".join((ROOT / page).read_text() for page in summaries))
-    known |= set(mean_effects_of_the_reduced_paper_study())
     assert len(found) >= 25
     assert [text for text in found if text not in known] == []
 
@@ -291,12 +292,11 @@ def mean_and_interval(differences: np.ndarray) -> str:
         "ccl_verdict-cifar10",
         "ccl_verdict-cifar10-cosine",
         "ccl_verdict-cifar10-weights",
-        "ccl_verdict-cifar10-mild",
     ],
 )
 def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     """Uses SciPy's paired test instead of the statistics of the reports."""
-    chosen_lambda_d = 0.01 if folder.endswith(("weights", "mild")) else 0.1
+    chosen_lambda_d = 0.01 if folder.endswith("weights") else 0.1
     plain, ccl = (
         {
             run["seed"]: 100 * run["summary"]["consensus_accuracy"]
@@ -307,28 +307,26 @@ def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
     )
     after, before = np.array([(ccl[seed], plain[seed]) for seed in ccl.keys() & plain.keys()]).T
     (row,) = [row for row in rows((ROOT / "docs/results.md").read_text()) if folder + "/" in row[0]]
-    assert row[-2 if folder.endswith("mild") else -1] == mean_and_interval(after - before)
+    assert row[-1] == mean_and_interval(after - before)
 
 
-def mean_effects_of_the_reduced_paper_study() -> list[str]:
-    """Returns CCL's mean effect at alpha 0.01, and at all grid points, without the report's code."""
+def test_the_command_the_report_and_the_manual_state_the_effect_in_the_records(tmp_path, capsys):
     gains = collections.defaultdict(lambda: collections.defaultdict(float))
     for run in committed("paper_reduced-cifar10"):
         settings = run["settings"]
         # Records omit default settings, such as the algorithm QG-DSGDm-N.
-        if not settings.keys() & {"algorithm", "validation"}:
+        if not settings.keys() & {"algorithm", "validation"} and settings["lr"] == 0.3:
             point = tuple(map(settings.get, ("alpha", "topology", "agents")))
             accuracy = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
             gains[point][run["seed"]] += accuracy if "lambda_m" in settings else -accuracy
     table = np.array([[by_seed[seed] for seed in (123, 124, 125)] for by_seed in gains.values()])
-    is_skewed = [alpha == 0.01 for alpha, *_ in gains]
-    return [mean_and_interval(part.mean(axis=0)) for part in (table[is_skewed], table)]
-
-
-def test_the_mean_effect_of_ccl_follows_from_the_records():
-    skewed, all_points = mean_effects_of_the_reduced_paper_study()
-    page = (ROOT / "docs/results.md").read_text()
-    assert f"over these four graphs is {skewed}" in page and f"inconclusive: {all_points}" in page
+    effect = mean_and_interval(table.mean(axis=0))
+    folder = ROOT / "experiments/results/paper_reduced-cifar10"
+    shutil.copytree(folder, tmp_path / folder.name)
+    assert paper.main(["paper", "--row=cifar10", "--tables", f"--results={tmp_path}"]) == 0
+    assert f"consensus accuracy: {effect}" in capsys.readouterr().out
+    for page in (folder / "results.md", ROOT / "docs/results.md"):
+        assert effect in page.read_text()
 
 
 def test_the_table_of_situations_follows_from_the_records():

@@ -102,9 +102,9 @@ def changes_since_run(study: Study, results: Path) -> list[str]:
         )
     resolved = stored_plan.describe(study)
     # A report may select other seeds with a flag.
-    if parts := [x for x in stored.resolved if x != "seeds" and stored.resolved[x] != resolved[x]]:
+    if edits := [x for x in stored.resolved if x != "seeds" and stored.resolved[x] != resolved[x]]:
         sentences.append(
-            f"The plan differs from the one that last ran in: {', '.join(parts)}. The report shows "
+            f"The plan differs from the one that last ran in: {', '.join(edits)}. The report shows "
             "only runs that match the current plan."
         )
     return sentences

@@ -227,7 +227,7 @@ def cell_checksums(config: Config) -> dict[str, str]:
 
     A cell often holds the call that trains, too, which changes where a run goes on.
     """
-    found = {}
+    found: dict[str, str] = {}
     for each in (builder for builder, file in _builders(config) if not file):
         found |= source_checksum(each)
     return found

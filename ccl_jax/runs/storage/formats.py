@@ -15,7 +15,8 @@
                           finding.json, and `space` in trials.json. `records.filed_under`, `reuse` and
                           `tuning` in experiments/study migrate earlier records and trials;
                           a real site stores early_stopping.jsonl, and sums instead of means in best.npz,
-                          which `_early_stopping` and `_scores` in sites/arrays migrate
+                          which `_early_stopping` and `_scores` in sites/arrays migrate;
+                          contradictions in image folders are refused; earlier runs keep their reading
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from experiments import extensions
 from experiments.study import catalogue, command, figures, inputs, plan, records, report, reuse
 from tests.support.reported import made_up
 
@@ -110,6 +111,7 @@ def test_changed_labels_are_trained_again_and_both_records_stay_usable(train):
 def test_a_report_never_mixes_two_versions_of_the_code(train, made):
     train("--seeds=0")
     Path("one_layer.py").write_text(MODEL + "GAIN = 2")
+    extensions.LOADED.clear()  # As in a new process.
     assert "This code has changed since the study ran: one_layer.py" in page()
     train("--seeds=1")
     text = page("--seeds=0,1")

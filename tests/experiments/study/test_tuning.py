@@ -167,10 +167,11 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     # 0.9 - 0.07 - 0.005 and 0.9 - 0.005, on the test set.
     assert rows[0] == [
         *("plain", "lr 0.03", "82.50 ± 0.71", "lr 0.1", "89.50 ± 0.71"),
-        *("+7.00 [+7.00, +7.00]", "cannot tell", "2"),
+        *("+7.00 [+7.00, +7.00]", "cannot tell", "about 3", "2"),
     ]
     lost = close | {jobs[0].identity: close[jobs[0].identity] | {"status": "diverged"}}
-    assert tuning.table_of_runners_up(plan, lost)[1][0][-1] == "1"
+    header, rows = tuning.table_of_runners_up(plan, lost)
+    assert (rows[0][header.index("runner-up diverged")], rows[0][-1]) == ("1", "2")
 
 
 def test_with_one_seed_there_is_no_spread(load):
