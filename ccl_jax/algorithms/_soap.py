@@ -37,7 +37,7 @@ import optax
 import threadpoolctl
 
 from ccl_jax import _messages, lowering, ranges, trees
-from ccl_jax.algorithms import _blocks, _matrix_axes, _relative_step
+from ccl_jax.algorithms import _blocks, _decompositions, _matrix_axes, _relative_step
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 
 PyTree = Any
@@ -166,13 +166,8 @@ def soap(
         return SoapState(jnp.zeros((), jnp.int32), moments)
 
     def update_leaf(
-        role: Role, grad: jax.Array, moments: Moments, step: jax.Array
+        role: Role, grad: jax.Array, g: jax.Array, moments: Moments, step: jax.Array
     ) -> tuple[jax.Array, Moments]:
-        g = as_blocks(role, grad)
-        if jax.tree.leaves(moments.factors):
-            moments = _accumulate_factors(moments, g, shampoo_beta)
-            is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
-            moments = _renew_bases_if(is_due, moments)
         first = trees.moving_average(momentum, moments.first, g)
         second = trees.moving_average(b2, moments.second, jnp.square(_rotate(g, moments.bases)))
         count = step.astype(g.dtype)
@@ -190,8 +185,17 @@ def soap(
 
     def update(grads: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, SoapState]:
         step = state.steps + 1
-        leaves = zip(with_roles(grads), state.moments, strict=True)
-        results = [update_leaf(role, grad, moments, step) for (role, grad), moments in leaves]
+        leaves = [(role, grad, as_blocks(role, grad)) for role, grad in with_roles(grads)]
+        moments = [
+            _accumulate_factors(old, g, shampoo_beta)
+            for (_, _, g), old in zip(leaves, state.moments, strict=True)
+        ]
+        is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
+        # An accelerator batches the factors of all parameters. A CPU gains nothing from that, and
+        # would have to keep all old and new bases in memory at once.
+        groups = [[x] for x in moments] if lowering.platform() == "cpu" else [moments]
+        moments = [x for group in groups for x in _renew_bases_if(is_due, group)]
+        results = [update_leaf(*leaf, x, step) for leaf, x in zip(leaves, moments, strict=True)]
         directions = jax.tree.unflatten(jax.tree.structure(grads), [x for x, _ in results])
         return directions, SoapState(step, [moments for _, moments in results])
 
@@ -263,6 +267,8 @@ def _first_of(labels: list[str]) -> str:
 
 
 def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments:
+    if not jax.tree.leaves(moments.factors):
+        return moments
     factors = tuple(
         None if factor is None else trees.moving_average(decay, factor, _matmul(side, side.mT))
         for factor, side in zip(moments.factors, (g, g.mT), strict=True)
@@ -270,18 +276,28 @@ def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments
     return moments._replace(factors=factors)
 
 
-def _renew_bases_if(is_due: jax.Array, moments: Moments) -> Moments:
-    def renew(carry: tuple[jax.Array, jax.Array, Sides]) -> tuple[jax.Array, jax.Array, Sides]:
-        is_due, second, bases = carry
+def _renew_bases_if(is_due: jax.Array, moments: list[Moments]) -> list[Moments]:
+    factors = [x.factors for x in moments]
+    if not jax.tree.leaves(factors):
+        return moments
+    if lowering.platform() == "cpu":
+        _limit_lapack_threads()
+
+    def renew(carry: PyTree) -> PyTree:
+        is_due, seconds, bases = carry
         # Unless its input depends on the carry, XLA moves `eigh` out of the loop and always runs it.
-        new_bases = jax.tree.map(lambda x: _eigenvectors(jnp.where(is_due, x, 0)), moments.factors)
+        inputs = jax.tree.map(lambda x: _regularize(jnp.where(is_due, x, 0)), factors)
+        new_bases = _decompositions.eigenvectors(inputs)
         overlaps = jax.tree.map(lambda old, new: jnp.square(_matmul(old.mT, new)), bases, new_bases)
-        return jnp.zeros((), bool), _rotate(second, overlaps), new_bases
+        return jnp.zeros((), bool), list(map(_rotate, seconds, overlaps)), new_bases
 
     # This loop runs at most once. Unlike `lax.cond`, it also skips its body when agents are vmapped.
-    start = (is_due, moments.second, moments.bases)
-    _, second, bases = jax.lax.while_loop(lambda carry: carry[0], renew, start)
-    return moments._replace(second=second, bases=bases)
+    start = (is_due, [x.second for x in moments], [x.bases for x in moments])
+    _, seconds, bases = jax.lax.while_loop(lambda carry: carry[0], renew, start)
+    return [
+        x._replace(second=second, bases=sides)
+        for x, second, sides in zip(moments, seconds, bases, strict=True)
+    ]
 
 
 @functools.cache
@@ -293,20 +309,11 @@ def _limit_lapack_threads() -> None:
         threadpoolctl.ThreadpoolController().select(internal_api="openblas").limit(limits=1)
 
 
-def _eigenvectors(factor: jax.Array) -> jax.Array:
-    def decompose(x: jax.Array) -> jax.Array:
-        return jnp.linalg.eigh(x)[1]
-
+def _regularize(factor: jax.Array) -> jax.Array:
     largest = factor.max(axis=(1, 2), keepdims=True)
     # The shift keeps the eigenvectors, and spares the solver a singular matrix.
     shift = jnp.finfo(factor.dtype).eps * jnp.eye(factor.shape[1], dtype=factor.dtype)[None]
-    factor = factor / trees.nonzero(largest) + shift
-    if lowering.platform() != "cpu":
-        return decompose(factor)
-    _limit_lapack_threads()
-    # A batched `eigh` occupies one of XLA's threads while it waits for the others. Several at once can
-    # occupy all threads and wait forever, so the matrices of all blocks and agents take turns.
-    return jax.vmap(jax.custom_batching.sequential_vmap(decompose))(factor)
+    return factor / trees.nonzero(largest) + shift
 
 
 def _rotate(x: jax.Array, bases: Sides) -> jax.Array:

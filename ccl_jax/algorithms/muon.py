@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _optax, base, dsgd, graph_checks
+from ccl_jax.algorithms import _decompositions, _optax, base, dsgd, graph_checks
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 from ccl_jax.algorithms._matrix_options import MatrixOptions, Overrides
 
@@ -56,8 +56,7 @@ def newton_schulz(g: jax.Array, steps: int = 5) -> jax.Array:
 
 def polar(g: jax.Array) -> jax.Array:
     """U V^T of g = U S V^T `[rows, columns]`; 0 for the gradient of an empty batch."""
-    u, _, vt = jnp.linalg.svd(g, full_matrices=False)
-    return jnp.where(g.any(), u @ vt, 0)
+    return jnp.where(g.any(), _decompositions.polar_factor(g), 0)
 
 
 def direction(step: str, tree: Any, newton_schulz_steps: int = 5) -> Any:
