@@ -15,6 +15,7 @@ Newton-Schulz iterations (1e-5).
 
 import json
 
+import jax
 from absl import flags
 
 from ccl_jax.runs.directory import plain
@@ -47,7 +48,8 @@ def main(argv: list[str] | None = None) -> int:
                 "--trace is required. Pass the recording to replay as --trace=FILE.npz."
             )
         trace = traces.load(values["trace"].value)
-        result = next((known.replay for known in REPLAYERS if known.fits(trace)), replay)(trace)
+        with jax.default_matmul_precision("highest"):  # GPUs and TPUs round more by default.
+            result = next((known.replay for known in REPLAYERS if known.fits(trace)), replay)(trace)
         print(json.dumps(plain(result)))
         passed = result["passed"]
 

@@ -104,7 +104,8 @@ def replay(trace: Trace) -> dict[str, Any]:
             _check_fit("final", final, state.params)
             yield "max_param_error", state.params, final
 
-    return traces.judge(compared(), TOLERANCES)
+    with jax.default_matmul_precision("highest"):
+        return traces.judge(compared(), TOLERANCES)
 
 
 def _parameters(trace: Trace, prefix: str, model: str, leading: int = 0) -> dict[str, Any]:
