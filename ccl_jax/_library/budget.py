@@ -59,7 +59,13 @@ def enforce(
                 "change the state. To train longer, pass more steps to calibrate."
             )
 
-    jax.lax.cond(is_spent, lambda: jax.debug.callback(warn, is_spent), lambda: None)
+    def warn_if_spent() -> None:
+        jax.lax.cond(is_spent, lambda: jax.debug.callback(warn, is_spent), lambda: None)
+
+    # JAX can lower a host callback only for a platform that is present.
+    backend = jax.default_backend()
+    present = ("cuda", "rocm") if backend == "gpu" else (backend,)
+    jax.lax.platform_dependent(default=lambda: None, **dict.fromkeys(present, warn_if_spent))
     no_key: Any = ()  # The key never changes, and `where` does not accept its type.
     kept = trees.where(is_spent, state._replace(key=no_key), new_state._replace(key=no_key))
     return kept._replace(key=state.key), metrics._replace(taken=metrics.taken & ~is_spent)
