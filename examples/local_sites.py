@@ -2,6 +2,7 @@
 
 import contextlib
 import multiprocessing
+import os
 import socket
 import subprocess
 import sys
@@ -9,6 +10,8 @@ import time
 import tomllib
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
+
+import jax
 
 
 def site_names(path: Path) -> list[str]:
@@ -42,10 +45,23 @@ def site_file(folder: Path, names: Collection[str]) -> Path:
     return path
 
 
+def share_devices() -> None:
+    """Lets the processes that start after this call share a GPU, or else use the CPU."""
+    # By default, each process reserves 75% of a GPU's memory, and a TPU serves only one process.
+    os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
+    if jax.default_backend() == "gpu":
+        print("The sites share the GPU. To use the CPU, set JAX_PLATFORMS=cpu.", file=sys.stderr)
+    else:
+        os.environ["JAX_PLATFORMS"] = "cpu"
+        print("The sites use the CPU.", file=sys.stderr)
+
+
 def run_in_processes(functions: Iterable[Callable[[], None]]) -> None:
     """Calls each function in a new process, and stops all of them if one fails."""
     context = multiprocessing.get_context("spawn")  # JAX does not support fork.
     processes = [context.Process(target=function) for function in functions]
+    if len(processes) > 1:
+        share_devices()
     for process in processes:
         process.start()
     try:

@@ -10,6 +10,7 @@ over TLS on 127.0.0.1. On three machines, start one site on each instead:
 
 import argparse
 import contextlib
+import os
 import socket
 import subprocess
 import sys
@@ -41,21 +42,19 @@ init, step = ccl_jax.make_train_step(
     loss_fn=next_character_loss,
 )
 example = train[0, :1, :-1]
-initial_params = jax.jit(model.init)(jax.random.key(0), example)
-initial_state = init(initial_params, example)
 
 
-def simulate() -> Any:
+def simulate(initial_params: Any) -> Any:
     """Trains all agents in this process, and returns the parameters."""
     rows = np.concatenate(train)
     shards = np.split(np.arange(len(rows)), len(NAMES))
-    state, compiled_step = initial_state, jax.jit(step)
+    state, compiled_step = init(initial_params, example), jax.jit(step)
     for batch in ccl_jax.batches(rows[:, :-1], rows[:, 1:], shards, BATCH_SIZE, epochs=EPOCHS):
         state, _ = compiled_step(state, batch)
     return ccl_jax.consensus(state.params)
 
 
-def train_one_site(name: str, sites: Path) -> Any:
+def train_one_site(initial_params: Any, name: str, sites: Path) -> Any:
     """Trains on one site's text together with the other sites, and returns the parameters."""
     rows = train[NAMES.index(name)]
     result = ccl_jax.train_at_site(
@@ -110,9 +109,15 @@ if __name__ == "__main__":
         "--sites", type=Path, default="sites.toml", help="the site file, with --name"
     )
     arguments = parser.parse_args()
+    if not arguments.name:
+        # Otherwise, each of the four processes would claim the machine's GPU or TPU.
+        print("The simulation and the three sites use the CPU.", file=sys.stderr)
+        jax.config.update("jax_platforms", "cpu")
+        os.environ["JAX_PLATFORMS"] = "cpu"
+    params = jax.jit(model.init)(jax.random.key(0), example)
     if arguments.name:
-        report(arguments.name, train_one_site(arguments.name, arguments.sites))
+        report(arguments.name, train_one_site(params, arguments.name, arguments.sites))
     else:
-        report("simulation", simulate())
+        report("simulation", simulate(params))
         with tempfile.TemporaryDirectory() as folder:
             run_three_processes(write_site_file(Path(folder)))

@@ -32,7 +32,7 @@ from typing import Any
 from ccl_jax import sites
 from ccl_jax.compat import joined_sites
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.devices import hosts
+from ccl_jax.devices import hosts, sharing
 from ccl_jax.models import pretrained
 from ccl_jax.runs import preparation, signals, sweep
 from ccl_jax.runs.config import Config
@@ -102,6 +102,11 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     file = connection_flags.read_site_file(given, connecting)
     if file is not None and file.topology is not None:
         given["topology"] = file.topology
+    if not is_simulation:
+        addresses = (
+            [entry.address for entry in file.entries] if file else [given.get("coordinator")]
+        )
+        sharing.share_if_local(addresses)
     config = dataclasses.replace(USUAL, **given)
     if is_simulation and not connecting.get("check"):
         _simulate(config, given.keys(), file and [entry.name for entry in file.entries])

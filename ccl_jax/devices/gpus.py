@@ -60,10 +60,14 @@ def local_rank(
         if num_processes is None or launched == [str(num_processes), str(process_id)]:
             number = int(os.environ[local])
             return LocalRank(number, _on_this_host(os.environ.get(local_size)) or number + 1)
-    if coordinator and re.match(r"localhost:|127\.|\[::1\]", coordinator):
-        # Other hosts cannot reach this address.
+    if is_loopback(coordinator):
         return LocalRank(process_id or 0, num_processes or 1)
     return LocalRank(0, 1)
+
+
+def is_loopback(address: str | None) -> bool:
+    """Whether other hosts cannot reach HOST:PORT."""
+    return bool(re.match(r"localhost:|127\.|\[::1\]", address or ""))
 
 
 def supported() -> bool:

@@ -59,10 +59,12 @@ def measure(case: Case) -> Cost:
         ports = _free_ports()
         _write_site_file(Path(folder), ports)
         workers = []
+        on_cpu = os.environ | {"JAX_PLATFORMS": "cpu"}  # PyTorch's processes also use the CPU.
         for rank in range(2):
             arguments = (case.kind, rank, case.layers, case.steps, folder, ports[0])
             command = [python, "-P", _site_worker.__file__, *map(str, arguments)]
-            workers.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
+            worker = subprocess.Popen(command, stdout=subprocess.PIPE, env=on_cpu)
+            workers.append(stack.enter_context(worker))
             stack.callback(workers[-1].kill)
         while (codes := [worker.poll() for worker in workers]) != [0, 0]:
             if any(codes):  # The other process would wait for ever.

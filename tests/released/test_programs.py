@@ -3,6 +3,7 @@
 Where today's pages show the same, their own tests run it.
 """
 
+import ast
 import doctest
 import os
 import re
@@ -85,9 +86,17 @@ def example_has_changed(file):
     return not today.exists() or today.read_text() != file.read_text()
 
 
+def is_program(file):
+    """A helper module has only imports, definitions and constants after its docstring."""
+    _, *statements = ast.parse(file.read_text()).body
+    return any(isinstance(x, ast.Expr | ast.For | ast.If | ast.With) for x in statements)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "file", [*filter(example_has_changed, stored("*/examples/*.py"))], ids=lambda path: path.stem
+    "file",
+    [x for x in stored("*/examples/*.py") if is_program(x) and example_has_changed(x)],
+    ids=lambda path: path.stem,
 )
 def test_example_programs_learn(file):
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
@@ -140,7 +149,7 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
         assert not shown or accuracy.sub("", said) == accuracy.sub("", shown)
 
 
-# In later releases, the ten-minute notebook has the same variables as today's, and uses its checks.
+# In later releases, the notebooks have the same variables as today's, and use their checks.
 FIRST_RELEASES = ("2e3e69d", "66217f7", "26427b1", "a927f09")
 # What makes a notebook small, written below its settings, and what holds at its end.
 NOTEBOOKS = {
@@ -201,7 +210,8 @@ def notebook_has_changed(file):
 def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     cells = cells_of(file)
     settings, checks = NOTEBOOKS[file.stem]
-    if file.stem == "ccl_in_ten_minutes" and file.parent.name not in FIRST_RELEASES:
+    lacks_small_task = file.stem == "cifar10_tpu" and "SMALL_TASK" not in cells[1]
+    if file.parent.name not in FIRST_RELEASES and not lacks_small_task:
         settings, checks, _ = test_notebooks.NOTEBOOKS[file.stem]
     cells[1:2] = [cells[1], settings]
     code = re.sub(r"^( *)%pip .*$", r"\1pass", "\n".join([*cells, checks]), flags=re.MULTILINE)
