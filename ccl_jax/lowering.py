@@ -31,6 +31,7 @@ from ccl_jax import _plain_layers
 
 # Part of the cache key of `jax.jit`, so that no trace is reused for another platform.
 _PLATFORM = jax.make_user_context(default_value=None)
+_AGENTS_AT_ONCE = jax.make_user_context(default_value=None)
 
 # A TPU works on so many channels at once.
 LANES = 128
@@ -57,15 +58,36 @@ def uses_cpu_kernels() -> bool:
     return platform() == "cpu" and not _plain_layers.is_enabled()
 
 
+@contextlib.contextmanager
+def in_groups(agents_at_once: int | None) -> Iterator[None]:
+    """Limits the number of agents that `over_agents` computes at once; None means all."""
+    with _AGENTS_AT_ONCE(agents_at_once):
+        yield
+
+
+def group_size(agents: int, at_most: int | None) -> int:
+    """Returns the largest divisor of `agents` up to `at_most`. Unequal groups would compile twice."""
+    return next((n for n in range(min(agents, at_most or agents), 1, -1) if agents % n == 0), 1)
+
+
 def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
     """`jax.vmap` of what an agent computes with its model.
 
     On a CPU agents come one after another. So the numbers of one agent stay in the caches, one agent's
     program is compiled, and its memory does not grow with the agents.
+    On an accelerator, `in_groups` limits the memory.
     """
-    if platform() != "cpu":
-        return jax.vmap(fn)
-    return lambda *stacks: jax.lax.map(lambda own: fn(*own), stacks)
+
+    def mapped(*stacks: Any) -> Any:
+        if platform() == "cpu":
+            return jax.lax.map(lambda own: fn(*own), stacks)
+        agents = len(jax.tree.leaves(stacks)[0])
+        size = group_size(agents, _AGENTS_AT_ONCE.value)
+        if size >= agents:
+            return jax.vmap(fn)(*stacks)
+        return jax.lax.map(lambda own: fn(*own), stacks, batch_size=size)
+
+    return mapped
 
 
 def unfused(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:

@@ -43,6 +43,7 @@ class StepParts:
       num_classes: The argument of the same name.
       gossip_batch_stats: Whether the model state is mixed.
       seed: The seed of dropout, unless `init` gets a key.
+      agents_at_once: The argument of the same name.
     """
 
     model: FunctionalModel
@@ -58,6 +59,7 @@ class StepParts:
     num_classes: int | None
     gossip_batch_stats: bool
     seed: int
+    agents_at_once: int | None
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
 
     @_messages.python_names(_messages.LIBRARY_SPELLINGS)
@@ -164,6 +166,7 @@ class StepParts:
             objective,
             self.schedule,
             gossip_batch_stats=self.gossip_batch_stats,
+            agents_at_once=self.agents_at_once,
         )
         new_state, metrics = step(state, stacked)
         if len(batch) > 2 and batch[2] is not None:

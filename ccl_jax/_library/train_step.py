@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import numbers
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -25,6 +26,10 @@ from ccl_jax.training.step import StepMetrics, TrainState
 
 PyTree = Any
 StepFn = Callable[[TrainState, Batch | PrivateBatch], tuple[TrainState, StepMetrics]]
+
+_GROUP_SIZES = ranges.Range(
+    "a whole number > 0", lambda x: isinstance(x, numbers.Integral) and int(x) > 0
+)
 
 
 class InitFn(Protocol):
@@ -73,6 +78,7 @@ def make_train_step(
     num_classes: int | None = None,
     trainable: Any = None,
     microbatch_size: int | None = None,
+    agents_at_once: int | None = None,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
@@ -147,6 +153,9 @@ def make_train_step(
         are trained.
       microbatch_size: Saves memory by passing at most this many examples at a time to the model and to
         `loss_fn`. By default, a `loss_fn` gets the whole batch.
+      agents_at_once: Saves memory on a GPU or TPU by computing gradients and cross-features in equal
+        groups of at most this many agents. Results agree up to rounding. By default, all agents of a
+        device form one group. A CPU always computes one agent at a time.
 
     Returns:
       The pair `(init, step)`.
@@ -192,6 +201,7 @@ def make_train_step(
         graph = _topology_for(method, topology)
     graph = graph or _topology_for(None, topology)
     ranges.check_range("seed", seed, ranges.SEED)
+    ranges.check_range("agents_at_once", agents_at_once, _GROUP_SIZES)
     loss_checks.check_task(loss_fn, num_classes)
 
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
@@ -263,6 +273,7 @@ def make_train_step(
         num_classes=num_classes,
         gossip_batch_stats=gossip_batch_stats,
         seed=seed,
+        agents_at_once=agents_at_once,
     )
     return parts.init, parts.step
 

@@ -23,6 +23,13 @@ class DeviceSettings:
         "number of devices to shard each agent's batch over",
         ranges.at_least(1),
     )
+    agents_at_once: int | None = setting(
+        None,
+        "largest number of agents that a GPU or TPU computes at once; fewer need less memory; by "
+        "default it is chosen from the device's memory",
+        ranges.COUNT,
+        keyword_only=True,
+    )
     spmd: str = setting(
         "shard_map", f"JAX transformation that shards the training step: {listed(parallel.FORMS)}"
     )

@@ -103,7 +103,7 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
     With a pretrained model, the frozen parameters are an additional argument of the step. Each
     rollback divides the learning rate by 10.
     """
-    model, schedule = run.seen.model, run.schedule
+    model, schedule, agents_at_once = run.seen.model, run.schedule, run.agents_at_once
     if rollbacks:
         schedule = lambda step: run.schedule(step) * 0.1**rollbacks
 
@@ -112,8 +112,9 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
     ) -> tuple[training.TrainState, StepMetrics]:
         own = run.kind.bind(model, *frozen)
         parts = (own, run.algorithm, run.network, run.objective, schedule)
-        gossip = run.config.gossip_batch_stats
-        return training.step.make_step(*parts, gossip_batch_stats=gossip)(state, batch)
+        return training.step.make_step(
+            *parts, gossip_batch_stats=run.config.gossip_batch_stats, agents_at_once=agents_at_once
+        )(state, batch)
 
     return run.plan.wrap(step)
 
@@ -123,7 +124,9 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
     config, topology, plan = run.config, run.network.topology, run.plan
     capabilities = algorithms.get(config.algorithm).capabilities
     location = run.data.location
-    evaluator = location.make_evaluator(config, *run.seen, plan)
+    evaluator = location.make_evaluator(
+        config.replace(agents_at_once=run.agents_at_once), *run.seen, plan
+    )
     evaluate_gossiped = None
     if location.shares_models and (capabilities is None or capabilities.how == "gossip"):
         gossip = make_gossip(topology, plan, min(feed.steps, MOST_ROUNDS))

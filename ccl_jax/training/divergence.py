@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from ccl_jax import lowering
 from ccl_jax.training.objective import LAMBDAS
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.step import StepMetrics
@@ -67,10 +68,16 @@ def explain(
     }
     sizes = ", ".join(f"{name} {float(value[agent]):.4g}" for name, value in terms.items())
     what = "gradient" if cross_entropy_fine and not wrong else "loss"
-    return (
+    message = (
         f"the {what} is no longer finite at step {done.step + 1}, agent {agent} ({sizes}). "
         f"{cause or _TOO_FAST}"
     )
+    if lowering.platform() == "tpu" and bad.sum() > 1:
+        message += (
+            f" Any of the {bad.sum()} affected agents may be the source, because a NaN spreads among "
+            "the agents that a TPU computes at once. --agents_at_once=1 keeps them apart."
+        )
+    return message
 
 
 def _loss_too_large(

@@ -164,6 +164,7 @@ class Evaluator:
       plan: Where the agents are; default: all on one device.
       workers: Threads that decode a streamed set.
       max_unreadable: Test images of a streamed set that may be unreadable.
+      agents_at_once: The largest number of models that a device evaluates at once.
     """
 
     def __init__(
@@ -175,12 +176,14 @@ class Evaluator:
         plan: Plan | None = None,
         workers: int = 16,
         max_unreadable: int = 10,
+        agents_at_once: int | None = None,
     ) -> None:
         forget_own(model)
         self._plan = plan or Plan()
         self._model, frozen = finetuning.divide(model)
         self._dataset, self._frozen = dataset, self._plan.replicate(frozen)
-        self._together = TOGETHER_ON_TPU if lowering.platform() == "tpu" else 1
+        fastest = TOGETHER_ON_TPU if lowering.platform() == "tpu" else 1
+        self._together = lowering.group_size(fastest, agents_at_once)
         streamed = isinstance(dataset, StreamedDataset)
         if batch_size is None:
             batch_size = 500 if streamed else images_per_pass()

@@ -167,6 +167,24 @@ def init_state(
     return _for_one_call(build)(*draw(key, params))
 
 
+def state_shapes(
+    model: Model,
+    algorithm: Algorithm,
+    network: Network,
+    objective: Objective,
+    image_shape: tuple[int, int, int],
+    gossip_batch_stats: bool = False,
+) -> TrainState:
+    """Returns the shapes and dtypes of `init_state`, without allocating the state."""
+    image = jax.ShapeDtypeStruct((1, *image_shape), jnp.float32)
+
+    def build(variables: tuple[PyTree, PyTree]) -> TrainState:
+        parts = (as_functional(model), algorithm, network, objective)
+        return _start_state(*parts, variables, image, jax.random.key(0), gossip_batch_stats)
+
+    return jax.eval_shape(build, models.shapes(model, image_shape))
+
+
 def _start_state(
     model: FunctionalModel,
     algorithm: Algorithm,
@@ -252,6 +270,7 @@ def make_step(
     schedule: optax.Schedule,
     *,
     gossip_batch_stats: bool = False,
+    agents_at_once: int | None = None,
 ) -> Step:
     """Builds one training step of all agents, a pure function to be jitted.
 
@@ -264,6 +283,7 @@ def make_step(
       gossip_batch_stats: Mix the running statistics of batch norm by the graph's weights, whatever the
         gossip rate, and count them as traffic; otherwise each agent keeps its own. Algorithms with an
         exact mean gradient always average them.
+      agents_at_once: The largest number of agents whose models a device computes at once; default: all.
 
     Returns:
       `step(state, batch) -> (state, metrics)`. If the objective has a privacy mechanism, the batch
@@ -354,7 +374,14 @@ def make_step(
         )
         return new_state, metrics
 
-    return freeze_offline(step) if network.faults.offline else step
+    def grouped(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
+        # The agents of a group share convolutions on a TPU. One non-finite example would change the
+        # gradients of all of them, which the privacy guarantee does not cover.
+        must_isolate = objective.privacy is not None and lowering.platform() == "tpu"
+        with lowering.in_groups(1 if must_isolate else agents_at_once):
+            return step(state, batch)
+
+    return freeze_offline(grouped) if network.faults.offline else grouped
 
 
 def _make_local_gradients(

@@ -230,7 +230,9 @@ def lacking(error: Exception) -> str | None:
     if isinstance(error, MemoryError) or _OUT_OF_MEMORY.search(text):
         return (
             f"not enough memory ({text[:300] or 'allocation failed'}); use fewer --agents, a smaller "
-            "--model or --batch_size, or a shorter delay in --straggle, which stores past models"
+            "--model or --batch_size, or a shorter delay in --straggle, which stores past models. "
+            "On a GPU or TPU, first try a smaller --agents_at_once, such as 1, which changes results "
+            "only by rounding."
         )
     # JAX says it once of a list of platforms, and then goes on with those before the missing one.
     if "Unable to initialize backend" not in text:

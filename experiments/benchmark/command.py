@@ -66,10 +66,25 @@ TABLES = {
         for model in ("lenet5", "resnet20")
         for chips in ("tpu:v5e:2x4", "gpu:h100:8")
     ),
+    # The largest step of each row of the paper. By default, JAX uses 12 GB of a GPU with 16 GB.
+    "memory": tuple(
+        f"{row} --compile_for=gpu:h100:1 --devices=1 --dtype=float32 --memory_gb=12"
+        for row in (
+            "--model=resnet18 --classes=1000",
+            "--model=mobilenetv2",
+            "--model=resnet20 --agents=32 --topology=circulant-torus",
+            "--model=resnet20 --agents=40",
+            "--model=resnet20 --classes=100",
+            "--model=lenet5",
+        )
+    ),
 }
 
 # Settings of the step that is measured or compiled.
-_STEP = ("model", "norm", "dtype", "agents", "batch_size", "topology", "devices", "spmd")
+_STEP = (
+    *("model", "norm", "dtype", "agents", "batch_size", "topology"),
+    *("devices", "spmd", "agents_at_once"),
+)
 
 
 def define_flags() -> flags.FlagValues:
@@ -88,6 +103,10 @@ def define_flags() -> flags.FlagValues:
     flags.DEFINE_bool("profile", False, "report the time per layer (CPU only)", **here)
     text = "compile for this accelerator instead of timing, e.g. tpu:v5e:2x4"
     flags.DEFINE_string("compile_for", None, text, **here)
+    text = "with --compile_for: number of classes"
+    flags.DEFINE_integer("classes", workload.CLASSES, text, lower_bound=2, **here)
+    text = "with --compile_for: choose --agents_at_once for this many GB of usable memory per chip"
+    flags.DEFINE_float("memory_gb", None, text, **here)
     flags.DEFINE_bool("whole", False, "time complete runs, including start-up", **here)
     flags.DEFINE_string("data_dir", None, "with --whole: Fashion-MNIST directory", **here)
     flags.DEFINE_enum("table", None, list(TABLES), "table of docs/benchmark.md to measure", **here)
@@ -299,7 +318,7 @@ def title(run: Run) -> str:
 _KINDS: dict[str, tuple[Callable[[flags.FlagValues, Config], None], tuple[str, ...]]] = {
     "table": (make_table, ()),
     "whole": (lambda values, _: whole.measure_all(values), ("data_dir", "scaling")),
-    "compile_for": (compiled.compile_for, (*_STEP, *compiled.SETTINGS)),
+    "compile_for": (compiled.compile_for, (*_STEP, *compiled.SETTINGS, "classes", "memory_gb")),
     "profile": (show_profiles, (*_STEP, "steps")),
     "scaling": (
         compare_scales,

@@ -14,12 +14,11 @@ import jax
 import jax.numpy as jnp
 from absl import flags
 
-from ccl_jax import lowering
+from ccl_jax import lowering, ranges, training
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.losses import Batch
-from ccl_jax.runs import trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation import Run, building
 from ccl_jax.settings import METHOD, NETWORK
 from experiments import cli
 from experiments.benchmark import hlo, record, targets, workload
@@ -55,7 +54,17 @@ def lower(run: Run) -> jax.stages.Lowered:
         jax.ShapeDtypeStruct(shape, bool),
     )
     with lowering.compiled_for(run.plan.platform):
-        return workload.lower(run, *run.plan.expected((trainer.first_state(run), batch)))
+        parts = (run.seen.model, run.algorithm, run.network, run.objective, run.dataset.image_shape)
+        state = training.step.state_shapes(*parts, run.config.gossip_batch_stats)
+        return workload.lower(run, *run.plan.expected((state, batch)))
+
+
+def _fit_into(run: Run, gigabytes: float | None) -> Run:
+    """Returns the run with the `agents_at_once` that training would choose for this much memory."""
+    if gigabytes is None or run.config.agents_at_once is not None:
+        return run
+    chosen = building.step_memory(run).agents_at_once(1e9 * gigabytes)
+    return dataclasses.replace(run, config=run.config.replace(agents_at_once=chosen))
 
 
 def facts(run: Run) -> dict[str, Any]:
@@ -88,6 +97,7 @@ def facts(run: Run) -> dict[str, Any]:
 def compile_for(values: flags.FlagValues, config: Config) -> None:
     """Compiles a step for the chips of --compile_for, and prints a table of what their compiler says."""
     target, agents = values.compile_for, config.agents
+    ranges.check_range("--memory_gb", values.memory_gb, ranges.POSITIVE)
     among, compiler = targets.chips(target), targets.compiler(target)
     config, log = with_method(config, values), record.make_log(values)
     counts = [config.devices or n for n in CHIPS if n <= len(among) and agents % n == 0]
@@ -99,11 +109,14 @@ def compile_for(values: flags.FlagValues, config: Config) -> None:
     rows = {}
     for n in dict.fromkeys(counts):
         for dtype in [config.dtype] if values["dtype"].present else DTYPES:
-            run = workload.prepare(config.replace(dtype=dtype), Plan(n, config.spmd, among=among))
+            plan = Plan(n, config.spmd, among=among)
+            run = workload.prepare(config.replace(dtype=dtype), plan, values.classes)
+            run = _fit_into(run, values.memory_gb)
             name = f"{n} x {dtype}"
             print(f"Compiling for {name}", file=sys.stderr)
             settings = {name: getattr(run.config, name) for name in SETTINGS}
             about = {"target": target, **compiler, "method": config.label, "settings": settings}
+            about |= {"classes": values.classes, "agents_at_once": run.agents_at_once}
             rows[name] = log("compiled", run, **about, **facts(run))
     made_by = " ".join(*compiler.items())
     print(

@@ -43,6 +43,7 @@ COLUMNS = (
     ("evaluation s", "seconds_evaluation", 1, ".1f"),
     ("other s", "seconds_rest", 1, ".1f"),
     ("executable MB", "program_bytes", 1e-6, ".0f"),
+    ("agents at once", "agents_at_once", 1, "d"),
     ("chip MB", "chip_bytes", 1e-6, ".1f"),
     ("temporary MB", "temporary_bytes", 1e-6, ".1f"),
     ("device peak MB", "device_peak_bytes", 1e-6, ".0f"),

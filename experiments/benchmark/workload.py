@@ -43,27 +43,28 @@ def image_shape(model: str) -> tuple[int, int, int]:
     return _IMAGE_SHAPES.get(model, (32, 32, 3))
 
 
-def noise(model: str, samples: int) -> Dataset:
+def noise(model: str, samples: int, classes: int = CLASSES) -> Dataset:
     """So many training images of noise, of the size that a model was made for."""
     rng, shape = np.random.default_rng(0), image_shape(model)
     make = lambda n: rng.integers(0, 256, (n, *shape), np.uint8)
     return Dataset(
         name="noise",
         train_images=make(samples),
-        train_labels=np.arange(samples) % CLASSES,
+        train_labels=np.arange(samples) % classes,
         test_images=make(CLASSES),
         test_labels=np.zeros(CLASSES, int),
-        num_classes=CLASSES,
+        num_classes=classes,
         mean=(0.5,) * shape[2],
         std=(0.3,) * shape[2],
         scale=255.0,
-        class_names=tuple("0123456789"),
+        class_names=tuple(map(str, range(classes))),
     )
 
 
-def prepare(config: Config, plan: Plan | None = None) -> Run:
+def prepare(config: Config, plan: Plan | None = None, classes: int = CLASSES) -> Run:
     """A run on noise in place of its data, of which there is enough for one step."""
-    return preparation.prepare(config, noise(config.model, config.agents * config.batch_size), plan)
+    dataset = noise(config.model, config.agents * config.batch_size, classes)
+    return preparation.prepare(config, dataset, plan)
 
 
 def lower(run: Run, *arguments: Any) -> jax.stages.Lowered:

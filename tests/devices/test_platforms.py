@@ -11,6 +11,7 @@ import pytest
 from flax import linen as nn
 from jax import export
 
+import ccl_jax
 from ccl_jax import algorithms, graphs, lowering, training
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import layers, norm
@@ -18,7 +19,7 @@ from ccl_jax.models.resnet import ResNet
 from ccl_jax.network import Network
 from ccl_jax.training import Objective
 from tests.devices.test_parallel import SUITABLE
-from tests.support.tiny import CLASSES, IMAGE, batch, spread
+from tests.support.tiny import CLASSES, IMAGE, batch, drawn, spread
 
 AGENTS = 4
 # What JAX calls the backend that programs for a platform are made on.
@@ -36,13 +37,12 @@ class Small(nn.Module):
         return features, layers.dense(features, CLASSES, dtype=jnp.float32, name="head")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_method_with_ccl_is_lowered(name):
     method = algorithms.get(name)
     graph = graphs.make(SUITABLE.get(name, "ring"), AGENTS, stochastic=method.stochastic)
     parts = (algorithms.make(name), Network(graph), Objective(CLASSES, 0.1, 0.1))
-    state = training.init_state(Small(), *parts, IMAGE, jax.random.key(0))
+    state = training.step.state_shapes(Small(), *parts, IMAGE)
     for platform, backend in BACKENDS.items():
         step = training.make_step(Small(), *parts, lambda t: jnp.float32(0.1))
         with lowering.compiled_for(backend):
@@ -52,6 +52,35 @@ def test_every_method_with_ccl_is_lowered(name):
         assert "stablehlo.convolution" in text
         declared = method.capabilities is not None and method.capabilities.float64
         assert ("xf64>" in text) == declared
+
+
+VARIANTS = {
+    "private": {
+        "privacy": ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=1, dataset_size=2)
+    },
+    "soap": {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": "soap"}},
+    "polar": {"algorithm": "demuon", "hyperparameters": {"step": "polar"}},
+}
+
+
+@pytest.mark.parametrize("platform", BACKENDS)
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_private_steps_and_decompositions_are_lowered(variant, platform):
+    options, data = VARIANTS[variant], batch(AGENTS, 2)[:2]
+    if "privacy" in options:
+        shards = np.arange(2 * AGENTS).reshape(AGENTS, 2)
+        (data,) = ccl_jax.private_batches(*map(np.concatenate, data), shards, options["privacy"])
+    with lowering.compiled_for(BACKENDS[platform]):
+        init, step = ccl_jax.make_train_step(
+            lambda params, x: Small().apply({"params": params}, x),
+            graphs.make("ring", AGENTS),
+            learning_rate=0.01,
+            **options,
+        )
+        state = jax.eval_shape(init, drawn(Small()), data[0][0])
+        text = jax.jit(step).trace(state, data).lower(lowering_platforms=(platform,)).as_text()
+    assert "stablehlo.convolution" in text
+    assert "callback" not in text and "@lapack" not in text and "xf64>" not in text
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import optax
 
-from ccl_jax import _messages, algorithms, graphs, models, settings, training
+from ccl_jax import _messages, algorithms, graphs, lowering, models, settings, training
 from ccl_jax.algorithms import capabilities
 from ccl_jax.data import augment, datasets
 from ccl_jax.data.class_weights import class_weights
@@ -24,7 +24,7 @@ from ccl_jax.privacy import Mechanism, check_centring
 from ccl_jax.runs import trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import in_memory, provenance, python_objects, run_data
+from ccl_jax.runs.preparation import agent_groups, in_memory, provenance, python_objects, run_data
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
     new_workdir,
@@ -135,6 +135,14 @@ class Run:
     def seen(self) -> Seen:
         """Model and images as training sees them; of a pretrained network this may take a while."""
         return self.shared_seen or self.kind.see(self.config, self.model, self.data)
+
+    @functools.cached_property
+    def agents_at_once(self) -> int | None:
+        """The setting of this name, or the number that fits the devices; None if there is no limit."""
+        if self.config.agents_at_once is not None:
+            return self.config.agents_at_once
+        limit = agent_groups.device_bytes(self.plan)
+        return None if limit is None else step_memory(self).agents_at_once(limit)
 
     @property
     def start_bytes(self) -> int:
@@ -314,6 +322,13 @@ def prepare_memory(
     """Lets the C library keep what a large model's steps allocate (`devices.memory`)."""
     if models.forward_bytes(model, image_shape, batch_size) >= memory.LARGE:
         memory.keep_freed()
+
+
+def step_memory(run: Run) -> agent_groups.StepMemory:
+    """Estimates the memory of a run's training step on each of its devices."""
+    parts = (run.seen, run.algorithm, run.network, run.objective, run.plan)
+    with lowering.compiled_for(run.plan.platform):
+        return agent_groups.estimate(*parts, run.data.padded_batch_size)
 
 
 def precision(config: Config) -> contextlib.AbstractContextManager[None]:

@@ -42,7 +42,13 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
 
 def of_devices(run: Run) -> Iterator[str]:
     """Yields the warnings that depend on the platform."""
-    return known_problems.slow_dtype(run.config.dtype, run.plan.platform)
+    yield from known_problems.slow_dtype(run.config.dtype, run.plan.platform)
+    agents = run.config.agents // run.plan.blocks
+    if run.config.agents_at_once is None and (run.agents_at_once or agents) < agents:
+        yield (
+            f"To fit its memory, each device computes its {agents} agents in groups of "
+            f"{run.agents_at_once}. To change this, pass --agents_at_once."
+        )
 
 
 def of_agents(run: Run) -> Iterator[str]:

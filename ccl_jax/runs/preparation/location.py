@@ -51,7 +51,12 @@ class DataLocation:
     ) -> Callable[..., evaluation.Evaluation]:
         """Returns `evaluate(params, model_state)` for the stacked models of all agents."""
         return evaluation.Evaluator(
-            model, dataset, plan=plan, workers=config.workers, max_unreadable=config.max_unreadable
+            model,
+            dataset,
+            plan=plan,
+            workers=config.workers,
+            max_unreadable=config.max_unreadable,
+            agents_at_once=config.agents_at_once,
         )
 
     def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
