@@ -79,6 +79,8 @@ def test_holds_the_packages_and_their_data_and_nothing_else(installed):
     files = {str(path.relative_to(installed)) for path in installed.rglob("*") if path.is_file()}
     plans = [f"study/plans/{name}.toml" for name in catalogue.names()]
     assert {f"experiments/{name}" for name in ("settings.toml", *plans)} <= files
+    recordings = (ROOT / "experiments/check_device/recordings").iterdir()
+    assert {str(path.relative_to(ROOT)) for path in recordings} <= files
     modules = {
         str(path.relative_to(ROOT))
         for package in ("ccl_jax", "experiments")
