@@ -1,10 +1,13 @@
 """The notebooks run from top to bottom in a kernel of their own, on small settings."""
 
 import base64
+import contextlib
 import functools
 import io
+import json
 import os
 import re
+import shlex
 import shutil
 import struct
 import subprocess
@@ -17,6 +20,7 @@ import nbformat
 import numpy as np
 import pytest
 from nbclient import NotebookClient
+from nbclient.exceptions import DeadKernelError
 from PIL import Image
 
 FOLDER = Path(__file__).parents[2] / "experiments" / "notebooks"
@@ -59,7 +63,7 @@ assert all(found[0].probability >= mistake.probability for mistake in found) and
     "cifar10_tpu": Small(
         """
 MODEL, AGENTS, ALPHA, BATCH_SIZE, LR, EPOCHS = "lenet5", 4, 10.0, 10, 0.01, 1
-METHODS = {"ccl": METHODS["ccl"]}
+METHODS, CHECK_DEVICE = {"ccl": METHODS["ccl"]}, False
 SMALL_TASK = dict(model="lenet5", norm="evonorm", image_size=None)
 SMALL_TASK |= dict(agents=4, alpha=10.0, train_samples=200, epochs=2)
 """,
@@ -125,16 +129,73 @@ def settings_of(notebook: nbformat.NotebookNode) -> nbformat.NotebookNode:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
-def test_runs_from_top_to_bottom(name, cifar, tmp_path, monkeypatch):
+def test_runs_from_top_to_bottom_and_every_cell_can_run_again(name, cifar, tmp_path, monkeypatch):
     monkeypatch.delenv("MPLBACKEND")  # pictures go into the notebook, as a reader has it
     small, notebook = NOTEBOOKS[name], read(name)
     settings_of(notebook).source += small.settings
-    notebook.cells.append(nbformat.v4.new_code_cell(small.checks))
+    code = [cell.source for cell in notebook.cells if cell.cell_type == "code"]
+    # In reverse order, each cell sees the variables that all later cells have left.
+    notebook.cells += map(nbformat.v4.new_code_cell, [small.checks, *reversed(code)])
     where = cifar if name == "cifar10_tpu" else tmp_path
     resources = {"metadata": {"path": str(where)}}
     NotebookClient(notebook, timeout=300, kernel_name="python3", resources=resources).execute()
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
-    assert sum("image/png" in output.get("data", {}) for output in outputs) == small.figures
+    assert sum("image/png" in output.get("data", {}) for output in outputs) == 2 * small.figures
+
+
+# Appended to the settings: sends a signal to the kernel after the main run's first checkpoint.
+SIGNAL_AFTER_A_CHECKPOINT = """
+import signal
+from ccl_jax.runs.checkpoints import Autosave
+
+def save_and_signal(self, state, progress, usual=Autosave.__call__):
+    if self._checkpoints.path.parent == Path(WORKDIR, "ccl") and progress.step == 5:
+        self._checkpoints.save(state, progress)
+        self._checkpoints.wait()
+        signal.raise_signal(signal.{})
+    usual(self, state, progress)
+
+Autosave.__call__ = save_and_signal
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signal", ["SIGKILL", "SIGINT"])
+def test_training_continues_after_a_lost_runtime_or_an_interruption(
+    signal, cifar, tmp_path, monkeypatch
+):
+    monkeypatch.delenv("MPLBACKEND")
+    drive, runtime = tmp_path / "My Drive", tmp_path / "runtime"
+    (drive / "small" / "ccl").mkdir(parents=True)  # An error before the first step leaves this.
+
+    def run_all(code="", repeat_from=None):
+        """Only `drive` is left from the previous call."""
+        shutil.rmtree(runtime, ignore_errors=True)
+        shutil.copytree(cifar / "data", runtime / "data")
+        notebook = read("cifar10_tpu")
+        settings = f"WORKDIR, EPOCHS = {str(drive)!r}, 2\n"
+        settings_of(notebook).source += NOTEBOOKS["cifar10_tpu"].settings + settings + code
+        if repeat_from:
+            index = next(k for k, cell in enumerate(notebook.cells) if repeat_from in cell.source)
+            attempt = nbformat.v4.new_code_cell(notebook.cells[index].source)
+            attempt.metadata.tags = ["raises-exception"]
+            notebook.cells.insert(index, attempt)
+        resources = {"metadata": {"path": str(runtime)}}
+        NotebookClient(notebook, timeout=300, kernel_name="python3", resources=resources).execute()
+        return "".join(
+            x.get("text", "") for cell in notebook.cells for x in cell.get("outputs", ())
+        )
+
+    fault = SIGNAL_AFTER_A_CHECKPOINT.format(signal)
+    if signal == "SIGKILL":
+        with pytest.raises(DeadKernelError):
+            run_all(fault)
+        printed = run_all()
+        assert printed.count("has already finished") == 3
+    else:
+        printed = run_all(fault, repeat_from="ccl_jax.execute")
+    assert f"Resuming {drive / 'ccl'} after step 5." in printed
+    assert json.loads((drive / "ccl" / "summary.json").read_text())["steps"] == 10
 
 
 @pytest.mark.parametrize("name", NOTEBOOKS)
@@ -178,6 +239,36 @@ def test_without_a_source_the_first_cell_says_what_to_enter(monkeypatch):
         ValueError, match="Set SOURCE to a git URL of the project, or upload a wheel"
     ):
         exec(code.replace("%pip", "# pip"), {})
+
+
+@pytest.mark.parametrize("needs_upgrade", [False, True])
+def test_the_first_cell_keeps_imported_packages_or_demands_a_restart(needs_upgrade, monkeypatch):
+    installed = {"numpy": "1.0", "unused": "1.0"}
+
+    def pip(arguments):
+        """Upgrades everything that the constraints allow."""
+        pinned = Path(shlex.split(arguments)[-1]).read_text().split()
+        if not (pinned and needs_upgrade):
+            installed.update(
+                {x: "2.0" for x in [*installed, "ccl_jax"] if f"{x}==1.0" not in pinned}
+            )
+
+    monkeypatch.setattr("importlib.util.find_spec", installed.get)
+    monkeypatch.setattr("importlib.metadata.version", installed.get)
+    monkeypatch.setattr(
+        "importlib.metadata.packages_distributions", lambda: {x: [x] for x in installed}
+    )
+    code = installation_cell("cifar10_tpu").replace("%pip install {arguments}", "pip(arguments)")
+    variables = {"pip": pip}
+    for _ in range(2):  # Running the cell again is no substitute for a restart.
+        restart = pytest.raises(RuntimeError, match=r"upgraded numpy, which .* Restart")
+        with restart if needs_upgrade else contextlib.nullcontext():
+            exec(code.replace('SOURCE = ""', 'SOURCE = "."'), variables)
+    assert installed == {
+        "numpy": "2.0" if needs_upgrade else "1.0",
+        "unused": "2.0",
+        "ccl_jax": "2.0",
+    }
 
 
 @pytest.mark.slow
