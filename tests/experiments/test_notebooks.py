@@ -194,6 +194,7 @@ def test_training_continues_after_a_lost_runtime_or_an_interruption(
         assert printed.count("has already finished") == 3
     else:
         printed = run_all(fault, repeat_from="ccl_jax.execute")
+    assert "experiments.predict" in printed and "ipykernel" not in printed
     assert f"Resuming {drive / 'ccl'} after step 5." in printed
     assert json.loads((drive / "ccl" / "summary.json").read_text())["steps"] == 10
 

@@ -282,14 +282,17 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     """
     again = [*program(), f"--workdir={directory}", "--resume", f"--epochs={2 * config.epochs}"]
     tool = lambda name, *words: [*launcher.words(name), *words]
-    chosen, others = [f"--run={run or directory}", *extensions()], [] if run else ["ANOTHER_RUN"]
+    # In a notebook, the command line starts the kernel and not the run.
+    in_notebook = hasattr(sys.modules["__main__"], "get_ipython")
+    chosen = [f"--run={run or directory}", *([] if in_notebook else extensions())]
+    others = [] if run else ["ANOTHER_RUN"]
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
     commands = [
         tool("predict", *chosen),
         tool("export", *chosen, f"--format={form}"),
         tool("compare", str(directory), *others),
-        *([] if config.final_merge or config.dp_epsilon else [again]),
+        *([] if config.final_merge or config.dp_epsilon or in_notebook else [again]),
     ]
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
 
