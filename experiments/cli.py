@@ -198,6 +198,7 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     last = f"""\
 Defaults are in brackets. --noNAME turns off a flag whose default is True.
 --preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists all presets.
---flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset.
---explain prints each setting with its source, and trains nothing."""
-    return "\n\n".join([*parts, last if full else f"--helpfull shows all flags.\n{last}"])
+--flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset."""
+    explain = "--explain prints each setting with its source, and trains nothing."
+    first = explain if full else f"--helpfull shows all flags. {explain}"
+    return "\n\n".join([*parts, f"{first}\n{last}"])

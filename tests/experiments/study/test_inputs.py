@@ -19,7 +19,7 @@ CANNOT_AFFECT_RESULTS = {
     ),
     "divide the computation, which changes at most the rounding": (
         "devices batch_devices spmd chunk_steps compile_cache workers pack_seeds coordinator "
-        "num_processes process_id distributed join_seconds"
+        "num_processes process_id distributed join_seconds agents_at_once"
     ),
     "select the output": (
         "workdir progress quiet figures method_name tensorboard track track_project track_group"
