@@ -196,9 +196,7 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
         known = f"Algorithms: {', '.join(sorted(algorithms.REGISTRY))}"
         parts.append(textwrap.fill(known, width=100, break_on_hyphens=False))
     last = f"""\
-Defaults are in brackets. --noNAME turns off a flag whose default is True.
+Defaults are in brackets. --noNAME turns off a flag. --explain prints the source of each setting.
 --preset=quick runs a short experiment; {" ".join(launcher.words("presets"))} lists all presets.
 --flagfile=FILE reads flags from a file, one per line. Flags take precedence over a preset."""
-    explain = "--explain prints each setting with its source, and trains nothing."
-    first = explain if full else f"--helpfull shows all flags. {explain}"
-    return "\n\n".join([*parts, f"{first}\n{last}"])
+    return "\n\n".join([*parts, last if full else f"--helpfull shows all flags.\n{last}"])

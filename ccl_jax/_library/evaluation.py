@@ -31,9 +31,9 @@ def evaluate(
 
     The loss is that of training, with its class weights and label smoothing, but without feature losses
     and weight decay. The metrics are the accuracy, or those that a `loss_fn` returns. They are weighted
-    like the loss, except that a metric per example ignores the number of its tokens. A scalar metric
-    must be a mean over the batch or over its mask. The last batch is padded only if the model or the
-    loss requires a fixed batch size.
+    like the loss and averaged over all axes, but per-example metrics ignore token weights. A scalar
+    metric must be a mean over the batch or over its mask. The last batch is padded only if the model or
+    the loss requires a fixed batch size.
 
     Args:
       step: The step from `make_train_step`.
@@ -44,7 +44,8 @@ def evaluate(
       batch_size: The number of examples that are evaluated at once.
       metrics: Any of "balanced_accuracy", "macro_f1" and "auc". Each is a mean over the classes for
         which it is defined. The AUC compares each class with the rest, from a histogram of at most 4,096
-        bins; the result's entry "auc_error" bounds its difference from the exact value.
+        bins; the result's entry "auc_error" bounds its difference from the exact value. The model must
+        return logits, not probabilities; one logit per label means two classes.
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:

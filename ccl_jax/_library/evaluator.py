@@ -58,9 +58,19 @@ def pool(parts: Sequence[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
 
 def mean_of(sums: np.ndarray) -> float:
     """Returns a metric from its entry of `Sums`; NaN without any example."""
-    preferred, other = sums
-    total, weight, _ = other if other[2] < preferred[2] - _EQUAL_MISFITS else preferred
-    return float(total / weight) if weight else math.nan
+    means = [float(total / weight) if weight else math.nan for total, weight, _ in sums]
+    if not _is_undecided(sums):
+        return means[sums[:, 2].argmin()]
+    if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):
+        _messages.warn(
+            "The batches do not show whether a scalar metric of loss_fn uses the weights, so its "
+            "average may be wrong. Return one value per example or per token."
+        )
+    return means[0]
+
+
+def _is_undecided(sums: np.ndarray) -> bool:
+    return bool(abs(sums[0, 2] - sums[1, 2]) <= _EQUAL_MISFITS)
 
 
 def class_metric_names(names: str | Iterable[str]) -> tuple[str, ...]:
@@ -108,7 +118,7 @@ class Evaluator:
 
     def totals(self, variables: Variables, examples: Examples) -> Totals:
         """Evaluates every example once."""
-        totals = self.zeros()
+        totals, has_weights = self.zeros(), examples.has_weights
         for start in range(0, examples.size, self._batch_size):
             rows = np.arange(start, min(start + self._batch_size, examples.size))
             result = self._evaluate(variables, examples, rows)
@@ -116,9 +126,11 @@ class Evaluator:
                 totals.sums[name] += _as_sums(*pair)
             if self._requested:
                 class_metrics.add(totals.counts, *result.rows)
-            if start == 0 and result.scalars and len(rows) > 1:
+            # Without weights, the two weightings are equal, and one comparison suffices.
+            undecided = [name for name in result.scalars if _is_undecided(totals.sums[name])]
+            if undecided and len(rows) > 1 and (start == 0 or has_weights):
                 halves = [self._evaluate(variables, examples, x) for x in np.array_split(rows, 2)]
-                for name in result.scalars:
+                for name in undecided:
                     totals.sums[name][:, 2] = _misfits(name, result, halves)
         return totals
 
@@ -126,7 +138,7 @@ class Evaluator:
         batch = examples.batch(rows[None])
         try:
             _evaluate_batch.eval_shape(*self._static, variables, batch)
-        except (TypeError, ValueError, AssertionError):  # The model or loss has a fixed batch size.
+        except Exception:  # A full batch was traced before, so only this batch's size can be wrong.
             mask = np.arange(self._batch_size) < len(rows)
             batch = examples.batch(np.resize(rows, self._batch_size)[None], mask[None])
         return jax.device_get(_evaluate_batch(*self._static, variables, batch))

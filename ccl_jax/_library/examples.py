@@ -39,6 +39,11 @@ class Examples(abc.ABC):
     def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
         """Yields all values of the first epoch in pieces, each with whether it belongs to a target."""
 
+    @property
+    def has_weights(self) -> bool:
+        """Whether an array or the source provides weights."""
+        return self.weights is not None or len(self.take(np.zeros(1, int))) == 3
+
     def batch(
         self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0
     ) -> batching.Batch:
@@ -84,6 +89,8 @@ def of(name: str, data: Any, weights: Any = None) -> Examples:
             "(inputs, targets), each an array or a pytree of arrays [examples, ...], or an object with "
             "len() whose element i is such a pair for one example, such as a grain.MapDataset."
         )
+        if isinstance(data, list):
+            message += " Wrap a list of such pairs in grain.MapDataset.source."
         if np.iterable(data) and not _has_random_access(data):
             message += (
                 " Iterators are not supported, because a restarted site must read the batch of any step "
@@ -92,7 +99,7 @@ def of(name: str, data: Any, weights: Any = None) -> Examples:
         raise ValueError(message)
     first = examples.take(np.zeros(1, int))
     if weights is not None:
-        if len(first) == 3 or examples.weights is not None:
+        if examples.has_weights:
             raise ValueError(f"{name} already contains weights. Remove the argument weights.")
         examples.weights = batching.as_weights(weights, examples.size)
     for path, leaf in jax.tree.leaves_with_path(first):

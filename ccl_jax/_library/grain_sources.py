@@ -13,6 +13,7 @@ _ELEMENTWISE = frozenset(
         "MapMapDataset",
         "MapWithIndexMapDataset",
         "RandomMapMapDataset",
+        "SliceMapDataset",
         "_WithSeedMapDataset",
     }
 )
@@ -30,6 +31,12 @@ def is_grain(source: Any) -> bool:
 def may_reorder(source: Any) -> bool:
     """Whether a position can hold another example in a later epoch."""
     return any(type(stage).__name__ not in _ELEMENTWISE for stage in _stages(source))
+
+
+def has_moving_split(source: Any) -> bool:
+    """Whether a slice selects other examples in later epochs, as in `shuffle(0)[:80]`."""
+    slices = [stage for stage in _stages(source) if type(stage).__name__ == "SliceMapDataset"]
+    return any(map(may_reorder, slices))
 
 
 def has_partial_mix(source: Any) -> bool:

@@ -128,9 +128,12 @@ def _is_removed(inherited: Value, layer: Layer, algorithm: str | None) -> bool:
         return False
     if not layer.settings["hparam"]:
         return True
-    if "algorithm" in origin.settings:
-        return origin.settings["algorithm"] != algorithm
-    return not _accepts(algorithm, key.removeprefix(HPARAM))
+    name = key.removeprefix(HPARAM)
+    if "algorithm" not in origin.settings:
+        return not _accepts(algorithm, name)
+    method = algorithms.REGISTRY.get(algorithm or "")
+    is_shared = method is not None and name in method.hyperparameters
+    return origin.settings["algorithm"] != algorithm and not is_shared
 
 
 def _accepts(algorithm: str | None, hyperparameter: str) -> bool:

@@ -28,9 +28,16 @@ _loaded: dict[str, tuple[Any, dict[str, str]]] = {}
 @contextlib.contextmanager
 def registering(extension: Path) -> Iterator[None]:
     """Attributes the components that are registered inside this context to an extension file."""
-    before = provenance.components()
+    before, modules = provenance.components(), set(sys.modules)
     yield
-    file_checksums = _with_imports(extension)
+    # Parsing cannot find a module whose name is computed.
+    imported = [
+        Path(getattr(module, "__dict__", {}).get("__file__") or "")
+        for name, module in list(sys.modules.items())
+        if name not in modules and name.partition(".")[0] not in _OUR_PACKAGES
+    ]
+    nearby = [x for x in imported if x.is_relative_to(extension.parent) and _is_users(x)]
+    file_checksums = _with_imports(extension, *nearby)
     for name, builder in provenance.components().items():
         if before.get(name) is not builder:
             _loaded[name] = builder, file_checksums
@@ -58,9 +65,9 @@ def _of_builder(builder: Any) -> dict[str, str]:
     return _with_imports(Path(file))
 
 
-def _with_imports(entry: Path) -> dict[str, str]:
-    files = {entry.resolve()}
-    pending = [entry]
+def _with_imports(*entries: Path) -> dict[str, str]:
+    files = {entry.resolve() for entry in entries}
+    pending = list(entries)
     while pending:
         for file in _imported_files(pending.pop()):
             if file.resolve() not in files:

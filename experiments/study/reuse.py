@@ -104,7 +104,7 @@ def changes_since_run(study: Study, results: Path) -> list[str]:
     # A report may select other seeds with a flag.
     if edits := [x for x in stored.resolved if x != "seeds" and stored.resolved[x] != resolved[x]]:
         sentences.append(
-            f"The plan differs from the one that last ran in: {', '.join(edits)}. The report shows "
+            f"These plan fields changed since the last run: {', '.join(edits)}. The report shows "
             "only runs that match the current plan."
         )
     return sentences

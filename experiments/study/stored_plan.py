@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax.data import datasets
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.runs.storage import formats
 from experiments.study import inputs, plan, records
@@ -109,7 +109,7 @@ def measure(study: Study) -> tuple[Inputs, list[str]]:
       The checksums, and the names of the inputs that could not be read.
 
     Raises:
-      ValueError: If the plan uses different data under one name.
+      ValueError: If the plan uses different data under one name, or the user's data are invalid.
     """
     inputs.forget_datasets()
     tasks = {
@@ -125,7 +125,10 @@ def measure(study: Study) -> tuple[Inputs, list[str]]:
         )
         try:
             parts = reader(config.replace(download=False) if may_download else config)
-        except (OSError, ValueError, ImportError):  # A run that needs the input reports the error.
+        except (OSError, ValueError, ImportError):
+            if config.dataset in OWN and config.data_dir and Path(config.data_dir).exists():
+                raise
+            # Finished runs stay usable without their files. A missing run will report the error.
             unreadable.append(name)
             continue
         if parts and measured.setdefault(name, parts) != parts:

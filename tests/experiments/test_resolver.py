@@ -69,6 +69,8 @@ def test_a_value_without_effect_has_a_note(load, more, note):
 def test_another_algorithm_with_its_own_hyperparameters_inherits_none_that_it_lacks(load):
     study = load(PLAN + 'relay = { algorithm = "relaysgd", hparam = { fill = "counts" } }')
     assert study.config("relay", ("low",)).hparam == ("fill=counts",)
+    study = load(PLAN + 'decayed = { algorithm = "adamw", hparam = { eps = 0.1 } }')
+    assert study.config("decayed", ("low",)).hparam == ("b2=0.9", "b1=0.1", "eps=0.1")
 
 
 def test_a_list_is_replaced_as_a_whole_with_a_note():

@@ -125,6 +125,14 @@ def test_a_scalar_that_is_not_a_mean_causes_a_warning():
         ccl_jax.evaluate(step, ONE, (X, X), batch_size=4)
 
 
+def test_a_later_batch_can_show_that_a_scalar_ignores_the_weights():
+    step = make_step(loss_fn=lambda out, y, mask: (out[1], {"mean": out[1].mean()}))
+    data = (X, X, np.where(X < 6, 1, 9))
+    assert ccl_jax.evaluate(step, ONE, data, batch_size=4)["mean"] == 4.5
+    with pytest.warns(UserWarning, match="do not show whether a scalar metric"):
+        ccl_jax.evaluate(step, ONE, data, batch_size=3)
+
+
 def test_a_loss_with_a_fixed_batch_size_gets_padding():
     step = make_step(loss_fn=lambda out, y: jnp.eye(4) @ out[1])
     assert ccl_jax.evaluate(step, ONE, (X, X), batch_size=4) == {"loss": 4.5}

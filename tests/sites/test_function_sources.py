@@ -34,8 +34,15 @@ def test_each_epoch_has_the_elements_of_grains_own_epoch(threads):
         np.testing.assert_array_equal(np.sort(read), expected[start:])
 
 
+def test_a_split_of_a_shuffled_dataset_never_yields_the_held_out_examples():
+    split = RANGE(20).shuffle(0)[:16]
+    with pytest.warns(UserWarning, match="slice of a shuffled"):
+        read = batches(with_noise(split), range(5))
+    assert {int(x) for batch in read for x in batch.inputs[0]} == set(split)
+
+
 def test_weights_stay_with_their_examples():
-    first, second = batches(with_noise(RANGE(16).seed(3)), range(2), weights=np.arange(16))
+    first, second = batches(with_noise(RANGE(20)[:16].seed(3)), range(2), weights=np.arange(16))
     assert not np.isin(first.inputs, second.inputs).any()
     shuffled = RANGE(16).shuffle(0)
     (of_source,) = batches(shuffled.map(lambda i: (i, 0, i)), range(1, 2))

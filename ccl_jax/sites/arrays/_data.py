@@ -52,7 +52,7 @@ class SiteData:
         self._examples = examples.of("data", data, weights)
         self._size = self._examples.size
         read_first = functools.partial(self._examples.take, np.zeros(1, int))
-        if privacy is not None and (self._examples.weights is not None or len(read_first()) == 3):
+        if privacy is not None and self._examples.has_weights:
             raise ValueError(
                 "weights cannot be combined with privacy, which clips the gradient of each example. "
                 "Pass the weights in the targets, and apply them in loss_fn."
@@ -62,13 +62,7 @@ class SiteData:
                 "groups has no effect without privacy. Remove it, or make the step private."
             )
         needs_fixed_order = weights is not None or privacy is not None
-        self._repeats_first_epoch = needs_fixed_order and grain_sources.may_reorder(data)
-        if self._repeats_first_epoch:
-            _messages.warn(
-                "Only the first epoch of data is used, because privacy and the argument weights need "
-                "each example at a fixed position. Build it only from source, map and random_map; or, "
-                "without privacy, return (inputs, targets, weights) from the source."
-            )
+        self._repeats_first_epoch = _must_repeat_first_epoch(data, needs_fixed_order)
         if self._examples.is_in_memory or not (
             read_threads and _reading.works_in_a_thread(read_first)
         ):
@@ -137,6 +131,25 @@ class HeldOutData:
         self.digest, self.largest_label = "", -np.inf
         if self.examples is not None:
             self.digest, self.largest_label = _scan("validation", self.examples, None)
+
+
+def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
+    """Warns and returns True if the later epochs of a Grain dataset would give wrong results."""
+    if grain_sources.has_moving_split(data):
+        reason = (
+            "it is a slice of a shuffled or mixed dataset, whose later epochs would include the "
+            "examples outside of the slice. Slice the source before you shuffle or mix it."
+        )
+    elif needs_fixed_order and grain_sources.may_reorder(data):
+        reason = (
+            "privacy and the argument weights need each example at a fixed position. Build it only "
+            "from source, slice, map and random_map; or, without privacy, return (inputs, targets, "
+            "weights) from the source."
+        )
+    else:
+        return False
+    _messages.warn(f"Only the first epoch of data is used, because {reason}")
+    return True
 
 
 def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> tuple[str, float]:

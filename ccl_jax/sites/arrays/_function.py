@@ -125,7 +125,7 @@ def train_at_site(
         mesh or the devices on which the parameters were placed, and otherwise all local devices.
       validation: Held-out examples in a form of `data`. The consensus model is validated at the end as
         by `evaluate`, and best.npz in `workdir` keeps the best one. A site without such examples passes
-        empty arrays, or only the other arguments on validation.
+        empty arrays, or only the other validation options.
       validate_every: The number of steps between further validations.
       early_stopping: The number of validations without improvement after which the run ends. With the
         schedule of `recommended`, it does not end before the learning rate has decayed.

@@ -203,8 +203,8 @@ class Validation:
         metric = self.options.criterion.metric
         if "non_finite" in shown:
             return [
-                f"These validation scores at {site} are not finite: {', '.join(names)}. Check that "
-                "site's validation data for missing values."
+                f"These validation scores at {site} are not finite: {', '.join(names)}. Check for "
+                "divergence, NaN inputs and invalid labels."
                 for site, names in shown["non_finite"].items()
             ]
         if shown.get("sites") == 0:

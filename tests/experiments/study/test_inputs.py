@@ -92,6 +92,12 @@ def test_graphs_initial_models_and_further_domains_are_inputs(tmp_path):
     assert changed_parts(before, config) == ["images", "edges and weights", "weights"]
 
 
+def load_anew(extension):
+    for name in [name for name in sys.modules if name.startswith("my_parts")]:
+        del sys.modules[name]
+    extensions.load(str(extension))
+
+
 EXTENSION = """
 import functools, json, numpy
 from ccl_jax import models
@@ -107,13 +113,12 @@ models.MODELS["mine"] = functools.partial(models.MODELS["lenet5"])
         "from my_parts import layers",
         "def later():\n    import my_parts.layers",
         "import importlib\nimportlib.import_module('my_parts.layers')",
+        "__import__('my_parts' + '.layers')",
         "def later():\n    from my_parts.nested.deep import WIDTH",
     ],
 )
 def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, registries, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
-    for name in [name for name in sys.modules if name.startswith("my_parts")]:
-        del sys.modules[name]
     package = tmp_path / "my_parts"
     (package / "nested").mkdir(parents=True)
     (package / "nested/deep.py").write_text("from ..layers import WIDTH")
@@ -121,7 +126,7 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
     (package / "sizes.py").write_text("WIDTH = 1")
     (package / "unused.py").touch()
     (tmp_path / "mine.py").write_text(EXTENSION.format(statement=statement))
-    extensions.load(str(tmp_path / "mine.py"))
+    load_anew(tmp_path / "mine.py")
     config = Config(model="mine")
     before = measure(config)
     assert before["model mine"].keys() - {"deep.py"} == {"mine.py", "layers.py", "sizes.py"}
@@ -129,7 +134,7 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
 
     (package / "sizes.py").write_text("WIDTH = 2")
     assert measure(config) == before  # This process still runs the earlier code.
-    extensions.load(str(tmp_path / "mine.py"))
+    load_anew(tmp_path / "mine.py")
     assert changed_parts(before, config) == ["sizes.py"]
 
 

@@ -169,6 +169,12 @@ def test_inputs_that_change_during_a_study_stop_it(train, made):
     assert len(records.read(FOLDER / "runs.jsonl")) == 1
 
 
+def test_data_that_have_become_invalid_stop_a_finished_study(train, made):
+    train()
+    Path("own.npz").write_text("damaged")
+    assert "own.npz" in train(code=2)
+
+
 def test_different_data_of_one_name_in_one_grid_are_refused(train, made):
     save("other/own.npz", flipped=True)
     Path("mine.toml").write_text(PLAN + '[axes.data]\na = {}\nb = { data_dir = "other/own.npz" }')
