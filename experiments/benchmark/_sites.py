@@ -56,8 +56,8 @@ def measure(case: Case) -> Cost:
     if case.kind == "pytorch":
         python = os.environ.get("CCL_TORCH_PYTHON", python)
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        ports = _free_ports()
-        _write_site_file(Path(folder), ports)
+        ports = free_ports()
+        write_site_file(Path(folder), ports)
         workers = []
         on_cpu = os.environ | {"JAX_PLATFORMS": "cpu"}  # PyTorch's processes also use the CPU.
         for rank in range(2):
@@ -74,13 +74,15 @@ def measure(case: Case) -> Cost:
     return Cost(*map(max, *costs))
 
 
-def _free_ports() -> list[int]:
+def free_ports() -> list[int]:
+    """Returns two unused ports of 127.0.0.1."""
     address = ("127.0.0.1", 0)
     with socket.create_server(address) as one, socket.create_server(address) as other:
         return [one.getsockname()[1], other.getsockname()[1]]
 
 
-def _write_site_file(folder: Path, ports: list[int]) -> None:
+def write_site_file(folder: Path, ports: list[int]) -> None:
+    """Writes sites.toml and the keys of site0, site1 and so on."""
     entries = []
     for rank, port in enumerate(ports):
         name = f"site{rank}"
