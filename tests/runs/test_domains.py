@@ -102,7 +102,7 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
         ({"domain": (f"folder:{domains}", f"folder:{domains}/photo")}, "photo more than once"),
         (
             {"domain": (), "data_dir": str(domains)},
-            "To assign one site to each agent, pass partition=.sites",
+            r'labels="site/class" \(classes ant, bee; sites photo, sketch\)',
         ),
     ):
         with pytest.raises(ValueError, match=message):

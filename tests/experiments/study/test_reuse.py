@@ -146,6 +146,7 @@ def test_earlier_records_of_other_code_are_not_reused(train, made):
 
 @pytest.mark.parametrize("has_run_directory", [False, True])
 def test_earlier_records_belong_to_one_label_column(train, made, has_run_directory):
+    Path("own.npz").unlink()  # The file has no columns, and the migration reads no data.
     config = catalogue.load("mine.toml").jobs()[0].config
     records.write(FOLDER / "runs.jsonl", [earlier_record(config)])
     if has_run_directory:
