@@ -61,12 +61,14 @@ class Arrays:
       is_compressed: Whether the arrays are outputs of a compressor, which `packing` stores compactly.
       is_optional: Whether the value may be None, which is sent as an empty message.
       allows_non_finite: Whether to accept infinities and NaNs. A function is called only if needed.
+      prefix: An uncompressed message may also consist of only this many leading arrays.
     """
 
     specs: tuple[Spec, ...]
     is_compressed: bool = False
     is_optional: bool = False
     allows_non_finite: bool | Callable[[], bool] = False
+    prefix: int | None = None
 
     @functools.cached_property
     def layout(self) -> str:
@@ -78,7 +80,7 @@ class Arrays:
             return True
         if self.is_compressed:
             return length <= sum(packing.max_bytes(spec.nbytes) for spec in self.specs)
-        return length == sum(spec.nbytes for spec in self.specs)
+        return length in (_size_of(self.specs), _size_of(self.specs[: self.prefix]))
 
     def encode(self, value: Sequence[np.ndarray] | None) -> payloads.Payload:
         if value is None:
@@ -94,12 +96,17 @@ class Arrays:
             return None
         reader = packing.Reader(payload)
         read = reader.unpack if self.is_compressed else reader.array
-        arrays = [read(math.prod(shape), dtype).reshape(shape) for shape, dtype in self.specs]
+        specs = self.specs if len(payload) == _size_of(self.specs) else self.specs[: self.prefix]
+        arrays = [read(math.prod(shape), dtype).reshape(shape) for shape, dtype in specs]
         reader.check_end()
         allows = self.allows_non_finite
         if allows is True or all(np.isfinite(x).all() for x in arrays) or (allows and allows()):
             return arrays
         raise Refused("a non-finite value")
+
+
+def _size_of(specs: Sequence[Spec]) -> int:
+    return sum(spec.nbytes for spec in specs)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -124,7 +124,9 @@ class GroupProtocol(LinkProtocol):
     ) -> None:
         super().__init__(task, group, position, released)
         self._group, self._log, self._is_restarted = group, log, is_restarted
-        self._verifier = replicas.Verifier(group, self._record_restoration)
+        self._verifier = replicas.Verifier(
+            task, group, position.state, is_restarted, self._record_restoration
+        )
         self._late_failure: Exception | None = None
         self.needs_whole_logs = not replicas.is_replaceable(position.state)
         step_bytes = sum(x.nbytes for x in jax.tree.leaves(position.state.params))

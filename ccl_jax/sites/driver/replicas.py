@@ -3,9 +3,13 @@
 Such methods exchange only gradients, so a difference between two models would never shrink. One arises
 if processors round differently, or if a restarted site repeats a step with other noise. Each site
 therefore sends a checksum to its parent in the tree before every exchange. If it differs from the
-parent's, the parent sends its state after the step. Both messages travel with the sum, and add no round.
+parent's, the parent sends its model after the step. Both messages travel with the sum, and add no round.
+
+The optimizer state can be ten times as large, and normally needs no repair: all sites compute it from the
+same sums, so its rounding errors do not grow.
 """
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -14,17 +18,19 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax.algorithms.diloco import DilocoState
+from ccl_jax.network.traffic import message_bytes
 from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.group import Group, Offer
 from ccl_jax.sites.driver.step.exchange import Exchange, Tree
+from ccl_jax.sites.driver.task import Task
 from ccl_jax.training.step import TrainState
 
 PyTree = Any
 
-# Different processors disagree after every step, and a state can be ten times as large as a gradient.
-_STEPS_BETWEEN_RESTORATIONS = 20
+# Different processors disagree after every step, so restorations are limited to this part of the bytes.
+_RESTORATION_SHARE = 0.05
 
 _CHECKSUM = Json(lambda value: isinstance(value, str), max_bytes=100)
 
@@ -35,10 +41,11 @@ def to_arrays(state: TrainState) -> list[np.ndarray]:
 
 
 def from_arrays(arrays: Sequence[np.ndarray], state: TrainState) -> TrainState:
-    """Gives all agents of a state the result of a neighbour's `to_arrays`."""
+    """Gives all agents of a state the result of a neighbour's `to_arrays`, or its leading part."""
     leaves, structure = jax.tree.flatten(_transferred(state))
-    stacked = [np.broadcast_to(x, like.shape) for x, like in zip(arrays, leaves, strict=True)]
-    params, model_state, algorithm, kept = jax.tree.unflatten(structure, stacked)
+    for k, array in enumerate(arrays):
+        leaves[k] = np.broadcast_to(array, leaves[k].shape)
+    params, model_state, algorithm, kept = jax.tree.unflatten(structure, leaves)
     return state._replace(
         params=params, model_state=model_state, algorithm=algorithm, kept=state.kept | kept
     )
@@ -60,8 +67,11 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
     wanted = (offers[leader].step, offers[leader].checksum)
     behind = [site for site, offer in offers.items() if (offer.step, offer.checksum) != wanted]
     tree = Tree.of(group.members, leader)
-    new = _pass_down(group, tree, _format_of(state), state, behind, forwards=False)
-    if new is state or not isinstance(state.algorithm, DilocoState):
+    arrays = _pass_down(group, tree, _format_of(state), to_arrays(state), behind, forwards=False)
+    if arrays is None:
+        return state
+    new = from_arrays(arrays, state)
+    if not isinstance(state.algorithm, DilocoState):
         return new
     # The neighbour's local steps since the last exchange must not enter the next average twice.
     own, received = state.algorithm, new.algorithm
@@ -72,12 +82,33 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
 
 
 class Verifier:
-    """Compares this site's model with those of its children, and restores the models that differ."""
+    """Compares this site's model with those of its children, and restores the models that differ.
 
-    def __init__(self, group: Group, on_restored: Callable[[int], None]) -> None:
-        self._group, self._on_restored = group, on_restored
-        self._next_restoration = 0
-        self._format: Arrays | None = None
+    Args:
+      task: The task.
+      group: The open links.
+      state: A state, for its shapes.
+      is_restarted: Whether this site may have repeated a step with another result. Its first
+        restoration is then immediate, and includes the optimizer state.
+      on_restored: Is called with the step after which this site's model was replaced.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        group: Group,
+        state: TrainState,
+        is_restarted: bool,
+        on_restored: Callable[[int], None],
+    ) -> None:
+        self._task, self._group, self._on_restored = task, group, on_restored
+        self._format = _format_of(state)
+        network = task.step.network
+        size_of = network.compressor.message_bytes if network.compressor else message_bytes
+        self._step_bytes = size_of(state.params, lead=1) / network.local_steps
+        self._has_other_state = is_restarted
+        model = self._format.specs[: self._format.prefix]
+        self._next_restoration = 0 if is_restarted else self._steps_to_afford(model)
 
     def compare(self, state: TrainState, is_last: bool = False) -> list[int]:
         """Returns the children whose model differs from that of this site."""
@@ -88,47 +119,64 @@ class Verifier:
         return [child for (_, child), theirs in received.items() if theirs != own]
 
     def restore(self, state: TrainState, children: list[int], is_last: bool = False) -> TrainState:
-        """Sends the state to these children if that is due; returns the parent's, if it sends one."""
-        step = int(state.step)
-        if step < self._next_restoration and not is_last:
-            children = []
-        group, self._format = self._group, self._format or _format_of(state)
-        restored = _pass_down(group, group.tree, self._format, state, children, forwards=True)
-        if children or restored is not state:
-            self._next_restoration = step + _STEPS_BETWEEN_RESTORATIONS
-        if restored is state:
+        """Sends the model to these children if that is due, and adopts the parent's if it sends one."""
+        step, group = int(state.step), self._group
+        is_due = bool(children) and (is_last or step >= self._next_restoration)
+        offered = self._arrays_to_send(state) if is_due else None
+        received = _pass_down(group, group.tree, self._format, offered, children, forwards=True)
+        if arrays := received or offered:
+            self._next_restoration = step + self._steps_to_afford(arrays)
+            self._has_other_state = False
+        if received is None:
             return state
         self._on_restored(step)
+        restored = from_arrays(received, state)
         if isinstance(state.algorithm, DilocoState):  # Its inner optimizer is meant to differ.
-            algorithm = restored.algorithm._replace(inner=state.algorithm.inner)
+            inner, common = state.algorithm.inner, jax.tree.map(np.copy, restored.params)
+            algorithm = restored.algorithm._replace(inner=inner, common=common)
             return restored._replace(algorithm=algorithm)
         return restored
+
+    def _arrays_to_send(self, state: TrainState) -> list[np.ndarray]:
+        model = (state.params, state.model_state)
+        # The result of a schedule-free optimizer, for example, also depends on its state.
+        is_result = _leaf_digests(self._task.models(state)) == _leaf_digests(model)
+        if is_result and not self._has_other_state:
+            return _of_first_agent(model)
+        return to_arrays(state)
+
+    def _steps_to_afford(self, arrays: Sequence[np.ndarray | Spec]) -> int:
+        return math.ceil(sum(x.nbytes for x in arrays) / self._step_bytes / _RESTORATION_SHARE)
 
 
 def _pass_down(
     exchange: Exchange,
     tree: Tree,
     format: Arrays,
-    state: TrainState,
+    own: list[np.ndarray] | None,
     receivers: Collection[int],
     forwards: bool,
-) -> TrainState:
-    """Returns the parent's state if it sends one, and sends the result to the children in `receivers`.
+) -> list[np.ndarray] | None:
+    """Returns the parent's arrays, if any, and sends them or else `own` to the children in `receivers`.
 
-    With `forwards`, the parent's state goes to all children.
+    With `forwards`, the parent's arrays go to all children.
     """
-    (site,) = exchange.here
+    (site,), received = exchange.here, None
     for depth in range(tree.height):
         children = tree.down(site) if depth == tree.depths[site] else []
         parent = tree.up(site) if depth + 1 == tree.depths[site] else []
         outgoing = {
-            edge: (format, to_arrays(state) if edge[1] in receivers else None) for edge in children
+            edge: (format, (received or own) if edge[1] in receivers else None) for edge in children
         }
         for arrays in exchange.swap("state", outgoing, dict.fromkeys(parent, format)).values():
             if arrays is not None:
-                state = from_arrays(arrays, state)
+                received = arrays
                 receivers = tree.parents.keys() if forwards else receivers
-    return state
+    return received
+
+
+def _leaf_digests(tree: PyTree) -> set[str]:
+    return {fingerprints.digest([x]) for x in jax.tree.leaves(tree)}
 
 
 def _common_model(state: TrainState) -> list[Any]:
@@ -140,7 +188,9 @@ def _common_model(state: TrainState) -> list[Any]:
 
 
 def _format_of(state: TrainState) -> Arrays:
-    return Arrays(tuple(map(Spec.of, to_arrays(state))), is_optional=True)
+    """The format of the whole state, or only its model."""
+    model_leaves = len(jax.tree.leaves((state.params, state.model_state)))
+    return Arrays(tuple(map(Spec.of, to_arrays(state))), is_optional=True, prefix=model_leaves)
 
 
 def _transferred(state: TrainState) -> PyTree:
