@@ -82,6 +82,7 @@ def test_the_examples_of_a_page_print_what_it_shows(
 
 # The programs in examples/, with their output. Accuracies differ between processors by rounding.
 PROGRAMS = {
+    "ccl_from_scratch": "Test accuracy of the consensus model: 96%\n",
     "custom_step": "Test accuracy of the consensus model: 96%\n",
     "linen_digits": "Test accuracy of the consensus model: 97%\n",
     "next_character": (
@@ -122,7 +123,7 @@ def default_promotion():
 
 
 # The library's page contains nnx_digits.py, and sharded.py needs a process of its own.
-@pytest.mark.slow_except("linen_digits")
+@pytest.mark.slow_except("ccl_from_scratch", "linen_digits")
 @pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"nnx_digits", "sharded"}))
 def test_an_example_program_learns_and_writes_no_file(
     name, tmp_path, monkeypatch, capsys, default_promotion, optimized
