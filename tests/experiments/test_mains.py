@@ -11,7 +11,7 @@ import pytest
 from ccl_jax import algorithms
 from ccl_jax.runs import sweep
 from ccl_jax.runs.config import Config
-from experiments import cli, digits, fmnist
+from experiments import cifar10, cli, digits, fmnist
 from tests.support import (  # noqa: F401 (registers the model "mlp")
     small_files,
     tiny_main,
@@ -347,3 +347,20 @@ def test_the_command_line_runs(tmp_path):
     assert "2 steps in 1 epoch" in done.stderr
     assert f"run directory: {workdir}" in done.stdout
     assert read(workdir / "summary.json")["device"]
+
+
+@pytest.mark.parametrize(
+    "flags, label, has_note",
+    [
+        ([], "qg-dsgdm-n", True),
+        (["--quiet"], "qg-dsgdm-n", False),
+        (["--lambda_m=0.1", "--lambda_d=0.1"], "CCL + qg-dsgdm-n", False),
+        (["--preset=ring16/0.01"], "CCL + qg-dsgdm-n", False),
+    ],
+)
+def test_cifar10_reports_when_ccl_is_off(flags, label, has_note, monkeypatch, capsys):
+    trained = []
+    monkeypatch.setattr(sweep, "main", lambda config, given: trained.append(config.label))
+    assert run(cifar10, *flags) == 0
+    assert trained == [label]
+    assert ("--lambda_m=0.1 --lambda_d=0.1" in capsys.readouterr().err) == has_note
