@@ -8,6 +8,8 @@ Writes these files to a folder that is named after the commit:
     api.json           the documented names with their arguments, and the commands with their flags
     exports.json       the `__all__` of each package
 
+A file that equals one of another release is stored as a symbolic link to it.
+
 The first four releases have names.json instead of api.json. It lists every name without an underscore.
 """
 
@@ -30,6 +32,8 @@ BLOCK = re.compile(
 
 
 def store(commit: str, folder: Path) -> None:
+    if (folder / "exports.json").exists():
+        sys.exit(f"{folder} is already stored, and other releases may share its files.")
     with tempfile.TemporaryDirectory() as directory:
         archive = subprocess.run(["git", "archive", commit], check=True, capture_output=True)
         subprocess.run(["tar", "x"], input=archive.stdout, cwd=directory, check=True)
@@ -37,6 +41,17 @@ def store(commit: str, folder: Path) -> None:
         store_programs(Path(directory), folder)
         store_api(Path(directory), folder)
         store_exports(Path(directory), folder)
+    link_duplicates(folder)
+
+
+def link_duplicates(folder: Path) -> None:
+    """Replaces each file by a link if another release has a file with the same name and content."""
+    for file in filter(Path.is_file, sorted(folder.rglob("*"))):
+        for other in sorted(folder.parent.glob(f"*/{file.relative_to(folder)}")):
+            if other != file and not other.is_symlink() and other.read_bytes() == file.read_bytes():
+                file.unlink()
+                file.symlink_to(os.path.relpath(other, file.parent))
+                break
 
 
 def store_programs(release: Path, folder: Path) -> None:

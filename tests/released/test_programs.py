@@ -98,11 +98,13 @@ def is_program(file):
     [x for x in stored("*/examples/*.py") if is_program(x) and example_has_changed(x)],
     ids=lambda path: path.stem,
 )
-def test_example_programs_learn(file):
+def test_example_programs_learn(file, tmp_path):
+    # Python would follow a symbolic link, and import the helper modules of another release.
+    copy = shutil.copytree(file.parent, tmp_path / "examples") / file.name
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
     # The examples train for so long that optimized code is faster overall.
     environment["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"
-    result = subprocess.run([sys.executable, file], env=environment, capture_output=True, text=True)
+    result = subprocess.run([sys.executable, copy], env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
     if file.stem == "three_sites":
