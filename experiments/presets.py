@@ -35,7 +35,7 @@ EPOCHS, BATCH_SIZE = 200, 32
 QUICK: dict[str, Any] = {
     "agents": 8,
     "model": "lenet5",
-    "norm": "evonorm",  # Without normalisation, CCL at its published weights can diverge.
+    "norm": "evonorm",  # Without normalisation, CCL at its authors' weights can diverge.
     "lambda_m": 0.1,
     "lambda_d": 0.1,
     "baseline": True,

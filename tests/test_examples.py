@@ -1,21 +1,16 @@
 """Examples in the README and in docs/ run as they stand there, and print what is shown below them."""
 
-import collections
 import importlib
 import importlib.util
-import json
 import os
 import re
 import runpy
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import jax
-import numpy as np
 import pytest
-from scipy import stats
 
 from ccl_jax import algorithms, graphs, losses, models
 from ccl_jax.data import datasets
@@ -23,10 +18,7 @@ from ccl_jax.models import pretrained
 from ccl_jax.runs import trackers
 from ccl_jax.training import metrics
 from experiments import cli
-from experiments.paper import command as paper
-from experiments.parity.trained import LOSS_TOLERANCE
-from experiments.study import catalogue, command, records, tuning
-from experiments.study.outcome import Outcome
+from experiments.study import catalogue
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
@@ -178,10 +170,10 @@ def test_the_library_page_prints_what_it_shows(capsys, default_promotion):
         assert_same_output(capsys.readouterr().out, shown)
 
 
-@pytest.mark.parametrize("name", ["regression", "next_character"])
-def test_the_library_page_reports_the_results_of_the_examples(name):
-    (row,) = [row for row in rows((ROOT / "docs/library.md").read_text()) if name in row[0]]
-    assert row[-3:] == tuple(f"{percent}%" for percent in PERCENT.findall(PROGRAMS[name]))
+def test_the_page_of_the_method_quotes_the_example():
+    blocks = re.findall(r"```py\n(.*?)\n *```", (ROOT / "docs/method.md").read_text(), re.DOTALL)
+    lines = [line.strip() for block in blocks for line in block.splitlines()]
+    assert lines and [line for line in lines if line not in code_of("ccl_from_scratch")] == []
 
 
 def test_all_examples_are_run():
@@ -242,159 +234,10 @@ def test_commands_have_flags_that_their_mains_know(capsys):
         assert named <= known | {"help", "helpfull", "preset"}, name
 
 
-NUMBER = re.compile(r"[\d.]+ ± [\d.]+|[+−][\d.]+ \[[+−][\d.]+, [+−][\d.]+\]")
-
-
-def test_numbers_of_the_tables_are_those_of_the_studies():
-    pages = sorted((ROOT / "experiments/results").glob("*/results.md"))
-    known = {cell for file in pages for row in rows(file.read_text()) for cell in row}
-    # Reports show averages over graphs and alphas, or fewer seeds. These tables have a row for each.
-    for study in (
-        catalogue.load("rounds"),
-        catalogue.load("published", "fmnist", seeds=range(5)),
-    ):
-        file = command.folder(study, ROOT / "experiments/results") / "runs.jsonl"
-        runs = {record["id"]: record for record in records.read(file)}
-        jobs = study.jobs(tuning.choices(study, runs) if study.tune else None)
-        there = [(job, runs[job.identity]) for job in jobs if job.identity in runs]
-        known |= {cell for row in Outcome(study, there).rows() for cell in row}
-    summaries = ("docs/results.md", "experiments/results/published-fmnist/details.md")
-    found = NUMBER.findall("".join((ROOT / page).read_text() for page in summaries))
-    assert len(found) >= 25
-    assert [text for text in found if text not in known] == []
-
-
 def rows(text: str) -> list[tuple[str, ...]]:
     """Cells of the rows of a page's tables."""
     lines = re.findall(r"^\| *(.*?) *\|$", text, re.MULTILINE)
     return [tuple(re.split(r" *\| *", line)) for line in lines]
-
-
-def committed(folder: str) -> list[dict]:
-    runs = records.read(ROOT / "experiments/results" / folder / "runs.jsonl")
-    return sorted(runs, key=lambda run: (run["seed"], "lambda_m" in run["settings"]))
-
-
-def mean_and_std(runs: list[dict], metric: str) -> str:
-    percent = [100 * run["summary"][metric] for run in runs]
-    if len(percent) == 1:
-        return f"{percent[0]:.2f}"
-    return f"{np.mean(percent):.2f} ± {np.std(percent, ddof=1):.2f}"
-
-
-def mean_and_interval(differences: np.ndarray) -> str:
-    low, high = stats.ttest_1samp(differences, 0).confidence_interval()
-    return f"{np.mean(differences):+.2f} [{low:+.2f}, {high:+.2f}]".replace("-", "−")
-
-
-@pytest.mark.parametrize(
-    "folder",
-    [
-        "ccl_verdict-cifar10",
-        "ccl_verdict-cifar10-cosine",
-        "ccl_verdict-cifar10-weights",
-    ],
-)
-def test_the_effect_of_ccl_on_cifar10_follows_from_the_records(folder):
-    """Uses SciPy's paired test instead of the statistics of the reports."""
-    chosen_lambda_d = 0.01 if folder.endswith("weights") else 0.1
-    plain, ccl = (
-        {
-            run["seed"]: 100 * run["summary"]["consensus_accuracy"]
-            for run in committed(folder)
-            if run["settings"].get("lambda_d") == lambda_d and "validation" not in run["settings"]
-        }
-        for lambda_d in (None, chosen_lambda_d)
-    )
-    after, before = np.array([(ccl[seed], plain[seed]) for seed in ccl.keys() & plain.keys()]).T
-    (row,) = [row for row in rows((ROOT / "docs/results.md").read_text()) if folder + "/" in row[0]]
-    assert row[-1] == mean_and_interval(after - before)
-
-
-def test_the_command_the_report_and_the_manual_state_the_effect_in_the_records(tmp_path, capsys):
-    gains = collections.defaultdict(lambda: collections.defaultdict(float))
-    for run in committed("paper_reduced-cifar10"):
-        settings = run["settings"]
-        # Records omit default settings, such as the algorithm QG-DSGDm-N.
-        if not settings.keys() & {"algorithm", "validation"} and settings["lr"] == 0.3:
-            point = tuple(map(settings.get, ("alpha", "topology", "agents")))
-            accuracy = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
-            gains[point][run["seed"]] += accuracy if "lambda_m" in settings else -accuracy
-    table = np.array([[by_seed[seed] for seed in (123, 124, 125)] for by_seed in gains.values()])
-    effect = mean_and_interval(table.mean(axis=0))
-    folder = ROOT / "experiments/results/paper_reduced-cifar10"
-    shutil.copytree(folder, tmp_path / folder.name)
-    assert paper.main(["paper", "--row=cifar10", "--tables", f"--results={tmp_path}"]) == 0
-    assert f"consensus accuracy: {effect}" in capsys.readouterr().out
-    for page in (folder / "results.md", ROOT / "docs/results.md"):
-        assert effect in page.read_text()
-
-
-def test_the_table_of_situations_follows_from_the_records():
-    study = catalogue.load("equal_budget", "cifar10-soap")
-    runs = {run["id"]: run for run in committed("equal_budget-cifar10-soap")}
-    table = {row[0]: row for row in rows((ROOT / "docs/results.md").read_text())}
-    for cell in study.cells:
-        jobs = [job for job in study.jobs(None) if job.cell == cell and job.identity in runs]
-        soap = [runs[job.identity] for job in jobs if job.method == study.reference]
-        rival = [runs[job.identity] for job in jobs if job.method != study.reference]
-        _, of_soap, _, of_rival, seeds = table[cell[0]]
-        assert (of_soap, len(soap)) == (mean_and_std(soap, "local_accuracy_mean"), 3)
-        assert (of_rival, len(rival)) == (mean_and_std(rival, "local_accuracy_mean"), int(seeds))
-        assert max(run["summary"]["communication_rounds"] for run in soap + rival) <= 1950
-
-
-def test_the_table_of_equal_schedules_follows_from_the_records():
-    accuracies = collections.defaultdict(lambda: collections.defaultdict(list))
-    for run in committed("equal_budget-cifar10"):
-        settings = run["settings"]
-        if "validation" in settings and run["status"] == "done":
-            method = (settings.get("algorithm"), settings.get("local_steps"))
-            accuracies[method][settings["lr"]].append(100 * run["summary"]["local_accuracy_mean"])
-    best = [
-        max(np.mean(seeds) for seeds in by_rate.values() if len(seeds) == 2)
-        for by_rate in accuracies.values()
-    ]
-    expected = tuple(f"{accuracy:.1f}" for accuracy in sorted(best, reverse=True))
-    assert expected in rows((ROOT / "docs/results.md").read_text())
-
-
-def test_the_full_size_cifar10_table_follows_from_the_records():
-    page = (ROOT / "docs/results.md").read_text()
-    section = page.partition("### The full-size experiment\n")[2].partition("\n## ")[0]
-    assert rows(section)[2:] == [
-        (
-            str(run["seed"]),
-            "CCL + QG-DSGDm-N" if "lambda_m" in run["settings"] else "QG-DSGDm-N",
-            f"{100 * run['summary']['consensus_accuracy']:.2f}",
-            f"{100 * run['summary']['local_accuracy_mean']:.2f}",
-        )
-        for run in committed("main_table-cifar10")
-    ]
-
-
-def test_the_best_cifar10_result_follows_from_the_records():
-    page = (ROOT / "docs/results.md").read_text()
-    table = rows(page.partition("## The best result on CIFAR-10\n")[2].partition("\n## ")[0])[2:]
-    gossip = committed("main_table-cifar10")
-    methods = [
-        committed("record-cifar10-long"),
-        committed("fast-cifar10"),
-        gossip[0::2],
-        gossip[1::2],
-    ]
-    for row, runs in zip(table, methods, strict=True):
-        assert row[1:-1] == (
-            str(len(runs)),
-            mean_and_std(runs, "local_accuracy_mean"),
-            mean_and_std(runs, "consensus_accuracy"),
-            str(runs[0]["rows"]["epoch"][-1]),
-            f"{records.communication_rounds(runs[0])[-1]:,}",
-            f"{runs[0]['summary']['bytes_sent_per_agent'] / 1e9:.1f}",
-        )
-    for runs in methods[:2]:
-        best = [run["summary"]["local_accuracy_mean"] for run in runs]
-        assert min(best) >= 0.88 and f"{np.mean(best):.1%}" in README.read_text()
 
 
 def test_the_page_of_algorithms_lists_all_of_them():
@@ -407,35 +250,6 @@ def test_the_page_of_algorithms_lists_all_of_them():
         if method.build.__module__.startswith("ccl_jax.")
     ]
     assert sorted(listed) == sorted(built_in)
-
-
-def ratios_to_pytorch(name, models, dtype="float32"):
-    file = ROOT / f"experiments/results/benchmark/cpu-{name}.jsonl"
-    seconds = {
-        (line["kind"], line.get("method"), line["model"]): line.get("seconds")
-        for line in map(json.loads, file.read_text().splitlines())
-        if line["dtype"] == dtype
-    }
-    measured = [
-        np.median(np.divide(seconds["step", method, model], seconds["torch", method, model]))
-        for method in ("qg-dsgdm-n", "ccl")
-        for model in models
-    ]
-    return np.round(measured, 2).tolist()
-
-
-def test_the_readmes_claims_of_speed_and_exactness_hold_on_the_pages():
-    benchmark = rows((ROOT / "docs/benchmark.md").read_text())
-    ratios = [float(cell) for row in benchmark if "/ PyTorch" in row[0] for cell in row[1:]]
-    assert ratios == ratios_to_pytorch("2core-avx2", ["lenet5", "resnet20", "mobilenetv2"])
-    assert max(ratios) < 1
-    (xeon,) = (row[1:] for row in benchmark if "avx512.jsonl" in row[0])
-    assert list(map(float, xeon)) == ratios_to_pytorch("2core-avx512", ["resnet20"])
-    qg, ccl = ratios_to_pytorch("1core-avx512-bfloat16", ["resnet20"], "bfloat16")
-    assert f"{qg} for QG-DSGDm-N and {ccl} for CCL" in (ROOT / "docs/benchmark.md").read_text()
-    results = rows((ROOT / "docs/results.md").read_text())
-    errors = [float(row[1]) for row in results if re.fullmatch(r"`(ring|full)\d_\w+`", row[0])]
-    assert len(errors) == 4 and max(errors) < LOSS_TOLERANCE
 
 
 def test_every_study_has_its_question():

@@ -90,7 +90,7 @@ def test_identities_outlive_a_change_of_defaults():
 def test_identities_of_all_records_are_those_of_their_settings():
     results = catalogue.FOLDER.parents[1] / "results"
     count = 0
-    for file in sorted(results.glob("*-*/runs.jsonl")):
+    for file in sorted(results.glob("*/runs.jsonl")):
         for record in records.read(file):
             given = OLD | record["settings"]
             given = {k: tuple(v) if isinstance(v, list) else v for k, v in given.items()}

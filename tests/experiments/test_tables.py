@@ -1,0 +1,103 @@
+"""The generated tables of the documentation agree with the records."""
+
+import collections
+import json
+import re
+import shutil
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from experiments._tables import accuracy, sources, speed, update
+from experiments.paper import command as paper
+from experiments.study import catalogue
+from experiments.study.outcome import Outcome
+
+MANUAL = [sources.ROOT / "README.md", *sorted(sources.ROOT.glob("docs/*.md"))]
+
+
+def test_all_pages_are_up_to_date():
+    assert update.main(["--check"]) == 0
+
+
+@pytest.mark.parametrize(
+    "first, second",
+    [("| QG-DSGDm-N ", "| CCL + QG-DSGDm-N "), ("| own models ", "| consensus model ")],
+    ids=["rows", "columns"],
+)
+def test_swapped_labels_fail_the_check_until_the_update(first, second, tmp_path, monkeypatch):
+    original = (sources.ROOT / "docs/results.md").read_text()
+    swapped = second.join(part.replace(second, first) for part in original.split(first))
+    page = tmp_path / "results.md"
+    page.write_text(swapped)
+    monkeypatch.setattr(update, "pages", lambda: [page])
+    assert update.main(["--check"]) == 1 and page.read_text() == swapped
+    assert update.main([]) == 0 and page.read_text() == original
+
+
+def test_the_manual_has_no_typed_table_of_measurements():
+    measurement = re.compile(r"^\|.* [+−]?\d+\.\d+(?: ± | \[[+−]|%? \| \d+\.\d).*", re.MULTILINE)
+    text = "".join(page.read_text() for page in MANUAL)
+    assert measurement.search(text)
+    assert measurement.findall(update.GENERATED.sub("", text)) == []
+
+
+def test_the_table_the_report_and_the_command_agree_with_scipy(tmp_path, capsys):
+    folder = sources.RESULTS / "paper_reduced-cifar10"
+    gains = collections.defaultdict(float)
+    for run in sources.read(f"{folder.name}/runs.jsonl"):
+        settings = run["settings"]
+        # Records omit default settings, such as the algorithm QG-DSGDm-N.
+        if not settings.keys() & {"algorithm", "validation"} and settings["lr"] == 0.3:
+            percent = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
+            gains[run["seed"]] += percent if "lambda_m" in settings else -percent
+    means = np.array(list(gains.values())) / 8  # Four graphs and two alphas.
+    low, high = stats.ttest_1samp(means, 0).confidence_interval()
+    effect = f"{means.mean():+.2f} [{low:+.2f}, {high:+.2f}]"
+
+    header, rows = accuracy.ccl_effect()
+    assert rows[0][header.index("consensus model")] == effect
+    assert effect in (folder / "results.md").read_text()
+    shutil.copytree(folder, tmp_path / folder.name)
+    assert paper.main(["paper", "--row=cifar10", "--tables", f"--results={tmp_path}"]) == 0
+    assert f"consensus accuracy: {effect}" in capsys.readouterr().out
+
+
+def test_the_effect_of_ccl_pools_the_distinct_grid_points_of_complete_rows(monkeypatch):
+    gains = {"cifar10": 0.01, "cifar100": 0.14, "imagenette-mobilenet": 0.3, "cifar10-rings": 0.01}
+
+    def outcome(name, data):
+        study = catalogue.load(name, data)
+        runs = []
+        for job in study.jobs():
+            value = 0.5 + gains.get(data, 0.4) * (job.method == "CCL")
+            record = {"id": job.identity, "seed": job.config.seed, "status": "done"}
+            runs.append((job, record | {"summary": dict.fromkeys(study.metrics, value)}))
+        return Outcome(study, runs if data in gains else runs[:-1])
+
+    monkeypatch.setattr(sources, "outcome", outcome)
+    _, (*rows, pooled) = accuracy.ccl_effect()
+    assert [re.match(r"\[(.*?)\]", row[0])[1] for row in rows] == list(gains)
+    # The rings add three grid points to CIFAR-10's eight, and MobileNet has only one seed.
+    # The mean is (11 * 1 + 2 * 14) / 13 = 3 points.
+    assert pooled[1:3] == ["13", "3"] and pooled[3].startswith("+3.00")
+
+
+def test_columns_are_formatted_from_a_json_file(tmp_path, monkeypatch):
+    (tmp_path / "times.json").write_text(json.dumps([{"bits": 4, "time": {"step": 0.26}}]))
+    monkeypatch.setattr(sources, "RESULTS", tmp_path)
+    table = speed.columns("times.json", "format=int{bits}", "seconds per step={time[step]:.1f}")
+    assert table == (["format", "seconds per step"], [["int4", "0.3"]])
+
+
+def test_the_readme_gives_every_seed_of_the_best_result():
+    runs = sources.full_size_runs()["tree-all-reduce (SOAP)"]
+    accuracies = {f"{run['summary']['local_accuracy_mean']:.1%}" for run in runs}
+    assert accuracies <= set(re.findall(r"[\d.]+%", MANUAL[0].read_text()))
+
+
+def test_the_situations_have_the_stated_rounds_and_seeds():
+    outcome = sources.outcome("equal_budget", "cifar10-soap")
+    assert max(run["summary"]["communication_rounds"] for run in outcome.records) <= 1950
+    assert {len(outcome.runs(cell, outcome.study.reference)) for cell in outcome.cells} == {3}
