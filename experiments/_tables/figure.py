@@ -1,5 +1,7 @@
 """Draws the README's figure: `python -m experiments._tables.figure`."""
 
+from typing import Any
+
 from ccl_jax import plots
 from experiments._tables import sources
 from experiments.study import records
@@ -10,7 +12,7 @@ def main() -> None:
     figure = plots.new_figure(figsize=(8, 3.8), layout="constrained")
     axes = figure.add_subplot()
     for index, (method, runs) in enumerate(sources.full_size_runs().items()):
-        style = {"color": plots.COLORS[index], "zorder": 10 - index}
+        style: dict[str, Any] = {"color": plots.COLORS[index], "zorder": 10 - index}
         for run in runs:
             if "rows" in run:
                 curve = [100 * accuracy for accuracy in run["rows"]["local_accuracy_mean"]]

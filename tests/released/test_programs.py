@@ -149,6 +149,8 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
         for before, now in REWORDED.items():
             shown = shown.replace(before, now)
         assert not shown or accuracy.sub("", said) == accuracy.sub("", shown)
+        if page.name == "library.md":  # Its examples converge, so their accuracies are stable.
+            test_examples.assert_same_output(said, shown)
 
 
 # In later releases, the notebooks have the same variables as today's, and use their checks.
