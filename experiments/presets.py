@@ -123,7 +123,7 @@ def load(name: str, main: str) -> dict[str, Any]:
     if name == "quick" and main in console.HAVE_QUICK:
         available = next(setting.train_images for setting in SETTINGS if setting.main == main)
         return QUICK | ({"train_samples": None} if available < QUICK["train_samples"] else {})
-    if name == recommended_preset.NAME:
+    if name == recommended_preset.NAME or (name.startswith("record/") and main == "cifar100"):
         return tuned_presets.get(name)
     if name.startswith(published.PAPERS):
         run = published.get(name)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from experiments._tables import sources
+from experiments.paper import _verdict
 from experiments.study import beside_published, catalogue, effects, grid, records, reuse, tuning
 from experiments.study.outcome import Outcome, Table, as_table, show_spread
 
@@ -47,21 +48,17 @@ def first_look() -> Table:
 
 def ccl_effect() -> Table:
     """Returns CCL's effect in each complete row of paper_reduced, and the mean over these rows."""
-    rows = []
-    pooled: dict[str, effects.Point] = {}
-    outcomes = [sources.outcome("paper_reduced", x) for x in catalogue.datasets("paper_reduced")]
-    most_seeds = max(len(outcome.study.seeds) for outcome in outcomes)
-    for outcome in outcomes:
-        seeds = outcome.study.seeds
-        points = [outcome.point(cell, "CCL") for cell in outcome.study.cells]
-        if any(len(runs) < len(seeds) for point in points for runs in point):
-            continue
-        rows.append(_effect_row(_link(outcome), points))
-        if len(seeds) == most_seeds:
-            # Two rows can contain the same grid point, which must count only once.
-            pooled |= {ccl[seeds[0]]["id"]: (ccl, baseline) for ccl, baseline in points}
-    if len(rows) > 1 and pooled:
-        rows.append(_effect_row(f"**all with {most_seeds} seeds**", list(pooled.values())))
+    rows, complete = [], []
+    for data in catalogue.datasets("paper_reduced"):
+        outcome = sources.outcome("paper_reduced", data)
+        points = list(_verdict.distinct_points([outcome]).values())
+        if all(len(runs) == len(outcome.study.seeds) for point in points for runs in point):
+            rows.append(_effect_row(_link(outcome), points))
+            complete.append(outcome)
+    if len(complete) > 1:
+        pooled = _verdict.with_most_seeds(complete)
+        label = f"**all with {len(pooled[0].study.seeds)} seeds**"
+        rows.append(_effect_row(label, list(_verdict.distinct_points(pooled).values())))
     return as_table(rows)
 
 

@@ -33,7 +33,7 @@ from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments._support import commands
-from experiments.paper import _estimate, _verdict
+from experiments.paper import _estimate, _forest, _verdict
 from experiments.study import catalogue, command, grid, inputs, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale
 from experiments.study.plan import Cell, Job, Study
@@ -64,6 +64,8 @@ def define() -> flags.FlagValues:
     values.define_texts(data_dir="directory that contains the datasets, also for downloads")
     flags.DEFINE_integer("workers", 1, "number of parallel runs", 1, flag_values=values)
     flags.DEFINE_integer("devices", None, "devices per run; default: all", 1, flag_values=values)
+    figure = "write a forest plot of CCL's effect at every grid point to this PNG, PDF or SVG file"
+    flags.DEFINE_string("figure", None, figure, flag_values=values)
     hours = "save and stop after this many hours; run the same command to continue"
     flags.DEFINE_float("hours", None, hours, 1e-6, flag_values=values)
     return values
@@ -220,6 +222,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise ValueError(
                 "--estimate cannot be combined with --tables or --recompute. Pass one."
             )
+        figure = values.figure and Path(values.figure).expanduser()
+        if figure and figure.suffix.lower() not in (".png", ".pdf", ".svg"):
+            raise ValueError(
+                f"--figure is {figure}. Pass a file that ends with .png, .pdf or .svg."
+            )
         if values.estimate:
             estimate(studies, results, values.workers)
             return
@@ -230,6 +237,9 @@ def main(argv: Sequence[str] | None = None) -> int:
                 for study in studies:
                     command.run(study, results, values.workers)
         outcomes = show(studies, results, update_reports=trains)
+        if figure:
+            _forest.write(outcomes, figure)
+            print(f"Forest plot: {figure}")
         if values.recompute:
             recompute(outcomes)
 

@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from experiments import cifar10, presets
-from experiments.paper import _estimate, _verdict
+from experiments.paper import _estimate, _forest, _verdict
 from experiments.paper import command as paper
 from experiments.study import catalogue, figures, plan, records
 from experiments.study.outcome import Outcome
@@ -155,6 +155,38 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
         "Rows with fewer seeds, which are omitted: cifar100.",
     ]
     assert _verdict.text([outcome_with_effects("cifar10", {})]) == ""
+
+
+def test_the_forest_plot_has_each_grid_point_once_with_its_costs(tmp_path, monkeypatch):
+    shared = {123: 1, 124: 2, 125: 6}
+    outcomes = [
+        outcome_with_effects("cifar10", {"ring 16, alpha 0.01": shared}),
+        outcome_with_effects(
+            "cifar10-rings", {"ring 16": shared, "ring 8": dict.fromkeys(shared, -1)}
+        ),
+    ]
+    for runs, flops, sent in zip(
+        outcomes[1].point(("ring 8",), "CCL"), (5, 3), (110, 100), strict=True
+    ):
+        runs[123]["cost"] = {"flops": flops}
+        runs[123]["summary"]["bytes_sent_per_agent"] = sent
+    drawn = []
+    monkeypatch.setattr(_forest.plots, "save", lambda figure, *_, **__: drawn.extend(figure.axes))
+    _forest.write(outcomes, tmp_path / "forest.png")
+    plot, table = drawn
+    labels = [label.get_text() for label in plot.get_yticklabels()]
+    assert labels == [
+        "cifar10, ring 16, alpha 0.01",
+        "cifar10-rings, ring 8",
+        "mean of 2 grid points",
+    ]
+    markers = [line.get_xydata()[0] for line in plot.lines if len(line.get_xydata()) == 1]
+    np.testing.assert_allclose(markers, [[3, 0], [-1, 1], [1, 2]])
+    assert [x.get_text() for x in table.texts if x.get_position()[1] == 1][1:] == [
+        "3",
+        "1.67×",
+        "1.10×",
+    ]
 
 
 @pytest.mark.parametrize("graph", ["ring 16", "Dyck 32", "torus 32"])
