@@ -5,6 +5,7 @@ import numpy as np
 from ccl_jax.algorithms import base, graph_checks
 from ccl_jax.network import Network
 from ccl_jax.network.compression import INT8
+from ccl_jax.network.low_bit import Codec
 
 
 def check_network(method: base.Method, network: Network, **hyperparameters: object) -> None:
@@ -50,14 +51,21 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
             f"gossip_steps is {network.gossip_steps}, but {name} does not gossip. Remove "
             "--gossip_steps."
         )
-    if bears.along_tree and network.compressor not in (None, INT8):
-        raise ValueError(f"{name} supports only 8-bit compression. Use --compression=int8.")
+    is_low_bit = isinstance(network.compressor, Codec)
+    if bears.along_tree and not is_low_bit and network.compressor not in (None, INT8):
+        raise ValueError(
+            f"{name} supports only int8, int4 and int2. Use, for example, --compression=int4."
+        )
     if wanted["compression"] and bears.how != "gossip" and not bears.along_tree:
         raise ValueError(
             f"Compression applies to gossip, but {name} does not gossip. Remove --compression."
         )
     if wanted["compression"] and bears.uncompressed:
         raise ValueError(f"{name} {bears.uncompressed}, or remove --compression.")
+    if is_low_bit and not bears.along_tree:
+        raise ValueError(
+            f"int4 and int2 apply only to tree-all-reduce and diloco. With {name}, use --compression=int8."
+        )
     if wanted["message_noise"] and bears.how == "average":
         raise ValueError(
             f"message_noise applies to messages between neighbours, but {name} takes exact averages "

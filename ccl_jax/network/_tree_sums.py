@@ -9,6 +9,7 @@ from ccl_jax import randomness
 from ccl_jax.graphs import SpanningTree
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.faults import Faults
+from ccl_jax.network.low_bit import Codec
 
 PyTree = Any
 
@@ -44,25 +45,31 @@ def draw_delays(tree: SpanningTree, faults: Faults, step: jax.Array, name_hash: 
 
 
 def compressed_sum(
-    tree: SpanningTree, compressor: Compressor, values: PyTree
+    tree: SpanningTree, compressor: Compressor | Codec, values: PyTree, is_active: jax.Array
 ) -> tuple[PyTree, PyTree]:
     """Sums leaves `[agents, ...]`, with every agent compressing the partial sum of its subtree.
 
-    The root's result travels down unchanged, so all agents decode the same total.
+    The root's result travels down unchanged, so all agents decode the same total. Unless
+    `is_active`, nothing is computed, and the result must not be used.
 
     Returns:
       The total, with leaves `[...]`, and the compression error of each agent, `[agents, ...]`.
     """
 
-    def send(held: PyTree, agent: Any) -> tuple[PyTree, PyTree]:
+    senders = jnp.asarray(tree.order[::-1])
+
+    def send(turn: jax.Array, carry: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+        _, held = carry
+        agent = senders[turn]
+        # The root's parent is out of bounds, so that its message is not added anywhere.
+        parent = jnp.where(turn + 1 < len(senders), jnp.asarray(tree.parents)[agent], len(senders))
         sent = compressor(jax.tree.map(lambda x: x[agent], held), lead=0)
-        return sent, jax.tree.map(lambda x, message: x.at[agent].subtract(message), held, sent)
+        held = jax.tree.map(lambda x, message: x.at[agent].subtract(message), held, sent)
+        return sent, jax.tree.map(
+            lambda x, message: x.at[parent].add(message, mode="drop"), held, sent
+        )
 
-    def pass_to_parent(held: PyTree, edge: Any) -> tuple[PyTree, None]:
-        agent, parent = edge
-        sent, held = send(held, agent)
-        return jax.tree.map(lambda x, message: x.at[parent].add(message), held, sent), None
-
-    root, others = tree.order[0], tree.order[1:]
-    held, _ = jax.lax.scan(pass_to_parent, values, (others, tree.parents[others]), reverse=True)
-    return send(held, root)
+    start = (jax.tree.map(lambda x: x[0], values), values)
+    return jax.lax.cond(
+        is_active, lambda: jax.lax.fori_loop(0, len(senders), send, start), lambda: start
+    )

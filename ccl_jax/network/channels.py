@@ -257,6 +257,17 @@ class Feedback(Exact):
         return self.compressor.message_bytes(values, lead)
 
 
+@dataclasses.dataclass(frozen=True)
+class OnlySums(Exact):
+    """Refuses messages to neighbours, because the network's compression does not apply to them."""
+
+    def start(self, values: PyTree) -> PyTree:
+        raise ValueError(
+            "int4 and int2 compress only the sums of tree-all-reduce and diloco, but gossip or a feature "
+            "loss sends other messages. Use --compression=int8."
+        )
+
+
 def _with_own_exactly(
     weighted: PyTree, own: PyTree, known: PyTree, own_weights: jax.Array
 ) -> PyTree:

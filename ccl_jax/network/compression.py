@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax.names import look_up
+from ccl_jax.network.low_bit import Codec
 
 PyTree = Any
 
@@ -109,10 +110,12 @@ def top_k(fraction: float) -> Compressor:
 SIGN = Compressor("sign", _sign, lambda size: -(-size // 8) + 4)
 INT8 = Compressor("int8", _quantize, lambda size: size + 4)
 
-_BUILDERS: dict[str, Callable[[str], Compressor | None]] = {
+_BUILDERS: dict[str, Callable[[str], Compressor | Codec | None]] = {
     "none": lambda option: None,
     "sign": lambda option: SIGN,
     "int8": lambda option: INT8,
+    "int4": lambda option: Codec(4),
+    "int2": lambda option: Codec(2),
     "top-k": lambda option: top_k(_fraction(option)),
 }
 
@@ -120,8 +123,10 @@ _BUILDERS: dict[str, Callable[[str], Compressor | None]] = {
 NAMES = tuple(_BUILDERS)
 
 
-def make(name: str) -> Compressor | None:
+def make(name: str) -> Compressor | Codec | None:
     """A compressor by name: "none", "sign", "int8", or "top-k:0.01" with the fraction kept.
+
+    "int4" and "int2" apply only to `Round.tree_sum`.
 
     Raises:
       ValueError: Unknown name, or top-k without a fraction in (0, 1].

@@ -404,6 +404,8 @@ class Round:
         errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
         totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors))
         if lossy and not self._measuring:
+            # An optimizer may skip a non-finite sum, whose error must not enter all later ones.
+            new_errors = jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), new_errors)
             self._new[name] = trees.where(self.active, new_errors, errors)
         return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
 
@@ -511,7 +513,10 @@ class Round:
             return self._links.sum(exact), {}
         network = self._network
         totals, errors = _tree_sums.compressed_sum(
-            shallowest_tree(network.topology), network.compressor, self._block.all_gather(lossy)
+            shallowest_tree(network.topology),
+            network.compressor,
+            self._block.all_gather(lossy),
+            self.active,
         )
         totals = self._links.sum(exact) | trees.stack(totals, len(self.ids))
         return totals, jax.tree.map(lambda x: x[self.ids], errors)

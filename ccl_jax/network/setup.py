@@ -9,9 +9,10 @@ import jax
 from ccl_jax import _messages, randomness, ranges
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import device_blocks
-from ccl_jax.network.channels import Channel, Compressed, Exact, Feedback, Lagging, Noisy
+from ccl_jax.network.channels import Channel, Compressed, Exact, Feedback, Lagging, Noisy, OnlySums
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.faults import Faults
+from ccl_jax.network.low_bit import Codec
 from ccl_jax.network.mixing import choose
 from ccl_jax.settings import NETWORK, check, in_group
 
@@ -73,7 +74,7 @@ class Setup(TalkSettings):
         topology: Topology,
         *,
         coins: int | None = None,
-        compressor: Compressor | None = None,
+        compressor: Compressor | Codec | None = None,
         devices: int = 1,
         faults: Faults | None = None,
         noise_seed: int = 0,
@@ -156,7 +157,7 @@ class Channels(NamedTuple):
 
 def _channels(
     topology: Topology,
-    compressor: Compressor | None,
+    compressor: Compressor | Codec | None,
     start: str,
     faults: Faults,
     message_noise: float,
@@ -188,5 +189,7 @@ def _channels(
             f"{why}, but on {topology.name} the neighbours change. Remove --compression, or use a "
             "static graph."
         )
+    if isinstance(compressor, Codec):
+        return Channels(untouched, exact, OnlySums(), replies, OnlySums())
     smaller = Compressed(compressor, exact, start == "zero")
     return Channels(untouched, exact, smaller, replies, Feedback(compressor, replies))

@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -81,14 +82,15 @@ def free_ports() -> list[int]:
         return [one.getsockname()[1], other.getsockname()[1]]
 
 
-def write_site_file(folder: Path, ports: list[int]) -> None:
-    """Writes sites.toml and the keys of site0, site1 and so on."""
+def write_site_file(folder: Path, ports: list[int], hosts: Sequence[str] = ()) -> None:
+    """Writes sites.toml and the keys of site0, site1 and so on, by default for 127.0.0.1."""
     entries = []
     for rank, port in enumerate(ports):
         name = f"site{rank}"
         key, certificate = identity.create(name, 365)
         (folder / f"{name}.key").write_bytes(key)
-        entries.append(site_file.Entry(name, f"127.0.0.1:{port}", certificate))
+        host = hosts[rank] if hosts else "127.0.0.1"
+        entries.append(site_file.Entry(name, f"{host}:{port}", certificate))
     (folder / "sites.toml").write_text("".join(map(site_file.format_entry, entries)))
 
 

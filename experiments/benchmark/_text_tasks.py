@@ -46,19 +46,21 @@ class Task(NamedTuple):
     held_out_rows: int
 
 
-class _GPT(nn.Module):
+class GPT(nn.Module):
     """Two transformer blocks over bytes, with GPT-2's initial standard deviation."""
+
+    width: int
 
     @nn.compact
     def __call__(self, tokens: jax.Array) -> jax.Array:
         normal = nn.initializers.normal(0.02)
         dense = functools.partial(nn.Dense, kernel_init=normal)
-        embed = functools.partial(nn.Embed, features=_WIDTH, embedding_init=normal)
+        embed = functools.partial(nn.Embed, features=self.width, embedding_init=normal)
         x = embed(_BYTES)(tokens) + embed(_LENGTH)(jnp.arange(_LENGTH))[None]
         for _ in range(2):
             attention = nn.MultiHeadAttention(num_heads=4, kernel_init=normal)
             x += attention(nn.LayerNorm()(x), mask=nn.make_causal_mask(tokens))
-            x += dense(_WIDTH)(nn.gelu(dense(4 * _WIDTH)(nn.LayerNorm()(x))))
+            x += dense(self.width)(nn.gelu(dense(4 * self.width)(nn.LayerNorm()(x))))
         return dense(_BYTES)(nn.LayerNorm()(x))
 
 
@@ -69,11 +71,13 @@ def _example(name: str) -> Any:
     return importlib.import_module(name)
 
 
-def small_gpt(seed: int) -> Task:
-    """Returns a GPT with 1.7 million parameters, which is trained from scratch."""
-    params = jax.jit(_GPT().init)(jax.random.key(seed), jnp.zeros((1, _LENGTH), jnp.int32))
+def small_gpt(seed: int, width: int = _WIDTH) -> Task:
+    """Returns a GPT that is trained from scratch. By default, it has 1.7 million parameters."""
+    params = jax.jit(GPT(width).init)(jax.random.key(seed), jnp.zeros((1, _LENGTH), jnp.int32))
     tokens = [list(text.encode()) for text in _example("gpt2_text").installed_texts().values()]
-    return Task(_GPT().apply, params, None, tokens, rounds=160, rows_per_round=2, held_out_rows=64)
+    return Task(
+        GPT(width).apply, params, None, tokens, rounds=160, rows_per_round=2, held_out_rows=64
+    )
 
 
 def lora(seed: int) -> Task:
@@ -103,21 +107,23 @@ def split(task: Task, seed: int, validation: bool) -> tuple[np.ndarray, np.ndarr
         count = len(tokens) // (_LENGTH + 1)
         rows = np.array(tokens[: count * (_LENGTH + 1)], np.int32).reshape(count, -1)
         training, validating, testing = np.split(rows, [count * 8 // 10, count * 9 // 10])
-        train.append(random.choice(training, task.rounds * task.rows_per_round, replace=False))
+        needed = task.rounds * task.rows_per_round
+        train.append(random.choice(training, needed, replace=needed > len(training)))
         part = validating if validation else testing
         held_out.append(np.random.default_rng(0).permutation(part)[: task.held_out_rows])
     return np.stack(train, axis=1), np.concatenate(held_out)
 
 
-def _next_token_loss(logits: jax.Array, targets: jax.typing.ArrayLike) -> jax.Array:
+def next_token_loss(logits: jax.Array, targets: jax.typing.ArrayLike) -> jax.Array:
     return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean(axis=-1)
 
 
 def train(task: Task, settings: Mapping[str, Any], seed: int, validation: bool) -> dict[str, Any]:
-    """Returns the rounds of one run, and the mean loss of the agents' own models on all texts."""
+    """Returns the traffic of one run, and the mean loss of the agents' own models on all texts."""
     hyperparameters = dict(settings)
     algorithm = hyperparameters.pop("algorithm")
     lr = hyperparameters.pop("lr", ccl_jax.Config().lr)
+    compression = hyperparameters.pop("compression", None)
     is_exact = algorithm == "tree-all-reduce"
     steps = task.rounds // _ROUNDS_PER_AVERAGE if is_exact else task.rounds
     rows, held_out = split(task, seed, validation)
@@ -127,20 +133,26 @@ def train(task: Task, settings: Mapping[str, Any], seed: int, validation: bool) 
         algorithm,
         learning_rate=schedules.make("late-decay", lr, steps, warmup_steps=steps // 10),
         hyperparameters=hyperparameters,
-        loss_fn=_next_token_loss,
+        loss_fn=next_token_loss,
         trainable=task.trainable,
+        compression=compression,
     )
-    state, rounds = init(task.params, held_out[:1, :-1]), 0
+    state, rounds, sent = init(task.params, held_out[:1, :-1]), 0, 0.0
     compiled_step = jax.jit(step, donate_argnums=0)
     for batch in np.split(rows.swapaxes(0, 1), steps, axis=1):
         state, metrics = compiled_step(state, (batch[..., :-1], batch[..., 1:]))
         rounds += int(metrics.traffic.rounds[0])
+        sent += float(metrics.traffic.bytes_sent().mean())
 
     @jax.jit
     def loss(stacked: Any, agent: int) -> jax.Array:
         params = jax.tree.map(lambda x: x[agent], stacked)
-        return _next_token_loss(task.model(params, held_out[:, :-1]), held_out[:, 1:]).mean()
+        return next_token_loss(task.model(params, held_out[:, :-1]), held_out[:, 1:]).mean()
 
     distinct_models = 1 if is_exact else len(task.tokens)
     losses = [loss(state.params, agent) for agent in range(distinct_models)]
-    return {"loss": float(np.mean(losses)), "communication_rounds": rounds}
+    return {
+        "loss": float(np.mean(losses)),
+        "communication_rounds": rounds,
+        "bytes_sent_per_agent": sent,
+    }

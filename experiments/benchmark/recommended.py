@@ -108,10 +108,11 @@ def train(
         flags.append("--validation=0.1" if task == "small CIFAR-10" else "--validation=0.25")
     if task == "small CIFAR-10" and folders.get("cifar10"):
         flags.append(f"--data_dir={folders['cifar10']}")
-    return _run_command(task, flags)
+    return run_command(task, flags)
 
 
-def _run_command(task: str, flags: Sequence[str]) -> Record:
+def run_command(task: str, flags: Sequence[str]) -> Record:
+    """Trains an image task with the given flags, and returns its accuracies and traffic."""
     with tempfile.TemporaryDirectory() as workdir:
         argv = [task, f"--workdir={workdir}", *flags]
         if task == "digits":
@@ -123,7 +124,7 @@ def _run_command(task: str, flags: Sequence[str]) -> Record:
         if code:
             sys.exit(code)
         summary = json.loads((Path(workdir) / "summary.json").read_text())
-    kept = ("local_accuracy_mean", "consensus_accuracy", "communication_rounds")
+    kept = ("local_accuracy_mean", "consensus_accuracy", "communication_rounds", "bytes_sent")
     return {name: value for name, value in summary.items() if name.startswith(kept)}
 
 
@@ -149,7 +150,8 @@ def _cell(runs: Sequence[Record]) -> str:
     return f"{mean} ± {np.std(values, ddof=1):.{decimals}f}" if len(runs) > 1 else mean
 
 
-def _read(file: Path) -> list[Record]:
+def read(file: Path) -> list[Record]:
+    """Returns the records in a file, or none if it does not exist."""
     return list(map(json.loads, file.read_text().splitlines())) if file.exists() else []
 
 
@@ -163,7 +165,7 @@ def main(
     """Trains the runs that have no record yet, and prints the table."""
     methods, seeds = (CANDIDATES, [TUNING_SEED]) if tune else (METHODS, list(SEEDS))
     tasks = tasks or (TUNING_TASKS if tune else TASKS)
-    finished = [(run["task"], run["method"], run["seed"]) for run in _read(file)]
+    finished = [(run["task"], run["method"], run["seed"]) for run in read(file)]
     with tempfile.TemporaryDirectory() as unequal, file.open("a") as records:
         write_unequal_sites(Path(unequal))
         folders = {"pacs": pacs, "unequal": unequal, "cifar10": data_dir}
@@ -176,7 +178,7 @@ def main(
             record["cpu_seconds"] = round(time.process_time() - start)
             print(json.dumps(record), file=records, flush=True)
             jax.clear_caches()  # Otherwise the executables of all runs stay in memory.
-    print(table([run for run in _read(file) if run["seed"] in seeds], list(methods)))
+    print(table([run for run in read(file) if run["seed"] in seeds], list(methods)))
 
 
 if __name__ == "__main__":

@@ -212,7 +212,7 @@ def test_a_sum_takes_twice_the_radius_and_two_messages_per_tree_edge(graph):
         ("one-peer-exponential", {}, "a static graph"),
         ("exponential", {}, "an undirected graph"),
         ("ring", {"faults": ccl_jax.Faults(offline=0.1)}, "needs every agent"),
-        ("ring", {"compression": "sign"}, "only 8-bit"),
+        ("ring", {"compression": "sign"}, "only int8, int4 and int2"),
         ("ring", {"local_steps": 2}, "an exchange in every step"),
         ("ring", {"hyperparameters": {"optimizer": "moun"}}, "no optimizer 'moun'"),
         ("ring", {"hyperparameters": {"momentum": 1.5}}, "momentum of tree-all-reduce is 1.5"),

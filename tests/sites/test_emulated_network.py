@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from experiments.benchmark.separate_hosts import Network
 from tests.sites.test_separate_hosts import needs_hosts
-from tests.support.separate_hosts import Network
 
 pytestmark = needs_hosts
 

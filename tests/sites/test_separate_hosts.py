@@ -2,7 +2,7 @@
 
 The tables in experiments/results/sites/README.md come from these tests. To print their values, run
 `pytest -m "" -n 0 -s --measure` on this file, on an idle machine. Without --measure, the runs are
-shorter and their times have no upper bounds. tests/support/separate_hosts.py creates the hosts.
+shorter and their times have no upper bounds. `separate_hosts` creates the hosts.
 """
 
 import contextlib
@@ -20,7 +20,8 @@ from sklearn.datasets import load_digits
 
 from ccl_jax.data import datasets, partition
 from ccl_jax.runs.directory import RunDirectory
-from tests.support import real_sites, separate_hosts
+from experiments.benchmark import separate_hosts
+from tests.support import real_sites
 from tests.support.digits_of_sites import assert_same_run
 from tests.support.real_sites import Processes, flags_of
 

@@ -20,8 +20,21 @@ Edge = tuple[int, int]
 """A site in this process, and one of its neighbours."""
 
 Outgoing = Mapping[Edge, tuple[Format, Any]]
-Compress = Callable[[int, list[np.ndarray]], list[np.ndarray]]
 Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
+
+
+class Coding(NamedTuple):
+    """The form in which the partial sums and the total of a sum are sent.
+
+    Attributes:
+      format: The format of a message.
+      encode: `encode(site, sums)` returns the arrays of a site's message.
+      decode: Converts the arrays of a message to sums.
+    """
+
+    format: Arrays
+    encode: Callable[[int, list[np.ndarray]], list[np.ndarray]] = lambda site, sums: sums
+    decode: Callable[[list[np.ndarray]], list[np.ndarray]] = lambda message: message
 
 
 class Tree(NamedTuple):
@@ -185,14 +198,14 @@ class Exchange(abc.ABC):
         self,
         name: str,
         values: Mapping[int, Sequence[np.ndarray]],
-        compress: Compress | None = None,
+        coding: Coding | None = None,
     ) -> list[np.ndarray]:
         """Sums arrays `[agents, ...]` over the agents of all members, along `tree`.
 
-        Each site replaces the sums of its subtree by `compress(site, sums)` before it sends them.
+        Each site encodes the sums of its subtree once. The root's message travels down unchanged.
         """
         sums = {site: list(map(_sum_over_agents, arrays)) for site, arrays in values.items()}
-        return self._total_over(self.tree, name, sums, all_present=True, compress=compress)
+        return self._total_over(self.tree, name, sums, all_present=True, coding=coding)
 
     def _total_over(
         self,
@@ -200,20 +213,20 @@ class Exchange(abc.ABC):
         name: str,
         values: Mapping[int, Sequence[np.ndarray]],
         all_present: bool,
-        compress: Compress | None = None,
+        coding: Coding | None = None,
     ) -> list[np.ndarray]:
         # Sites that may disagree about who is absent must still agree on the messages. They send one
         # on every edge in every swap, and most of these are empty.
         height = tree.height if all_present else len(self.graph) - 1
         sums = {site: list(values[site]) for site in self.here}
-        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), bool(compress), is_optional=True)
+        coding = coding or Coding(Arrays(tuple(map(Spec.of, sums[self.here[0]]))))
+        format = dataclasses.replace(coding.format, is_optional=True)
 
         def at(depth: int) -> list[int]:
             return [site for site in self.here if tree.depths[site] == depth]
 
-        def compress_at(depth: int) -> None:
-            if compress:
-                sums.update({site: compress(site, sums[site]) for site in at(depth)})
+        def encode_at(depth: int) -> None:
+            sums.update({site: coding.encode(site, sums[site]) for site in at(depth)})
 
         def send_sums(edges: list[Edge], expected: list[Edge]) -> dict[Edge, list[np.ndarray]]:
             outgoing: dict[Edge, Any] = {edge: (format, sums[edge[0]]) for edge in edges}
@@ -227,18 +240,19 @@ class Exchange(abc.ABC):
 
         to_children: list[Edge] = []
         for depth in range(height, 0, -1):
-            compress_at(depth)
+            encode_at(depth)
             up = [edge for site in at(depth) for edge in tree.up(site)]
             down = [edge for site in at(depth - 1) for edge in tree.down(site)]
-            for edge, arrays in send_sums(up, expected=down).items():
+            for edge, message in send_sums(up, expected=down).items():
+                arrays = coding.decode(message)
                 sums[edge[0]] = [_add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
                 to_children.append(edge)
-        compress_at(0)
+        encode_at(0)
         for depth in range(height):
             down = [edge for edge in to_children if tree.depths[edge[0]] == depth]
             up = [edge for site in at(depth + 1) for edge in tree.up(site)]
             sums |= {site: arrays for (site, _), arrays in send_sums(down, expected=up).items()}
-        return sums[self.here[0]]
+        return coding.decode(sums[self.here[0]])
 
     def _connected_graph(self) -> nx.Graph:
         """The edges that both of their ends currently use."""

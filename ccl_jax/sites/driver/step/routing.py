@@ -5,19 +5,19 @@ their neighbours at other sites. A neighbouring site receives only the rows that
 """
 
 import dataclasses
-import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-import jax
 import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network.compression import Compressor
+from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites.driver.step.compressed_sums import compressed_sum
 from ccl_jax.sites.driver.step.exchange import Edge, Exchange
 
 ANY_ROUND = -1
@@ -44,7 +44,7 @@ class Request:
     name: str
     kind: Literal["send", "reply", "mean", "sum"]
     is_compressed: bool = False
-    compressor: Compressor | None = None
+    compressor: Compressor | Codec | None = None
     lossy: int = 0
 
     @property
@@ -140,23 +140,12 @@ class Router:
                 site: [x[0] for x in (*own, *own[: request.lossy])] for site, own in arrays.items()
             }
         if request.compressor is not None:
-            return self._compressed_sum(request, arrays)
+            return compressed_sum(
+                self._exchange, request.name, request.compressor, request.lossy, arrays
+            )
         if request.kind == "sum":
             return dict.fromkeys(arrays, self._exchange.tree_sum(request.name, arrays))
         return dict.fromkeys(arrays, self._exchange.mean(request.name, arrays, all_present=True))
-
-    def _compressed_sum(self, request: Request, arrays: ArraysBySite) -> ArraysBySite:
-        errors = {}
-
-        def compress(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
-            lossy, exact = sums[: request.lossy], sums[request.lossy :]
-            # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
-            sent = [np.asarray(x) + 0 for x in _compress(request.compressor, lossy)]
-            errors[site] = list(map(np.subtract, lossy, sent))
-            return sent + exact
-
-        totals = self._exchange.tree_sum(request.name, arrays, compress)
-        return {site: totals + errors[site] for site in arrays}
 
     def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:
         """Sends the arrays, and returns a function that waits for those of the neighbours."""
@@ -247,11 +236,6 @@ def _with_entries(default: np.ndarray, entries: Entries) -> np.ndarray:
     for at, tensor in entries.items():
         rows[at] = tensor
     return rows
-
-
-@functools.partial(jax.jit, static_argnums=0)
-def _compress(compressor: Compressor, arrays: list[np.ndarray]) -> list[jax.Array]:
-    return compressor(arrays, lead=0)
 
 
 def _format(request: Request, arrays: Sequence[np.ndarray], entries: Index) -> Arrays:

@@ -2,7 +2,7 @@
 
 Each host is a network namespace with its own TCP stack and one TUN interface. A thread forwards the
 IP packets between these interfaces, so the hosts reach each other and nothing else. The namespaces
-have no names and end with the test process, so several tests can use the same addresses at once.
+have no names and end with this process, so several programs can use the same addresses at once.
 
 This needs `unshare`, `nsenter`, `ip`, /dev/net/tun and permission to create user namespaces.
 """
@@ -30,7 +30,7 @@ TCP_SYN, TCP_ACK = 0x02, 0x10
 
 
 @functools.cache
-def is_supported():
+def is_supported() -> bool:
     probe = [*UNSHARE, "ip", "tuntap", "add", "cable", "mode", "tun"]
     try:
         return subprocess.run(probe, capture_output=True, check=False).returncode == 0
@@ -45,7 +45,7 @@ class Cable:
     megabits: float
     busy_until: float = 0.0
 
-    def transmit(self, packet, ready_at):
+    def transmit(self, packet: bytes, ready_at: float) -> float:
         """Returns the time at which the transmission of the packet ends."""
         bits = 8 * (len(packet) + ETHERNET_HEADER_BYTES)
         self.busy_until = max(ready_at, self.busy_until) + bits / (self.megabits * 1e6)
@@ -63,9 +63,9 @@ class Host:
         bytes_sent: The size of its packets so far, including an Ethernet header for each.
     """
 
-    def __init__(self, address, megabits):
+    def __init__(self, address: str, megabits: float) -> None:
         self.address = address
-        self.allowed = set()
+        self.allowed: set[tuple[str, int]] = set()
         self.is_cut = False
         self.bytes_sent = 0
         self.uplink, self.downlink = Cable(megabits), Cable(megabits)
@@ -77,10 +77,10 @@ class Host:
         target = f"--target={self._process.pid}"
         self.prefix = ["nsenter", target, "--user", "--net", "--preserve-credentials"]
 
-    def fileno(self):
+    def fileno(self) -> int:
         return self._interface
 
-    def accepts(self, packet):
+    def accepts(self, packet: bytes) -> bool:
         if packet[9] != socket.IPPROTO_TCP:
             return False
         segment = packet[4 * (packet[0] & 0x0F) :]
@@ -88,7 +88,7 @@ class Host:
         source, port = socket.inet_ntoa(packet[12:16]), int.from_bytes(segment[2:4])
         return not opens_connection or (source, port) in self.allowed
 
-    def close(self):
+    def close(self) -> None:
         os.close(self._interface)
         self._channel.close()
         self._process.wait()
@@ -97,7 +97,9 @@ class Host:
 class Network(contextlib.AbstractContextManager):
     """`count` hosts on one switch. Each host's link carries `megabits` per second in each direction."""
 
-    def __init__(self, count, round_trip_ms=0, megabits=float("inf")):
+    def __init__(
+        self, count: int, round_trip_ms: float = 0, megabits: float = float("inf")
+    ) -> None:
         self.hosts = [Host(f"10.77.0.{k}", megabits) for k in range(1, count + 1)]
         self._by_address = {socket.inet_aton(host.address): host for host in self.hosts}
         self._delay_seconds = round_trip_ms / 2000
@@ -106,19 +108,19 @@ class Network(contextlib.AbstractContextManager):
         self._thread = threading.Thread(target=self._forward, daemon=True)
         self._thread.start()
 
-    def __exit__(self, *_):
+    def __exit__(self, *_: object) -> None:
         self._is_open = False
         self._thread.join()
         for host in self.hosts:
             host.close()
 
-    def _forward(self):
+    def _forward(self) -> None:
         while self._is_open:
             timeout = self._events.run(blocking=False) or 0.1
             for sender in select.select(self.hosts, [], [], timeout)[0]:
                 self._send(sender, os.read(sender.fileno(), MTU))
 
-    def _send(self, sender, packet):
+    def _send(self, sender: Host, packet: bytes) -> None:
         is_ipv4 = packet[0] >> 4 == 4
         receiver = self._by_address.get(packet[16:20])
         if not is_ipv4 or receiver is None:
@@ -129,12 +131,12 @@ class Network(contextlib.AbstractContextManager):
         at_switch = sender.uplink.transmit(packet, time.monotonic())
         self._events.enterabs(at_switch, 0, self._switch, (receiver, packet, at_switch))
 
-    def _switch(self, receiver, packet, ready_at):
+    def _switch(self, receiver: Host, packet: bytes, ready_at: float) -> None:
         arrival = receiver.downlink.transmit(packet, ready_at) + self._delay_seconds
         self._events.enterabs(arrival, 0, os.write, (receiver.fileno(), packet))
 
 
-def hold_namespace(address):
+def hold_namespace(address: str) -> None:
     """Runs in a new namespace: passes its interface to the parent, and waits until the parent closes."""
     interface = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(interface, TUNSETIFF, struct.pack("16sH22x", b"cable", IFF_TUN | IFF_NO_PI))

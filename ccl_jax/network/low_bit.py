@@ -1,0 +1,211 @@
+"""The messages of --compression=int4 and int2, for sums along a tree.
+
+A gradient has a few strong directions and many weak ones, which an optimizer like SOAP magnifies. Plain
+quantization would bury the weak directions in noise. A tensor is therefore encoded in three steps:
+
+1. A cosine transform decorrelates the taps of a convolution.
+2. The strongest rank-one components are subtracted one after another, and sent with 4-bit factors.
+3. The residual gets a scale for each index of each axis, and 4 or 2 bits for each entry.
+
+A message contains everything that is needed to decode it. It never refers to an optimizer's eigenbasis
+or to earlier messages, in which sites can differ. Vectors and small tensors are sent with 8 bits.
+"""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ccl_jax.trees import nonzero
+
+PyTree = Any
+Shape = tuple[int, ...]
+
+# Small tensors, such as a classifier, add few bytes and are the most sensitive to noise.
+_SMALL_SIZE = 1024
+_KERNEL_SIZES = (3, 5, 7)
+
+# With these limits on the factors, int4 needs a seventh of float32's bytes even for ResNet-8.
+_MAX_RANK, _ENTRIES_PER_FACTOR_ENTRY = 4, 6
+_POWER_ITERATIONS = 3
+
+# The positive levels with the least squared error for a standard normal variable (Max, 1960).
+_NORMAL_LEVELS = {
+    2: (0.4528, 1.5104),
+    4: (0.1284, 0.3881, 0.6568, 0.9424, 1.2562, 1.6181, 2.0690, 2.7326),
+}
+# Factors and scales are relative to their largest entry. Both can be 0, so that a row without a
+# gradient, such as that of an unused token, gets no noise.
+_FACTOR_BITS = 4
+_FACTOR_LEVELS = np.array([math.copysign(abs(k / 7) ** 1.3, k) for k in range(-7, 8)])
+_SCALES_PER_OCTAVE = 8
+_SCALE_LEVELS = np.append(2 ** (-np.arange(255) / _SCALES_PER_OCTAVE), 0)
+
+# The default precision of TPUs and GPUs would decode other values than a CPU does.
+_matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
+
+
+@dataclasses.dataclass(frozen=True)
+class Codec:
+    """A compressor with 4 or 2 `bits` per entry. `compression.Compressor` documents its interface."""
+
+    bits: int
+
+    @property
+    def name(self) -> str:
+        return f"int{self.bits}"
+
+    def __call__(self, tree: PyTree, lead: int) -> PyTree:
+        if lead:
+            return jax.vmap(functools.partial(self, lead=lead - 1))(tree)
+        return jax.tree.map(lambda x: decode(*encode(x, self.bits), x.shape, self.bits), tree)
+
+    def message_bytes(self, tree: PyTree, lead: int) -> int:
+        parts = [self.encoded_shapes(x.shape[lead:], x.dtype) for x in jax.tree.leaves(tree)]
+        return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(parts))
+
+    def encoded_shapes(self, shape: Shape, dtype: Any) -> list[jax.ShapeDtypeStruct]:
+        """Returns the shapes of the results of `encode`."""
+        gains, codes = 1, math.prod(shape)
+        if not _has_8_bits(shape):
+            gains, codes = 1 + _rank(shape), sum(_section_bytes(shape, self.bits))
+        return [jax.ShapeDtypeStruct((gains,), dtype), jax.ShapeDtypeStruct((codes,), np.uint8)]
+
+
+@functools.partial(jax.jit, static_argnames="bits")
+def encode(x: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
+    """Returns a few floating-point gains, which are NaN unless `x` is finite, and the packed codes."""
+    largest = jnp.where(jnp.isfinite(x).all(), jnp.abs(x).max(initial=0), jnp.nan)
+    x = x / nonzero(largest)
+    if _has_8_bits(x.shape):
+        return largest[None] / 127, (jnp.round(127 * x.ravel()) + 127).astype(jnp.uint8)
+    matrix = _cosine_transform(x).reshape(_sides(x.shape))
+    matrix, (gains, factors) = jax.lax.scan(_subtract_component, matrix, length=_rank(x.shape))
+    gain, scales, entries = _quantize_residual(matrix.reshape(x.shape), bits)
+    codes = jnp.concatenate([_pack(factors, _FACTOR_BITS), *scales, _pack(entries, bits)])
+    return largest * jnp.append(gains, gain), codes
+
+
+@functools.partial(jax.jit, static_argnames=("shape", "bits"))
+def decode(gains: jax.Array, codes: jax.Array, shape: Shape, bits: int) -> jax.Array:
+    """Returns the tensor that a result of `encode` describes."""
+    if _has_8_bits(shape):
+        return gains[0] * (codes.astype(gains.dtype) - 127).reshape(shape)
+    factors, *scales, entries = jnp.split(codes, np.cumsum(_section_bytes(shape, bits))[:-1])
+    rows, columns = _sides(shape)
+    factors = _unpack(factors, (_rank(shape), rows + columns), _FACTOR_BITS)
+    left, right = jnp.split(_look_up(_FACTOR_LEVELS, factors, gains.dtype), [rows], axis=1)
+    low_rank = _matmul(left.T, gains[:-1, None] * right).reshape(shape)
+    residual = _residual(scales, _unpack(entries, shape, bits), bits, gains.dtype)
+    return _cosine_transform(low_rank + gains[-1] * residual, inverse=True)
+
+
+def _subtract_component(
+    matrix: jax.Array, _: None
+) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
+    """Returns the matrix without its strongest component, and that component's gain and codes."""
+
+    def normalized(x: jax.Array) -> jax.Array:
+        return x / nonzero(jnp.abs(x).max())
+
+    right = normalized(matrix[jnp.square(matrix).sum(axis=1).argmax()])
+    right = jax.lax.fori_loop(
+        0, _POWER_ITERATIONS, lambda _, x: normalized((matrix @ x) @ matrix), right
+    )
+    right_codes = _nearest(_FACTOR_LEVELS, right)
+    right = _look_up(_FACTOR_LEVELS, right_codes, matrix.dtype)
+    best_left = matrix @ right / nonzero(right @ right)
+    left_codes = _nearest(_FACTOR_LEVELS, normalized(best_left))
+    left = _look_up(_FACTOR_LEVELS, left_codes, matrix.dtype)
+    gain = _best_gain(left, best_left)
+    return matrix - jnp.outer(left, gain * right), (gain, jnp.append(left_codes, right_codes))
+
+
+def _quantize_residual(x: jax.Array, bits: int) -> tuple[jax.Array, list[jax.Array], jax.Array]:
+    """Returns the gain, the codes of each axis's scales, and the codes of the entries."""
+    scales, normalized, is_used = [], x, jnp.ones(x.shape, bool)
+    for axis in range(x.ndim):
+        others = tuple(set(range(x.ndim)) - {axis})
+        norms = jnp.sqrt(jnp.square(normalized).sum(axis=others, keepdims=True))
+        steps = -_SCALES_PER_OCTAVE * jnp.log2(norms / nonzero(norms.max()))
+        codes = jnp.round(steps).clip(0, 255).astype(jnp.uint8)
+        scale = _look_up(_SCALE_LEVELS, codes, x.dtype)
+        normalized /= nonzero(scale)
+        is_used &= scale > 0
+        scales.append(codes.ravel())
+    rms = jnp.sqrt(jnp.square(normalized).sum() / nonzero(is_used.sum(dtype=x.dtype)))
+    entries = _nearest(_normal_levels(bits), normalized / nonzero(rms))
+    return _best_gain(_residual(scales, entries, bits, x.dtype), x), scales, entries
+
+
+def _residual(scales: list[jax.Array], entries: jax.Array, bits: int, dtype: Any) -> jax.Array:
+    """Decodes the residual, except for its gain."""
+    by_axis = jnp.ix_(*(_look_up(_SCALE_LEVELS, codes, dtype) for codes in scales))
+    return functools.reduce(jnp.multiply, by_axis, _look_up(_normal_levels(bits), entries, dtype))
+
+
+def _best_gain(decoded: jax.Array, x: jax.Array) -> jax.Array:
+    """The least-squares gain keeps the error below the input, which error feedback requires."""
+    return (decoded * x).sum() / nonzero(jnp.square(decoded).sum())
+
+
+def _cosine_transform(x: jax.Array, inverse: bool = False) -> jax.Array:
+    """Applies the orthonormal DCT along the axes that have the usual lengths of a convolution."""
+    for axis, n in enumerate(x.shape):
+        if x.ndim > 2 and n in _KERNEL_SIZES:
+            basis = np.cos(np.pi / n * np.outer(np.arange(n) + 0.5, np.arange(n)))
+            basis /= np.linalg.norm(basis, axis=0)
+            matrix = jnp.asarray(basis.T if inverse else basis, x.dtype)
+            x = _matmul(x.swapaxes(axis, -1), matrix).swapaxes(axis, -1)
+    return x
+
+
+def _has_8_bits(shape: Shape) -> bool:
+    """Whether a tensor is small, or so thin that its scales would outweigh the saving."""
+    return math.prod(shape) <= max(_SMALL_SIZE, 2 * sum(shape))
+
+
+def _sides(shape: Shape) -> tuple[int, int]:
+    """Returns the shape of the most nearly square matrix that consecutive axes form."""
+    splits = [(math.prod(shape[:k]), math.prod(shape[k:])) for k in range(1, len(shape))]
+    return min(splits, key=sum)
+
+
+def _rank(shape: Shape) -> int:
+    rows, columns = _sides(shape)
+    return min(_MAX_RANK, rows * columns // (_ENTRIES_PER_FACTOR_ENTRY * (rows + columns)))
+
+
+def _section_bytes(shape: Shape, bits: int) -> list[int]:
+    """Returns the sizes of the factors, of each axis's scales, and of the entries."""
+    factor_bits = _FACTOR_BITS * _rank(shape) * sum(_sides(shape))
+    return [math.ceil(factor_bits / 8), *shape, math.ceil(bits * math.prod(shape) / 8)]
+
+
+def _normal_levels(bits: int) -> np.ndarray:
+    positive = np.array(_NORMAL_LEVELS[bits])
+    return np.concatenate([-positive[::-1], positive])
+
+
+def _nearest(levels: np.ndarray, x: jax.Array) -> jax.Array:
+    thresholds = (levels[1:] + levels[:-1]) / 2
+    return functools.reduce(jnp.add, ((x > t).astype(jnp.uint8) for t in thresholds.tolist()))
+
+
+def _look_up(levels: np.ndarray, codes: jax.Array, dtype: Any) -> jax.Array:
+    return jnp.asarray(levels, dtype).take(codes.astype(jnp.int32), mode="clip")
+
+
+def _pack(codes: jax.Array, bits: int) -> jax.Array:
+    """Cuts the codes into 8 / bits equal parts, and stores one code of each part in every byte."""
+    parts = jnp.split(jnp.pad(codes.ravel(), (0, -codes.size % (8 // bits))), 8 // bits)
+    return functools.reduce(jnp.bitwise_or, (part << k * bits for k, part in enumerate(parts)))
+
+
+def _unpack(packed: jax.Array, shape: Shape, bits: int) -> jax.Array:
+    parts = [(packed >> shift) & (2**bits - 1) for shift in range(0, 8, bits)]
+    return jnp.concatenate(parts)[: math.prod(shape)].reshape(shape)

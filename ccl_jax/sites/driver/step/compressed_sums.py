@@ -1,0 +1,78 @@
+"""Sums over all sites, with compressed messages."""
+
+import functools
+from collections.abc import Mapping, Sequence
+
+import jax
+import numpy as np
+
+from ccl_jax.network import low_bit
+from ccl_jax.network.compression import Compressor
+from ccl_jax.network.low_bit import Codec
+from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites.driver.step.exchange import Coding, Exchange
+
+
+def compressed_sum(
+    exchange: Exchange,
+    name: str,
+    compressor: Compressor | Codec,
+    lossy: int,
+    values: Mapping[int, Sequence[np.ndarray]],
+) -> dict[int, list[np.ndarray]]:
+    """Returns the totals for each site in this process, followed by the site's compression errors.
+
+    Args:
+      exchange: Moves the messages.
+      name: The name of the messages.
+      compressor: Compresses each partial sum and the total.
+      lossy: The number of leading arrays that are compressed.
+      values: The arrays `[agents, ...]` of each site in this process.
+    """
+    specs = [Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]]]
+    if isinstance(compressor, Codec):
+        coding = _as_bytes(compressor, specs, lossy)
+    else:
+        coding = _as_values(compressor, specs, lossy)
+    errors = {}
+
+    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+        message = coding.encode(site, sums)
+        errors[site] = list(map(np.subtract, sums[:lossy], coding.decode(message)))
+        return message
+
+    totals = exchange.tree_sum(name, values, coding._replace(encode=encode))
+    return {site: totals + errors[site] for site in values}
+
+
+def _as_values(compressor: Compressor, specs: list[Spec], lossy: int) -> Coding:
+    """Sends the compressor's results, whose structure `packing` recognises."""
+
+    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+        # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
+        return [np.asarray(x) + 0 for x in _compress(compressor, sums[:lossy])] + sums[lossy:]
+
+    return Coding(Arrays(tuple(specs), is_compressed=True), encode)
+
+
+def _as_bytes(codec: Codec, specs: list[Spec], lossy: int) -> Coding:
+    """Sends two arrays for each compressed tensor: its gains and its packed codes."""
+
+    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+        encoded = [low_bit.encode(x, codec.bits) for x in sums[:lossy]]
+        return jax.device_get(jax.tree.leaves(encoded)) + sums[lossy:]
+
+    def decode(message: list[np.ndarray]) -> list[np.ndarray]:
+        decoded = [
+            low_bit.decode(message[2 * k], message[2 * k + 1], specs[k].shape, codec.bits)
+            for k in range(lossy)
+        ]
+        return jax.device_get(decoded) + message[2 * lossy :]
+
+    encoded = [Spec.of(part) for spec in specs[:lossy] for part in codec.encoded_shapes(*spec)]
+    return Coding(Arrays((*encoded, *specs[lossy:])), encode, decode)
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _compress(compressor: Compressor, arrays: list[np.ndarray]) -> list[jax.Array]:
+    return compressor(arrays, lead=0)
