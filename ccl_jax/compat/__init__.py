@@ -367,10 +367,16 @@ NAMES: dict[str, str] = {
     ),
     **_moved("experiments.benchmark", "experiments.benchmark.record", "Log make_log cpu_name"),
     **_moved("experiments.benchmark", "experiments.benchmark.compiled", "DTYPES"),
+    **_moved("experiments.study.catalogue", "experiments.study.plan", "CURVES Cell"),
     **_moved(
         "experiments.study.catalogue",
+        "experiments.study.run_identity",
+        "identity identity_of own_data settings_of",
+    ),
+    **_moved(
         "experiments.study.plan",
-        "CURVES Cell identity identity_of own_data settings_of",
+        "experiments.study.run_identity",
+        "default_of identity identity_of own_data settings_of",
     ),
     "experiments.wall_clock.forward_flops": "experiments.flops.forward",
     "experiments.workload.count_flop": "experiments.flops.count",

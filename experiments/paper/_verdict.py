@@ -7,7 +7,7 @@ from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import Difference
 from experiments.study import effects
 from experiments.study.outcome import Outcome, heading
-from experiments.study.plan import identity
+from experiments.study.run_identity import identity
 
 METHOD = "CCL"
 

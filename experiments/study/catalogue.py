@@ -21,7 +21,8 @@ from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support.resolver import Layer, resolve
 from experiments.study import figures
-from experiments.study.plan import METRICS, Job, Settings, Study, Tune, comparable, default_of
+from experiments.study.plan import METRICS, Job, Settings, Study, Tune, comparable
+from experiments.study.run_identity import default_of
 
 __getattr__ = compat.names(__name__)
 

@@ -24,7 +24,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import provenance, run_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from experiments._support import user_code
-from experiments.study import plan
+from experiments.study import plan, run_identity
 
 Parts = dict[str, str]
 Inputs = dict[str, Parts]
@@ -56,7 +56,9 @@ def forget_datasets() -> None:
 
 def of(config: Config) -> Inputs:
     """Reads the inputs of a run and returns their checksums."""
-    measured = {name: read(config) for name, read in readers(plan.settings_of(config)).items()}
+    measured = {
+        name: read(config) for name, read in readers(run_identity.settings_of(config)).items()
+    }
     return {name: parts for name, parts in measured.items() if parts}
 
 
@@ -66,7 +68,7 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     Args:
       settings: The settings as in a record, without their defaults.
     """
-    complete = plan.with_defaults(settings)
+    complete = run_identity.with_defaults(settings)
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
     for name in provenance.component_names(complete):
         functions[name] = functools.partial(_code, name)

@@ -1,22 +1,20 @@
-"""What a study comes to: its cells, the runs that it needs, and by what a run is known."""
+"""A study: its grid points, its tuning, and the runs that it needs."""
 
 import dataclasses
-import hashlib
 import itertools
-import json
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from ccl_jax import compat, losses
-from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
-from ccl_jax.runs.directory import plain
+from ccl_jax.runs.config import Config
 from ccl_jax.settings import AUTO
 from ccl_jax.training import metrics
 from experiments import presets
 from experiments._support import recommended_preset, resolver
 from experiments._support.resolver import HPARAM, Layer
+from experiments.study import run_identity
+from experiments.study.run_identity import Settings
 from experiments.study.search import Space, Trial
 
 METRICS = ("consensus_accuracy", "local_accuracy_mean", "local_accuracy_min")
@@ -35,18 +33,12 @@ SUMMARY = (
 )
 """What is recorded at the end."""
 
-Settings = dict[str, Any]
 Cell = tuple[str, ...]
 """A label for each axis."""
 Choices = Mapping[tuple[str, Cell], Settings]
 """What tuning has chosen for each method and tuning cell: a trial, with its learning rate at least."""
 
-NO_EFFECT = MAY_DIFFER - {"labels", "label_column", "on_divergence"}
-"""The settings that are not part of a run's identity. `inputs` compares the content of `data_dir`."""
-
-# A run is known by what differs from a plain Config. Where a default has changed since runs were made,
-# what it was.
-_DEFAULTS_OF_IDENTITY = vars(Config()) | {"eval_every": 1, "model": "lenet5"}
+__getattr__ = compat.names(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,7 +53,7 @@ class Job:
     @property
     def identity(self) -> str:
         """What the run is filed under: equal for equal settings, whatever the study."""
-        return identity(self.config)
+        return run_identity.identity(self.config)
 
     def __str__(self) -> str:
         tried = [self.candidate] if self.candidate else []
@@ -456,55 +448,3 @@ def registered() -> list[str]:
 def comparable() -> list[str]:
     """What is recorded of a whole run: at the end, and means of losses over all epochs."""
     return [*SUMMARY, *registered(), *(f"{name}_mean" for name in losses_recorded())]
-
-
-def default_of(name: str) -> Any:
-    """What a setting is where a record does not name it; None if there is no such setting."""
-    return _DEFAULTS_OF_IDENTITY.get(name)
-
-
-def with_defaults(settings: Settings) -> Settings:
-    """Completes the settings of a record."""
-    return _DEFAULTS_OF_IDENTITY | settings
-
-
-def identity(config: Config) -> str:
-    """Names a run by what it computes: 12 hexadecimal digits of a hash of its settings."""
-    return identity_of(settings_of(config))
-
-
-def identity_of(settings: Settings) -> str:
-    """The same from what `settings_of` gives."""
-    text = json.dumps(settings, sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
-
-
-def settings_of(config: Config) -> Settings:
-    """The settings that are not those of `default_of` and can change a result, as plain values.
-
-    A setting that is new to the project, at its default, therefore changes no identity; nor does a
-    default that has changed since.
-    """
-    return (
-        {
-            field.name: plain(getattr(config, field.name))
-            for field in dataclasses.fields(config)
-            if field.name not in NO_EFFECT and getattr(config, field.name) != default_of(field.name)
-        }
-        | own_data(vars(config))
-        | label_settings(vars(config))
-    )
-
-
-def own_data(settings: Settings) -> Settings:
-    """What tells a user's own data from others: the name of their folder or file, as they may move."""
-    place = settings["data_dir"] if settings["dataset"] in OWN else None
-    return {"data_dir": Path(place).absolute().name} if place else {}
-
-
-def label_settings(settings: Settings) -> Settings:
-    """Returns the settings that select the labels. An absolute path is reduced to its file name."""
-    selected = {name: settings[name] for name in ("labels", "label_column") if settings.get(name)}
-    if (path := Path(selected.get("labels", ""))).is_absolute():
-        selected["labels"] = path.name
-    return selected

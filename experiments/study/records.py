@@ -1,6 +1,6 @@
 """What is kept of a run for tables and figures: one small JSON object, with curves as columns.
 
-    id         of its settings, `plan.identity`
+    id         of its settings, `run_identity.identity`
     settings   those that differ from a plain Config, where a missing `model` is lenet5 and a missing
                `eval_every` is 1 (see `value`); tuning runs have a `validation`
     inputs     checksums of the data and the user's code, see `inputs`; since format 6
@@ -46,7 +46,7 @@ from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
 from ccl_jax.training.loop import Diverged
-from experiments.study import claims, inputs, plan, wall_clock
+from experiments.study import claims, inputs, plan, run_identity, wall_clock
 
 Record = dict[str, Any]
 
@@ -69,7 +69,7 @@ def run(config: Config, results: Path) -> Record:
     A run that diverges has a record like any other. Where files go is decided here.
     """
     global _runs_done
-    directory = RunDirectory(folder(plan.identity(config), results))
+    directory = RunDirectory(folder(run_identity.identity(config), results))
     checksums = inputs.of(config)
     has_inputs = (directory.path / _INPUTS).exists()
     if has_inputs and inputs.differences(directory.read_json(_INPUTS), checksums):
@@ -97,7 +97,7 @@ def run(config: Config, results: Path) -> Record:
 
 def set_aside_unverified(config: Config, results: Path) -> None:
     """Moves a run of a format before 6 out of the way, unless it can safely be resumed."""
-    directory = RunDirectory(folder(plan.identity(config), results))
+    directory = RunDirectory(folder(run_identity.identity(config), results))
     if (directory.path / _INPUTS).exists() or not (directory.path / "config.json").exists():
         return
     code = provenance.extension_checksums(config)
@@ -147,8 +147,8 @@ def of(directory: RunDirectory, config: Config) -> Record:
     has_inputs = (directory.path / _INPUTS).exists()
     return plain(
         {
-            "id": plan.identity(config),
-            "settings": plan.settings_of(config),
+            "id": run_identity.identity(config),
+            "settings": run_identity.settings_of(config),
             **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
             "classes": info.num_classes,
@@ -180,7 +180,7 @@ def _short(number: Any) -> Any:
 
 def made(config: Config, results: Path) -> Record | None:
     """The record that a run has left in its own directory, if any."""
-    file = folder(plan.identity(config), results) / "record.json"
+    file = folder(run_identity.identity(config), results) / "record.json"
     return _read(file) if file.exists() else None
 
 
@@ -251,7 +251,7 @@ def filed_under(
     labels, own_data = assumed_labels, {}
     if file.exists() and not file.with_name(_INPUTS).exists():
         config = json.loads(file.read_bytes())
-        labels, own_data = plan.label_settings(config), plan.own_data(config)
+        labels, own_data = run_identity.label_settings(config), run_identity.own_data(config)
     if labels is None:
         return {}
     # 66217f7 did not record the name of a user's data.
@@ -259,7 +259,10 @@ def filed_under(
     if formats.of(record) == 1:
         # 2e3e69d had other defaults of how often to evaluate, of which results do not depend.
         variants += [{k: v for k, v in each.items() if k != "eval_every"} for each in variants]
-    return {record["id"] if each == settings else plan.identity_of(each): each for each in variants}
+    return {
+        record["id"] if each == settings else run_identity.identity_of(each): each
+        for each in variants
+    }
 
 
 def current(results: Path) -> dict[str, Record]:
@@ -344,11 +347,11 @@ def replace(file: Path, text: str) -> None:
 def value(record: Record, name: str) -> Any:
     """A number of a record's summary, or a setting; None where it has neither.
 
-    Settings that are not in the record have the value of `plan.default_of`.
+    Settings that are not in the record have the value of `run_identity.default_of`.
     """
     if name in record["summary"]:
         return record["summary"][name]
-    return record["settings"].get(name, plan.default_of(name))
+    return record["settings"].get(name, run_identity.default_of(name))
 
 
 @functools.cache

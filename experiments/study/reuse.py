@@ -11,7 +11,7 @@ from pathlib import Path
 from ccl_jax.runs.config import OWN
 from ccl_jax.version import __version__
 from experiments._support import user_code
-from experiments.study import inputs, plan, records, stored_plan
+from experiments.study import inputs, records, run_identity, stored_plan
 from experiments.study.inputs import Inputs
 from experiments.study.plan import Job, Settings, Study
 from experiments.study.records import Record
@@ -68,7 +68,7 @@ def check(study: Study, results: Path, stored: StoredPlan | None = None) -> Chec
             identities = [identity]
             if implied_data_dir and settings.get("data_dir") == implied_data_dir:
                 unnamed = {name: value for name, value in settings.items() if name != "data_dir"}
-                identities.append(plan.identity_of(unnamed))
+                identities.append(run_identity.identity_of(unnamed))
             if changed:
                 result.changed |= dict.fromkeys(identities, changed)
             else:

@@ -13,7 +13,7 @@ from ccl_jax.data import datasets
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.runs.storage import formats
-from experiments.study import inputs, plan, records
+from experiments.study import inputs, plan, records, run_identity
 from experiments.study.inputs import Inputs
 from experiments.study.plan import Study
 
@@ -57,7 +57,7 @@ def read(study: Study, folder: Path) -> StoredPlan:
     """Reads a study's stored plan, or returns a new one if there is none."""
     file = folder / FILE
     if not file.exists():
-        first, *others = (plan.label_settings(vars(config)) for config in _configs(study))
+        first, *others = (run_identity.label_settings(vars(config)) for config in _configs(study))
         return StoredPlan(first_labels=first if all(x == first for x in others) else None)
     try:
         return StoredPlan(**json.loads(file.read_bytes()))
@@ -82,7 +82,7 @@ def describe(study: Study) -> dict[str, Any]:
     study = study.whole
     methods = [method for method in study.methods if method not in study.added]
     settings = {
-        ", ".join([method, *cell]): plan.settings_of(study.config(method, cell))
+        ", ".join([method, *cell]): run_identity.settings_of(study.config(method, cell))
         for method, cell in study.planned_pairs()
         if method in methods
     }
@@ -115,7 +115,7 @@ def measure(study: Study) -> tuple[Inputs, list[str]]:
     tasks = {
         (name, config.data_dir, config.labels): (reader, config)
         for config in _configs(study)
-        for name, reader in inputs.readers(plan.settings_of(config)).items()
+        for name, reader in inputs.readers(run_identity.settings_of(config)).items()
     }
     measured: Inputs = {}
     unreadable = []

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import inputs, plan, records, search, stored_plan
+from experiments.study import inputs, records, run_identity, search, stored_plan
 from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
@@ -129,7 +129,7 @@ def _spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
     checksums = {}
     for pair, trials in ends.items():
         jobs = [at_ends.tuning_job(*pair, label_of(x), study.tune.seeds[0]) for x in trials]
-        settings = [plan.settings_of(job.config) for job in jobs]
+        settings = [run_identity.settings_of(job.config) for job in jobs]
         names = {name for each in settings for name in inputs.readers(each)}
         contents = sorted(x for name in names for x in expected.get(name, {}).values())
         checksums[pair] = inputs.digest([trials, settings, contents, study.metrics[0]])

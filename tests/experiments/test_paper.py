@@ -9,7 +9,7 @@ from scipy import stats
 from experiments import cifar10, presets
 from experiments.paper import _estimate, _verdict
 from experiments.paper import command as paper
-from experiments.study import catalogue, figures, plan, records
+from experiments.study import catalogue, figures, records, run_identity
 from experiments.study.outcome import Outcome
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.reported import made_up
@@ -164,7 +164,9 @@ def test_the_full_size_has_the_settings_of_the_authors_commands(graph):
     expected = cifar10.DEFAULTS.replace(**preset, eval_every=config.eval_every)
     # The plan leaves these at the algorithm's defaults, which are the authors' values.
     defaults = {"momentum": 0.9, "weight_decay": 1e-4, "gossip_rate": config.gossip_rate or 1.0}
-    assert plan.settings_of(config.replace(**defaults)) == plan.settings_of(expected)
+    assert run_identity.settings_of(config.replace(**defaults)) == run_identity.settings_of(
+        expected
+    )
 
 
 @pytest.mark.parametrize("size", paper.PLANS)

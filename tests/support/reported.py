@@ -1,6 +1,6 @@
 """A study of two cells, and records that are made up for it."""
 
-from experiments.study import plan
+from experiments.study import plan, run_identity
 
 STUDY = """
 title = "A <small> study"
@@ -47,7 +47,7 @@ def made_up(job):
     steps = [12, 24]
     return {
         "id": job.identity,
-        "settings": plan.settings_of(job.config),
+        "settings": run_identity.settings_of(job.config),
         "seed": seed,
         "classes": 10,
         "status": "diverged" if lost else "done",

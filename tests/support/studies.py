@@ -1,6 +1,6 @@
 """A small study on digits, and records as its runs would give."""
 
-from experiments.study import plan
+from experiments.study import plan, run_identity
 
 SMALL = """
 title = "small"
@@ -24,8 +24,8 @@ def fake_record(config):
     accuracy = 0.9 - abs(config.lr - 0.1) - 0.01 * config.seed
     accuracies = dict.fromkeys(plan.METRICS, accuracy)
     return {
-        "id": plan.identity(config),
-        "settings": plan.settings_of(config),
+        "id": run_identity.identity(config),
+        "settings": run_identity.settings_of(config),
         "seed": config.seed,
         "status": "diverged" if config.lr > 1 else "done",
         "step": 3,

@@ -16,7 +16,7 @@ from ccl_jax.runs import pool
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import run_data
 from experiments import digits
-from experiments.study import catalogue, claims, command, plan, records
+from experiments.study import catalogue, claims, command, records, run_identity
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL, fake_record
 
@@ -61,11 +61,11 @@ OLD = {"eval_every": 1, "model": "lenet5"}
 def test_an_identity_is_what_is_computed_and_nothing_else():
     config = Config(lr=0.3)
     same = config.replace(workdir="x", devices=3, progress=False, figures=False, data_dir="y")
-    assert plan.identity(config) == plan.identity(same)
+    assert run_identity.identity(config) == run_identity.identity(same)
     others = [config.replace(lr=0.1), config.replace(seed=1), config.replace(validation=0.1)]
-    assert len({plan.identity(c) for c in [config, *others]}) == 4
-    assert plan.settings_of(Config(**OLD)) == {}
-    assert plan.settings_of(Config(eval_every=1)) == {"model": "digits-cnn"}
+    assert len({run_identity.identity(c) for c in [config, *others]}) == 4
+    assert run_identity.settings_of(Config(**OLD)) == {}
+    assert run_identity.settings_of(Config(eval_every=1)) == {"model": "digits-cnn"}
 
 
 def test_identities_outlive_a_change_of_defaults():
@@ -80,9 +80,11 @@ def test_identities_outlive_a_change_of_defaults():
             given = table.get("settings", {}) | table["data"][data].get("settings", {})
             assert "eval_every" in given, (name, data)
     # As of the first runs, which had other defaults.
-    assert "eval_every" not in plan.settings_of(Config(eval_every=1))
-    assert plan.identity(Config(**OLD, lr=0.3, seed=4)) == "9e93efadd540"
-    assert plan.identity(Config(**OLD | {"eval_every": 3}, lr=0.3, seed=4)) == "a662cd2f1410"
+    assert "eval_every" not in run_identity.settings_of(Config(eval_every=1))
+    assert run_identity.identity(Config(**OLD, lr=0.3, seed=4)) == "9e93efadd540"
+    assert (
+        run_identity.identity(Config(**OLD | {"eval_every": 3}, lr=0.3, seed=4)) == "a662cd2f1410"
+    )
     plain = {"summary": {}, "settings": {}}
     assert {name: records.value(plain, name) for name in OLD} == OLD
 
@@ -94,7 +96,7 @@ def test_identities_of_all_records_are_those_of_their_settings():
         for record in records.read(file):
             given = OLD | record["settings"]
             given = {k: tuple(v) if isinstance(v, list) else v for k, v in given.items()}
-            assert plan.identity(Config(**given)) == record["id"]
+            assert run_identity.identity(Config(**given)) == record["id"]
             count += 1
     assert count >= 1799
 
@@ -305,7 +307,7 @@ def test_runs_of_other_processes_are_listed_and_waited_for(
     states = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert states == ["running", "running", "missing", "missing"]
     assert command.main(argv) == 0
-    assert [plan.identity(config) for config in made.configs] == [
+    assert [run_identity.identity(config) for config in made.configs] == [
         jobs[2].identity,
         jobs[3].identity,
         left.identity,

@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from experiments._support import commands
-from experiments.study import catalogue, command, inputs, plan, records
+from experiments.study import catalogue, command, inputs, records, run_identity
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL
 
@@ -236,9 +236,9 @@ def test_runs_on_ones_own_data_are_told_apart_by_its_name(write, tmp_path, capsy
 def test_runs_of_66217f7_on_ones_own_data_are_known(write, tmp_path):
     """Their records do not name the data, but the run directories do."""
     cats, dogs = (catalogue.load(write(OWN), data).jobs()[0] for data in ("my cats", "dogs"))
-    settings = plan.settings_of(cats.config)
+    settings = run_identity.settings_of(cats.config)
     del settings["data_dir"]
-    name = plan.identity_of(settings)
+    name = run_identity.identity_of(settings)
     folder = records.folder(name, tmp_path)
     folder.mkdir(parents=True)
     (folder / "config.json").write_text('{"dataset": "folder", "data_dir": "/home/me/cats"}')

@@ -11,7 +11,7 @@ from PIL import Image
 
 from ccl_jax.runs.config import Config
 from experiments import extensions
-from experiments.study import inputs, plan
+from experiments.study import inputs, run_identity
 
 CANNOT_AFFECT_RESULTS = {
     "only locate or check the data, whose content is compared": (
@@ -36,7 +36,7 @@ def test_every_setting_gives_a_new_run_or_is_listed(name):
     changed = copy.copy(Config())
     object.__setattr__(changed, name, "another value")
     is_listed = name in " ".join(CANNOT_AFFECT_RESULTS.values()).split()
-    assert (plan.identity(changed) == plan.identity(Config())) == is_listed
+    assert (run_identity.identity(changed) == run_identity.identity(Config())) == is_listed
 
 
 def measure(config):

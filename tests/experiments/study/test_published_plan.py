@@ -7,7 +7,7 @@ from experiments import cifar10, cifar100, fmnist, presets
 from experiments._support import published
 from experiments.study import beside_published, catalogue, command
 from experiments.study.outcome import Outcome
-from experiments.study.plan import identity, settings_of
+from experiments.study.run_identity import identity, settings_of
 
 METHODS = {
     "QG-DSGDm": "qg-dsgdm",

@@ -9,7 +9,17 @@ import numpy as np
 import pytest
 
 from experiments import extensions
-from experiments.study import catalogue, command, figures, inputs, plan, records, report, reuse
+from experiments.study import (
+    catalogue,
+    command,
+    figures,
+    inputs,
+    plan,
+    records,
+    report,
+    reuse,
+    run_identity,
+)
 from tests.support.reported import made_up
 
 PLAN = """
@@ -150,7 +160,7 @@ def test_earlier_records_belong_to_one_label_column(train, made, has_run_directo
     config = catalogue.load("mine.toml").jobs()[0].config
     records.write(FOLDER / "runs.jsonl", [earlier_record(config)])
     if has_run_directory:
-        directory = records.folder(plan.identity(config), FOLDER.parent)
+        directory = records.folder(run_identity.identity(config), FOLDER.parent)
         directory.mkdir(parents=True)
         (directory / "config.json").write_text(json.dumps(vars(config) | {"label_column": "kind"}))
     else:

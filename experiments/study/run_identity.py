@@ -1,0 +1,74 @@
+"""The identity of a run: a hash of the settings that can change its result.
+
+Records are stored under this identity, so that studies can share runs. A change to the identity of
+existing settings would make their stored records unusable.
+"""
+
+import dataclasses
+import hashlib
+import json
+from pathlib import Path
+from typing import Any
+
+from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
+from ccl_jax.runs.directory import plain
+
+Settings = dict[str, Any]
+
+NO_EFFECT = MAY_DIFFER - {"labels", "label_column", "on_divergence"}
+"""The settings that are not part of a run's identity. `inputs` compares the content of `data_dir`."""
+
+# Only settings that differ from these values are hashed. If a default of Config changes, add its
+# original value here.
+_DEFAULTS_OF_IDENTITY = vars(Config()) | {"eval_every": 1, "model": "lenet5"}
+
+
+def default_of(name: str) -> Any:
+    """Returns the value of a setting that a record omits, or None if the setting is unknown."""
+    return _DEFAULTS_OF_IDENTITY.get(name)
+
+
+def with_defaults(settings: Settings) -> Settings:
+    """Completes the settings of a record."""
+    return _DEFAULTS_OF_IDENTITY | settings
+
+
+def identity(config: Config) -> str:
+    """Returns 12 hexadecimal digits of a hash of a run's settings."""
+    return identity_of(settings_of(config))
+
+
+def identity_of(settings: Settings) -> str:
+    """Returns the identity for a result of `settings_of`."""
+    text = json.dumps(settings, sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def settings_of(config: Config) -> Settings:
+    """Returns the settings that differ from `default_of` and can change a result, as plain values.
+
+    Adding a setting to `Config` therefore changes no existing identity.
+    """
+    return (
+        {
+            field.name: plain(getattr(config, field.name))
+            for field in dataclasses.fields(config)
+            if field.name not in NO_EFFECT and getattr(config, field.name) != default_of(field.name)
+        }
+        | own_data(vars(config))
+        | label_settings(vars(config))
+    )
+
+
+def own_data(settings: Settings) -> Settings:
+    """Identifies a user's dataset by the name of its folder or file, so that it can be moved."""
+    place = settings["data_dir"] if settings["dataset"] in OWN else None
+    return {"data_dir": Path(place).absolute().name} if place else {}
+
+
+def label_settings(settings: Settings) -> Settings:
+    """Returns the settings that select the labels. An absolute path is reduced to its file name."""
+    selected = {name: settings[name] for name in ("labels", "label_column") if settings.get(name)}
+    if (path := Path(selected.get("labels", ""))).is_absolute():
+        selected["labels"] = path.name
+    return selected
