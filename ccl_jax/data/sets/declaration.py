@@ -17,10 +17,11 @@ import numpy as np
 from ccl_jax.data.dataset import no_test_images_note
 from ccl_jax.data.datasets import Dataset, FilesMissing, Request, TfdsName, in_memory, register
 from ccl_jax.data.fetch import Download, File, sha256
-from ccl_jax.data.sets import folders
+from ccl_jax.data.sets import folders, own
 from ccl_jax.data.sets.file_names import nearest
 from ccl_jax.data.sets.formats import archives, npz, tables
 from ccl_jax.data.sets.formats.arrays import Arrays
+from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 from ccl_jax.data.sets.tfds import prepared
 
 
@@ -218,7 +219,7 @@ class Published:
         try:
             if len(files) == 1:
                 return npz.read(files[0], self.class_names)
-            if found := self._read_tables(place):
+            if found := self._read_tables(place, request):
                 return found
             if place.is_file():
                 raise ValueError(
@@ -243,12 +244,14 @@ class Published:
             notes=listed.notes,
         )
 
-    def _read_tables(self, place: pathlib.Path) -> Arrays | None:
+    def _read_tables(self, place: pathlib.Path, request: Request) -> Arrays | None:
         try:
             return tables.read(place, names=self.class_names)
-        except ValueError as error:
-            message = str(error).replace("--label_column=", "--dataset=table --label_column=")
-            raise ValueError(message) from error
+        except MissingLabelsError as error:
+            # --dataset=table neither verifies checksums nor unpacks archives.
+            if request.verify_checksums or place != request.data_dir:
+                raise
+            raise with_advice(error, own.read_table, request, "--dataset=table") from None
 
     def _check(self, path: pathlib.Path) -> None:
         if (found := sha256(path)) not in [file.sha256 for file in self.files]:

@@ -9,6 +9,7 @@ from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.formats import npz, tables
 from ccl_jax.data.sets.formats.arrays import Arrays
+from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 
 
 @register("npz")
@@ -32,6 +33,14 @@ def load_table(request: Request) -> Dataset:
 
     Encoded images are brought to `request.image_size`, by default 32.
     """
+    try:
+        return read_table(request)
+    except MissingLabelsError as error:
+        raise with_advice(error, read_table, request) from None
+
+
+def read_table(request: Request) -> Dataset:
+    """Like `load_table`, but does not try other columns if the labels are missing."""
     place, side = request.data_dir, request.image_size or 32
     if place is None or not (found := tables.read(place, side, column=request.label_column)):
         problem = "--data_dir is not set" if place is None else f"none was found at {place}"

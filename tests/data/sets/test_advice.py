@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 
 import pytest
 from hypothesis import given, settings
@@ -23,7 +24,6 @@ _PATH = re.compile(r"(?:such as|for example|levels of|those of) (\S+\.(?:png|jpg
 
 def offers(message):
     """Returns the settings of each offer in a message, except commands."""
-    message = re.sub(r"NAME with one of: (\w+)\.", r"\1.", message)  # From a table of pixels.
     return [
         dict(flag.removeprefix("--").split("=", 1) for flag in shlex.split(flags))
         for flags in _OFFER.findall(re.sub("`[^`]*`", "", message))
@@ -320,6 +320,47 @@ def test_the_advice_of_other_loaders_works(dataset, build, tmp_path, monkeypatch
     monkeypatch.setenv("CCL_DOWNLOAD", "0")
     build(tmp_path)
     assert follow(for_training, {"dataset": dataset, "data_dir": str(tmp_path)}, tmp_path) > 0
+
+
+@pytest.mark.parametrize("dataset", ["table", "mnist"])
+@pytest.mark.parametrize(
+    "columns, expected",
+    [
+        ({}, None),
+        ({"label": [""] * 10}, None),
+        ({"label": [""] * 10, "kind": "ab" * 5}, "kind"),
+        ({"level 2": "01" * 5}, "level 2"),
+        ({"file": "abcdefghij", "source": "a" * 10}, None),
+        ({"kind": [*"ababababa", ""]}, None),
+        # A numeric column that is not selected would be a 65th pixel.
+        ({"camera": "ab" * 5, "digit": "01" * 5}, "digit"),
+        ({"age": "34" * 5, "digit": "01" * 5}, None),
+    ],
+)
+def test_a_table_offers_only_a_label_column_that_works(dataset, columns, expected, tmp_path):
+    columns = {f"pixel{k}": "1234512345" for k in range(64)} | columns
+    rows = [columns, *zip(*columns.values(), strict=True)]
+    write(tmp_path, [], {"a.csv": [",".join(row) for row in rows]})
+    flags = {"dataset": dataset, "data_dir": str(tmp_path)}
+    message = error_of(for_training, flags)
+    assert "label column" in message
+    assert [offer["label_column"] for offer in offers(message)] == ([expected] if expected else [])
+    follow(for_training, flags, tmp_path)
+
+
+def test_a_table_offers_no_label_column_if_the_flag_does_not_apply(tmp_path):
+    root = tmp_path / "table"
+    root.mkdir()
+    table_with_another_label_column(root)
+    archive = shutil.make_archive(root, "zip", root)
+    mnist = {"dataset": "mnist", "data_dir": str(root)}
+    config = Config(domain=(f"table:{root}",))
+    for message in (
+        error_of(for_training, mnist | {"data_dir": archive}),
+        error_of(for_training, mnist | {"verify_checksums": True}),
+        error_of(lambda _: _sources.read_source(config, ("table", str(root)), 8), {}),
+    ):
+        assert "has no label column" in message and not offers(message)
 
 
 @pytest.mark.parametrize("dataset", ["cifar10", "mnist"])

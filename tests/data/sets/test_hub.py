@@ -217,7 +217,7 @@ def test_files_that_the_hub_converted():
     [
         ("old/script", {}, r"Choose one of a, b, for example hub:old/script:a"),
         ("uoft-cs/cifar10:b", {}, r"must be selected. Choose one of plain_text"),
-        ("uoft-cs/cifar10", {"label_column": "fine"}, "has no label column.* label"),
+        ("uoft-cs/cifar10", {"label_column": "fine"}, "named fine.*label_column=.?label"),
         ("some/texts", {}, "is not available as Parquet"),
         ("meta/gated", {}, "is gated. Accept its terms at .*/datasets/meta/gated"),
         ("my/private", {}, "dataset 'my/private' does not exist on the Hub or is private"),

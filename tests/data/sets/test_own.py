@@ -67,7 +67,7 @@ def test_users_and_a_column_of_labels_by_its_name(tmp_path):
     assert dataset.users.tolist() == [7, 8, 8, 9]
     lists = {"image": own["image"], "label": [[0], [0, 1], [], [1]], "kind": own["kind"]}
     pa.parquet.write_table(pa.table(lists), tmp_path / "train.parquet")
-    with pytest.raises(ValueError, match=r"has no label column\. .*=.?NAME.? with one of: kind\.$"):
+    with pytest.raises(ValueError, match=r"has no label column\. .*label_column=.?kind.?\.$"):
         datasets.load("table", tmp_path)
 
 

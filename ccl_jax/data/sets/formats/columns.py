@@ -5,6 +5,7 @@ import json
 import math
 import pathlib
 import re
+from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ import pyarrow.parquet
 
 from ccl_jax.data.datasets import decode_all
 from ccl_jax.data.sets.formats import arrays, csv_files
+from ccl_jax.data.sets.formats.label_advice import MissingLabelsError
 
 _ROW_NUMBERS = ("", "unnamed: 0", "index", "id")
 _USERS = ("user", "users", "user_id", "client_id", "writer_id")
@@ -158,16 +160,12 @@ def _read(
         if not training:
             return None
         if source is not None:
-            raise ValueError(
-                f"{path}: the label column {source} is empty. Fill in the labels, or select another "
-                "column with --label_column=NAME."
-            )
-        # Columns with a number in their name are usually pixels.
-        names = [name for name in found.others if not re.search(r"\d", name)] or found.others
-        raise ValueError(
-            f"{path} has no label column. Name the column label, or pass --label_column=NAME with "
-            f"one of: {', '.join(names[:5])}{', ...' if len(names) > 5 else '.'}"
-        )
+            message = f"{path}: the label column {source} is empty. Fill in the labels."
+        elif asked is not None:
+            message = f"{path} has no label column named {asked}. Correct --label_column."
+        else:
+            message = f"{path} has no label column. Name the column label."
+        raise MissingLabelsError(message, _label_candidates(found))
     if missing := found.column(source).null_count:
         raise ValueError(
             f"{path}: {missing} rows have no label. Add the labels, or remove these rows."
@@ -177,6 +175,25 @@ def _read(
     if not training and _are_hidden(labels):
         return None
     return Columns(found.images(side), labels, owners, found.classes.get(source), source)
+
+
+def _label_candidates(table: _Table) -> list[str]:
+    """Returns the columns that may hold labels, with the most plausible ones first."""
+    # The names of pixel columns differ only in their numbers.
+    stems = {name: re.sub(r"\d+", "", name) for name in table.others}
+    counts = Counter(stems.values())
+    names = [name for name in table.others if counts[stems[name]] < _FEWEST_PIXELS]
+
+    def is_unlikely(name: str) -> bool:
+        # Such columns remain candidates, because a shard may contain only one class.
+        distinct = len(set(table.column(name).to_pylist()))
+        return name not in table.classes and distinct in (1, len(table.rows))
+
+    reserved = (*_ROW_NUMBERS, *_USERS)
+    names = [
+        name for name in names if name != table.source and name.strip().lower() not in reserved
+    ]
+    return sorted(names, key=is_unlikely)
 
 
 def _are_hidden(labels: np.ndarray) -> bool:

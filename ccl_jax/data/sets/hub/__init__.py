@@ -9,6 +9,7 @@ import dataclasses
 import pathlib
 
 from ccl_jax.data.datasets import Dataset, Request, register
+from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 from ccl_jax.data.sets.own import to_dataset
 
 Files = dict[str, list[pathlib.Path]]
@@ -28,11 +29,20 @@ def load_hub(request: Request) -> Dataset:
         raise ValueError(
             f"{request.name} needs huggingface_hub 1.23 or later: run `pip install -U huggingface_hub`."
         ) from error
+    try:
+        return _read_dataset(request)
+    except MissingLabelsError as error:
+        raise with_advice(error, _read_dataset, request) from None
+
+
+def _read_dataset(request: Request) -> Dataset:
     # Imported late, because pyarrow starts threads on import (see `tables.read`).
     from ccl_jax.data.sets.hub import _reading
 
     try:
         found, notes = _reading.read(request)
+    except MissingLabelsError as error:
+        raise MissingLabelsError(f"{request.name}: {error}", error.candidates) from error
     except ValueError as error:
         raise ValueError(f"{request.name}: {error}") from error
     dataset = to_dataset(request.name, request.name, found)
