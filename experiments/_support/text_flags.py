@@ -9,6 +9,7 @@ from ccl_jax.data.sets import folders
 
 # For each flag, whether a value is a list. Keywords and empty values replace the earlier value.
 _IS_LIST: dict[str, Callable[[str], bool]] = {
+    "data": lambda value: True,
     "skip": lambda value: True,
     "class_names": lambda value: True,
     "class_weights": lambda value: value != BALANCED,

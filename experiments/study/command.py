@@ -41,7 +41,7 @@ from ccl_jax.runs.signals import stop_signals
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments import extensions
-from experiments._support import commands, slurm
+from experiments._support import commands, slurm, text_flags
 from experiments._support.commands import FlagValues
 from experiments.study import (
     catalogue,
@@ -64,6 +64,12 @@ from experiments.study.records import Record
 
 # How often to look whether other processes have ended their runs.
 _RETRY_SECONDS = 3
+
+_TUNING_ADVICE = "Add lower rates to [tune] in the plan."
+
+
+class _TuningError(ValueError):
+    """Tuning rejected all candidates of a method."""
 
 
 def default_results() -> str:
@@ -125,7 +131,7 @@ def run(
             else:
                 _wait(others, results)
         if failures := tuning.failures(study, reuse.current(study, results)):
-            raise ValueError(f"{' '.join(failures)} Add lower rates to [tune] in the plan.")
+            raise _TuningError(f"{' '.join(failures)} {_TUNING_ADVICE}")
     except Stopped as stopped:
         stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
         raise
@@ -315,7 +321,7 @@ def duration(seconds: float) -> str:
 
 def define() -> flags.FlagValues:
     """The flags that study and report share."""
-    data = "dataset of the study, or a comma-separated list that is processed in order"
+    data = "dataset of the study, or a comma-separated list that is processed in order; repeatable"
     seeds = "comma-separated seeds, such as 0,1,2; default: as in the plan"
     epochs = "number of epochs of every run; default: as in the plan"
     only = (
@@ -329,7 +335,7 @@ def define() -> flags.FlagValues:
     return _add(
         FlagValues(),
         (flags.DEFINE_string, "study", None, "name of a built-in study, or path to a .toml plan"),
-        (flags.DEFINE_string, "data", "digits", data),
+        (text_flags.define, "data", "digits", data),
         (flags.DEFINE_string, "data_dir", None, "dataset directory; a report does not read it"),
         (flags.DEFINE_list, "seeds", [], seeds),
         (flags.DEFINE_integer, "epochs", None, epochs, 1),
@@ -448,12 +454,25 @@ def main(argv: Sequence[str] | None = None) -> int:
             submit(studies[0], results, values)
             return
         with time_limit(given["hours"]):
-            for study in studies:
-                run(study, results, workers, given["tune_only"])
-                if found := collect(study, results):
-                    print(_summary(Outcome(study, found)))
+            _run_datasets(studies, results, workers, given["tune_only"])
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _run_datasets(studies: Sequence[Study], results: Path, workers: int, tune_only: bool) -> None:
+    """Runs and summarizes the study on each dataset. Tuning failures are raised after the last one."""
+    failures = []
+    for study in studies:
+        try:
+            run(study, results, workers, tune_only)
+        except _TuningError as error:
+            prefix = f"Dataset {study.data}: " if len(studies) > 1 else ""
+            failures.append(prefix + str(error).removesuffix(_TUNING_ADVICE))
+            continue
+        if found := collect(study, results):
+            print(_summary(Outcome(study, found)))
+    if failures:
+        raise _TuningError("".join(failures) + _TUNING_ADVICE)
 
 
 def _explain(study: Study, results: Path) -> str:

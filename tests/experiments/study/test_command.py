@@ -431,14 +431,35 @@ def parts(write, tmp_path):
     return ["study", f"--study={write(PARTS)}", f"--results={tmp_path}"]
 
 
-def test_a_list_of_datasets_runs_in_order_and_shares_runs(parts, made, tmp_path, capsys):
-    assert command.main([*parts, "--data=more, digits"]) == 0
+@pytest.mark.parametrize("data", [["--data=more, digits"], ["--data=more", "--data=digits"]])
+def test_a_list_of_datasets_runs_in_order_and_shares_runs(data, parts, made, tmp_path, capsys):
+    assert command.main([*parts, *data]) == 0
     assert [config.seed for config in made.configs] == [1, 1, 2, 2, 0, 0]
     for name, seeds in (("more", [1, 1, 2, 2]), ("digits", [0, 0, 1, 1])):
         assert [r["seed"] for r in records.read(tmp_path / f"mine-{name}/runs.jsonl")] == seeds
     assert command.main([*parts, "--data=more,digits", "--list"]) == 0
     headings = [line for line in capsys.readouterr().out.splitlines() if line.startswith("mine")]
     assert headings == ["mine on more: small", "mine on digits: small"]
+
+
+@pytest.mark.parametrize("failing", [["digits"], ["more"], ["digits", "more"]])
+def test_a_tuning_failure_does_not_skip_other_datasets(failing, write, made, tmp_path, capsys):
+    names = {3: "digits", 4: "more"}  # By the number of agents.
+
+    def record(config):
+        status = "diverged" if names[config.agents] in failing else "done"
+        return fake_record(config) | {"status": status}
+
+    made.record = record
+    tune = "[tune]\nlr = [0.1, 0.3]\nvalidation = 0.25\nseeds = [9]"
+    path = write(PARTS.replace("agents = 3,", "agents = 4,") + tune)
+    flags = [f"--study={path}", "--data=digits,more", f"--results={tmp_path}"]
+    assert command.main(["study", *flags]) == 2
+    trained = {names[config.agents] for config in made.configs if not config.validation}
+    assert trained == {"digits", "more"} - set(failing)
+    message = capsys.readouterr().err.splitlines()[-1]
+    assert re.findall(r"Dataset (\w+): Tuning found no stable", message) == failing
+    assert message.count("Add lower rates") == 1
 
 
 def test_rerun_repeats_a_run_that_datasets_share_once(parts, made):
