@@ -36,7 +36,11 @@ def seconds_per_step(wait_seconds: float = 0.0, read_threads: int = 1) -> float:
     ):
         _sites.write_site_file(Path(folder), _sites.free_ports())
         train = functools.partial(_train, Path(folder), wait_seconds, read_threads)
-        return max(pool.imap_unordered(train, ["site0", "site1"]))
+        seconds = max(pool.imap_unordered(train, ["site0", "site1"]))
+        # Leaving the block would terminate the workers before they release their semaphores.
+        pool.close()
+        pool.join()
+    return seconds
 
 
 def _train(folder: Path, wait_seconds: float, read_threads: int, name: str) -> float:
