@@ -1,23 +1,51 @@
 """Runs documented commands on the real datasets and models that other tests replace by stand-ins.
 
-Training is shortened. `.ci/all` installs the solar cells and downloads the models.
+Training is shortened. `.ci/all` installs the solar cells and downloads the models. CIFAR and
+Imagenette are read from the folder in `CCL_TEST_DATA`; see CONTRIBUTING.md.
 """
 
 import csv
+import http.server
+import io
+import json
+import math
 import os
 import re
+import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
+import numpy as np
 import pytest
 from huggingface_hub import constants, try_to_load_from_cache
+from PIL import Image
+
+from ccl_jax.data import datasets
+from tests.data.sets import public_layouts, test_hub
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 DINOV2 = "facebook/dinov2-small"
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
+CCL = ("--topology=ring", "--alpha=0.1", "--lambda_m=0.1", "--lambda_d=0.1")
+TWO_STEPS = ("--agents=2", "--batch_size=2", "--train_samples=8", "--test_samples=4", "--epochs=1")
+
+
+def require_data(*names):
+    """Returns the first of these folders that exists in `CCL_TEST_DATA`, or skips the test."""
+    if root := os.environ.get("CCL_TEST_DATA"):
+        for name in names:
+            if (folder := Path(root, name).expanduser()).is_dir():
+                return folder.absolute()
+    pytest.skip(f"Set CCL_TEST_DATA to a folder that contains {' or '.join(names)}.")
+
+
+@pytest.fixture
+def imagenette():
+    return require_data("imagenette2", "imagenette2-320", "imagenette2-160")
 
 
 def require_model(name):
@@ -25,7 +53,7 @@ def require_model(name):
         pytest.skip(f"Tests do not download {name}. Run `hf download {name}`.")
 
 
-def run(folder, *arguments):
+def run(folder, *arguments, **variables):
     """Runs Python with a new data cache and a user's compiler settings; returns the output."""
     environment = os.environ | {
         "PYTHONPATH": str(ROOT),
@@ -34,11 +62,22 @@ def run(folder, *arguments):
         "HF_HUB_OFFLINE": "1",
         "JAX_DISABLE_MOST_OPTIMIZATIONS": "0",
         "XLA_FLAGS": "",
+        **variables,
     }
     command = [sys.executable, *arguments]
     result = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    return result.stdout
+    return result.stdout + result.stderr
+
+
+def train(folder, command, *flags, **variables):
+    """Trains with CCL for two steps; returns the output and the dataset's class names."""
+    flags = (*CCL, *TWO_STEPS, *flags, "--workdir=run")
+    output = run(folder, "-m", f"experiments.{command}", *flags, **variables)
+    summary = json.loads((folder / "run/summary.json").read_text())
+    assert summary["steps"] == 2
+    assert math.isfinite(summary["consensus_loss"]) and summary["model_variant_loss"] > 0
+    return output, json.loads((folder / "run/dataset.json").read_text())["class_names"]
 
 
 def test_solar_and_the_commands_for_own_images(tmp_path):
@@ -91,6 +130,93 @@ def test_the_elpv_dataset(tmp_path):
 def test_fashion_mnist(tmp_path):
     flags = ("--algorithm=qg-dsgdm-n", "--lambda_m=0.01", "--lambda_d=0.01", "--train_samples=2000")
     run(tmp_path, "-m", "experiments.fmnist", f"--data_dir={FASHION_MNIST}", *flags, "--epochs=1")
+
+
+def test_cifar10(tmp_path):
+    data = require_data("cifar-10-batches-bin")
+    output, classes = train(tmp_path, "cifar10", f"--data_dir={data}")
+    assert classes == (data / "batches.meta.txt").read_text().split()
+    assert "the published dataset has" not in output
+
+
+def test_cifar100(tmp_path):
+    data = require_data("cifar-100-binary", "cifar100")
+    # The test of CIFAR-10 covers the default model, which takes long to compile.
+    output, classes = train(tmp_path, "cifar100", f"--data_dir={data}", "--model=lenet5")
+    assert (len(classes), classes[0], classes[-1]) == (100, "apple", "worm")
+    assert "the published dataset has" not in output
+
+
+@pytest.mark.parametrize(
+    "flags", [(), ("--dataset=imagenette-full", "--model=resnet18")], ids=["in memory", "streamed"]
+)
+def test_imagenette(flags, imagenette, tmp_path):
+    output, classes = train(tmp_path, "imagenette", f"--data_dir={imagenette}", *flags)
+    assert (len(classes), classes[0], classes[-1]) == (10, "tench", "parachute")
+    assert "the published dataset has" not in output
+
+
+def test_imagenet_with_the_photographs_of_imagenette(imagenette, tmp_path):
+    """The command requires 1,000 classes, so each training photograph forms its own class."""
+    data = tmp_path / "imagenet"
+    names = [f"n{index:08}" for index in range(1000)]
+    for name, photograph in zip(names, sorted(imagenette.glob("train/*/n*"))[::9], strict=False):
+        (data / "train" / name).mkdir(parents=True)
+        shutil.copy(photograph, data / "train" / name / f"{name}_1.JPEG")
+    (data / "val").mkdir()
+    for number, photograph in enumerate(sorted(imagenette.glob("val/*/*"))[:10], 1):
+        shutil.copy(photograph, data / f"val/ILSVRC2012_val_{number:08}.JPEG")
+    public_layouts.imagenet_devkit(data, names, truth=range(1, 11))
+
+    output, classes = train(tmp_path, "imagenet", f"--data_dir={data}")
+    assert classes == names
+    assert "found 1,000 training and 10 test images" in output
+
+
+def hub_file(images, labels, names):
+    """Returns a Parquet file in the format of uoft-cs/cifar10."""
+    cells = []
+    for image in images:
+        file = io.BytesIO()
+        Image.fromarray(image).save(file, "PNG")
+        cells.append({"bytes": file.getvalue(), "path": None})
+    return test_hub.parquet(labels, names=names, img=cells)
+
+
+@pytest.fixture
+def local_hub(tmp_path):
+    """Starts a Hub on this host; returns the environment variables that select it."""
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), test_hub.Hub) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield {
+            "CCL_DOWNLOAD": "1",
+            "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
+            "HF_HOME": str(tmp_path / "huggingface"),
+            "HF_HUB_CACHE": str(tmp_path / "huggingface/hub"),
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+            "HF_HUB_OFFLINE": "0",
+        }
+        server.shutdown()
+
+
+def test_cifar10_from_the_hub(local_hub, tmp_path, monkeypatch):
+    cifar = datasets.load("cifar10", require_data("cifar-10-batches-bin"))
+    images, labels, names = cifar.train_images[:500], cifar.train_labels[:500], cifar.class_names
+    test_file = hub_file(cifar.test_images[:100], cifar.test_labels[:100], names)
+    files = {
+        "README.md": test_hub.CIFAR_README.encode(),
+        "plain_text/train-00000-of-00001.parquet": hub_file(images, labels, names),
+        "plain_text/test-00000-of-00001.parquet": test_file,
+    }
+    monkeypatch.setitem(test_hub.SETS, "uoft-cs/cifar10", {test_hub.MAIN: files})
+
+    flags = ("--dataset=hub:uoft-cs/cifar10", "--model=lenet5")
+    output, classes = train(tmp_path, "cifar10", *flags, **local_hub)
+    assert classes == list(names)
+    assert "split train (500 images), testing on split test (100 images)" in output
+    cached = datasets.load("hub:uoft-cs/cifar10", local_hub["HF_HUB_CACHE"], download=False)
+    np.testing.assert_array_equal(cached.train_images, images)
+    np.testing.assert_array_equal(cached.train_labels, labels)
 
 
 def test_the_lora_example(tmp_path):
