@@ -4,9 +4,10 @@
   computations  fingerprints of the traced functions, which only equal package versions can compare
   versions      these versions
   local         values that only later calls at this site must match
+  unknown       the keys whose values this call cannot state; any other missing key is a difference
   changes       the steps at which the run was extended with other settings
 
-Format 4 has neither "local" nor "changes", and its fingerprints cover the initial state of all sites.
+Renaming or adding a key requires a migration in `_old_descriptions`. Messages use `labels`.
 """
 
 import dataclasses
@@ -20,8 +21,8 @@ from ccl_jax import _messages, trees
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
-from ccl_jax.sites._transport import comparison, frames
-from ccl_jax.sites.arrays import _optimizers
+from ccl_jax.sites._transport import comparison, frames, labels
+from ccl_jax.sites.arrays import _old_descriptions, _optimizers
 from ccl_jax.sites.arrays._data import RANDOM_DIGEST
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._validation import ValidationOptions
@@ -33,10 +34,14 @@ PROGRAM_FILE = "program.json"
 
 Description = dict[str, Any]
 
-_RATE, _OPTIMIZER = "the learning rate", "the Optax optimizer"
-_OPTIMIZER_STATE = "the initial optimizer state"
+_SECTIONS = {"settings", "computations", "versions", "local", "unknown", "changes"}
+# These require the state of all sites, and validation data that are the same in every reading.
+_OPTIONAL = ("initial_models", "validation_data")
+
+_RATE, _OPTIMIZER = "rate_function", "optimizer_function"
+_OPTIMIZER_STATE = "initial_optimizer_state"
 _NO_VALIDATION: dict[str, Any] = {
-    "the use of validation": False,
+    "has_validation": False,
     "validate_every": None,
     "early_stopping": None,
     "share_validation": None,
@@ -57,17 +62,17 @@ def describe(
     example = jax.tree.leaves_with_path(trees.shapes_of_one(program.batch))
     privacy = parts.objective.privacy
     settings = {
-        "the kind of program": "train_at_site",
+        "program": "train_at_site",
         **arguments,
-        "the algorithm": parts.choices.algorithm,
+        "algorithm_name": parts.choices.algorithm,
         "compression": parts.choices.compression,
         "local_steps": parts.network.local_steps,
         "lambda_m": parts.choices.lambda_m,
         "lambda_d": parts.choices.lambda_d,
         "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
-        "the graph": fingerprints.of_values([parts.network.topology.weights]),
-        "the form of a batch": {trees.name_of(path): trees.form(x) for path, x in example},
-        "the list of shared values": sorted(shared),
+        "graph": fingerprints.of_values([parts.network.topology.weights]),
+        "batch_form": {trees.name_of(path): trees.form(x) for path, x in example},
+        "shared_names": sorted(shared),
         **shared,
         **_NO_VALIDATION,
         **_of_initial_state(program),
@@ -84,12 +89,13 @@ def describe(
         )
         settings |= dict(zip(_NO_VALIDATION, values, strict=True))
         if validation.data.digest != RANDOM_DIGEST:
-            local["the validation data"] = _exact(validation.data.digest)
+            local["validation_data"] = _exact(validation.data.digest)
     return {
         "settings": plain(settings),
         "computations": _computations(program),
         "versions": fingerprints.versions(),
         "local": local,
+        "unknown": [key for key in _OPTIONAL if key not in settings | local],
         "changes": [],
         "made_with": provenance.made_with(),
     }
@@ -104,11 +110,15 @@ def read(directory: RunDirectory) -> Description | None:
     try:
         stored = directory.read_json(PROGRAM_FILE)
     except (OSError, ValueError):
+        stored = {}
+    formats.of(stored)
+    if "settings" in stored:
+        stored = _old_descriptions.migrate(stored)
+    if not stored.keys() >= _SECTIONS:
         raise ValueError(
             f"{path} holds a run that train_at_site did not start, or its {PROGRAM_FILE} is damaged. "
             "Pass another workdir."
-        ) from None
-    formats.of(stored)
+        )
     return stored
 
 
@@ -119,24 +129,26 @@ def changes_since(
     directory: RunDirectory,
     is_extended: bool,
 ) -> list[str]:
-    """Returns the names of the values that differ from a stored run.
+    """Returns the keys of the values that differ from a stored run.
 
     Raises:
       ValueError: Unless a finished run `is_extended`, and they belong to the learning rate or to the
         schedule of validations.
     """
-    now = description["settings"] | description["computations"] | description["local"]
-    before = _NO_VALIDATION | stored["settings"] | stored.get("local", {})
+    now = description["settings"] | description["local"]
+    before = stored["settings"] | stored["local"]
     changeable = {_RATE, _OPTIMIZER, "validate_every", "early_stopping", "validation_metrics"}
-    if not before["the use of validation"]:
+    if before.get("has_validation") is False:
         changeable |= _NO_VALIDATION.keys()
-    if "changes" not in stored:
+    if formats.of(stored) == 4:  # Its fingerprints cover all parameters of all sites.
+        now = {key: x for key, x in now.items() if not key.startswith(labels.INITIAL_PARAMETERS)}
         now |= fingerprints.of_state(_state_of_all_sites(program))
     elif (
         program.parts.optimizer is not None
     ):  # It may hold a learning rate or a schedule's counter.
         changeable.add(_OPTIMIZER_STATE)
     if stored["versions"] == description["versions"]:
+        now |= description["computations"]
         before |= stored["computations"]
     else:  # Other versions may trace a function differently.
         _messages.warn(
@@ -144,10 +156,11 @@ def changes_since(
             "cannot be compared with this one. Make sure that the model, loss and optimizer are "
             "unchanged."
         )
-    changed = [x for x in now if comparison.differences("", {x: now[x]}, "", before)]
-    refused = {x: now[x] for x in changed if not is_extended or x not in changeable}
-    if refused:
-        listed = comparison.differences("now", refused, "in that run", before)
+    unknown = stored["unknown"] + description["unknown"]
+    changed = [key for key in comparison.differing_keys(now, before) if key not in unknown]
+    if refused := [key for key in changed if not is_extended or key not in changeable]:
+        now, before = ({key: x[key] for key in refused if key in x} for x in (now, before))
+        listed = comparison.differences("now", now, "in that run", before)
         fix = "Restore the original program, or pass a new workdir at every site."
         if changeable.issuperset(refused):
             fix += " This change is possible once the run has ended, if you also pass more steps."
@@ -165,20 +178,16 @@ def _of_initial_state(program: UserProgram) -> dict[str, Any]:
     state = program.initial_state(site=0)
     forms = [(name, trees.form(x)) for name, x in _optimizers.by_name(state).items()]
     named = fingerprints.of_state(state) | {
-        "the dtypes of the parameters": _exact(
-            list(map(trees.form, jax.tree.leaves(program.layout.shapes)))
-        ),
+        "parameter_dtypes": _exact(list(map(trees.form, jax.tree.leaves(program.layout.shapes)))),
         # No exchange would ever correct a difference here, so there is no tolerance.
-        "one of the frozen parameters": _exact(program.frozen_digests),
-        "the form of the optimizer state": _exact(
-            [x for x in forms if not _optimizers.is_count(x[0])]
-        ),
+        "frozen_parameters": _exact(program.frozen_digests),
+        "optimizer_state_form": _exact([x for x in forms if not _optimizers.is_count(x[0])]),
     }
     if isinstance(
         initial := program.initial, TrainState
     ):  # Its agents may start from different models.
         models = jax.tree.leaves((program.layout.select(initial.params), initial.model_state))
-        named["the initial model of another site"] = fingerprints.of_values(models)
+        named["initial_models"] = fingerprints.of_values(models)
     return named
 
 
@@ -202,7 +211,7 @@ def _computations(program: UserProgram) -> dict[str, Any]:
     whole = fingerprints.of_function(fixed_rate.step, state, stacked)
     forward = (parts.model.train, *model, inputs, key)
     named = {
-        "the model's computation": fingerprints.of_function(*forward),
+        "model_function": fingerprints.of_function(*forward),
         _RATE: fingerprints.of_function(parts.schedule, state.step),
         _OPTIMIZER: _of_optimizer(parts.optimizer, trees.shapes_of_one(program.shapes.params)),
     }
@@ -211,7 +220,7 @@ def _computations(program: UserProgram) -> dict[str, Any]:
         named["loss_fn"] = fingerprints.of_function(
             lambda *arguments: custom_loss.call(loss_fn, *arguments), outputs, targets, mask
         )
-    return named | {"the whole step, with its hyperparameters,": whole}
+    return named | {"step_function": whole}
 
 
 def _of_optimizer(optimizer: optax.GradientTransformation | None, params: Any) -> Any:

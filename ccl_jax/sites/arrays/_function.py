@@ -13,7 +13,7 @@ from ccl_jax import _messages, ranges
 from ccl_jax._library import step_parts
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites._transport import site_file
+from ccl_jax.sites._transport import labels, site_file
 from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _task
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
@@ -275,9 +275,8 @@ def _run(
                 site.wait_for_agreement()
                 changes = [*stored.get("changes", []), change]
                 directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
-                log.note(
-                    f"Extending the run after step {change['step']}. Changed: {', '.join(changed)}."
-                )
+                listed = ", ".join(map(labels.of, changed))
+                log.note(f"Extending the run after step {change['step']}. Changed: {listed}.")
             return site.train(task), task.final_state
 
 

@@ -13,6 +13,7 @@ from tqdm import tqdm
 from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
+from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import _description, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
@@ -88,7 +89,9 @@ class ArrayTask(Task):
 
     def execute(self, train: Train) -> Summary:
         directory, saved = self._directory, _checkpoints(self._directory)
-        changes = directory.read_json(_description.PROGRAM_FILE).get("changes", [])
+        description = _description.read(directory)
+        assert description is not None
+        changes = description["changes"]
         with writing_to(directory.path), saved:
             progress = saved.progress(saved.choose("last")) if saved.steps() else Progress()
             _step_logs.drop_rows_after(directory.path / "metrics.jsonl", progress.step)
@@ -215,7 +218,9 @@ class ArrayTask(Task):
         if self.steps < planned:
             entries["planned_steps"] = planned
         if changes:
-            entries["changes"] = changes
+            entries["changes"] = [
+                x | {"changed": list(map(labels.of, x["changed"]))} for x in changes
+            ]
         if (privacy := self._program.parts.objective.privacy) is not None:
             # A stop can depend on the data, so it does not lower the guarantee's epsilon.
             spent = {"epsilon": privacy.epsilon(planned), "steps": planned}

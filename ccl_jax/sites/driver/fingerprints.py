@@ -18,7 +18,7 @@ import numpy as np
 from jax.extend import core
 
 from ccl_jax import lowering, models, trees
-from ccl_jax.sites._transport import comparison
+from ccl_jax.sites._transport import comparison, labels
 from ccl_jax.sites.driver import reductions
 from ccl_jax.training.step import TrainState
 from ccl_jax.version import __version__
@@ -66,20 +66,20 @@ def quick_digest(arrays: Iterable[Any]) -> str:
 
 
 def of_state(state: TrainState) -> dict[str, Fingerprint]:
-    """Returns fingerprints of an initial state, by the names that messages use."""
+    """Returns fingerprints of an initial state, by the keys under which they are stored."""
     paths, leaves = zip(*jax.tree.leaves_with_path(state.params), strict=True)
     names = [trees.name_of(path) or "array" for path in paths]
-    named = {"the list of parameters": of_values([names, [x.shape for x in leaves]])}
+    named = {"parameter_names": of_values([names, [x.shape for x in leaves]])}
     size = math.ceil(len(leaves) / _MAX_NAMED_PARAMETERS)
     for start in range(0, len(leaves), size):
         first, *others = names[start : start + size]
-        name = f"one of the initial parameters from {first} to {others[-1]}" if others else None
-        named[name or f"the initial parameter {first}"] = of_values(leaves[start : start + size])
+        key = labels.INITIAL_PARAMETERS + "..".join([first, *others[-1:]])
+        named[key] = of_values(leaves[start : start + size])
     return named | {
-        "the initial model state": of_values(jax.tree.leaves(state.model_state)),
-        "the random key": of_values([state.key]),
+        "initial_model_state": of_values(jax.tree.leaves(state.model_state)),
+        "random_key": of_values([state.key]),
         # `optax.inject_hyperparams` keeps the hyperparameters here.
-        "the initial optimizer state": of_values(jax.tree.leaves(state.algorithm)),
+        "initial_optimizer_state": of_values(jax.tree.leaves(state.algorithm)),
     }
 
 

@@ -158,7 +158,7 @@ def make_site(
         log,
         graph=graph_of_sites(topology, site_of_agent),
         settings={
-            "the kind of program": "experiments.site",
+            "program": "experiments.site",
             **_settings(config, dataset, with_epochs),
         },
         record=record,
