@@ -30,6 +30,7 @@ class Program(NamedTuple):
       item: The shapes and dtypes of the data of one step, with leaves `[agents, ...]`.
       sharding_of: Places arrays on the site's devices; None uses the default device.
       donates: Whether a step reuses the memory of its state, which must then not be used again.
+      batch_sizes: By site, the length to which the second axis of its items is cut, if any.
     """
 
     function: Callable[[Network, TrainState, PyTree, PyTree], tuple[TrainState, StepMetrics]]
@@ -38,6 +39,7 @@ class Program(NamedTuple):
     item: PyTree
     sharding_of: ShardingOf | None = None
     donates: bool = False
+    batch_sizes: Mapping[int, int] = {}
 
 
 class SiteStep:
@@ -69,6 +71,7 @@ class SiteStep:
             for site, size, end in zip(exchange.here, sizes, ends, strict=True)
         }
         self._copy_shapes: Copies = {}
+        sizes = list(zip(sizes, map(program.batch_sizes.get, exchange.here), strict=True))
         site_by_size = dict(zip(sizes, exchange.here, strict=True))
         programs = {size: self._compile(site, state) for size, site in site_by_size.items()}
         self._programs = dict(zip(exchange.here, map(programs.get, sizes), strict=True))
@@ -93,6 +96,7 @@ class SiteStep:
         for site, program in self._programs.items():
             assert program is not None
             own_state, own_item = self._of_site(site, (state, item))
+            own_item = _cut(self._program, site, own_item)
             tables = self._router.tables(site)
             running[site] = program.run(
                 own_state, copies[site], tables, self._program.constants, own_item
@@ -111,7 +115,7 @@ class SiteStep:
         (site,) = self._exchange.here
         staged, tables = self._programs[site], self._router.tables(site)
         assert staged is not None
-        shapes = (self._copy_shapes, _item_shapes(self._program, len(tables.ids)))
+        shapes = (self._copy_shapes, _item_shapes(self._program, site, len(tables.ids)))
 
         def advance(own: TrainState, constants: PyTree, steps: jax.Array) -> dict[int, Any]:
             def take_step(k: jax.Array, counters: dict[int, Any]) -> dict[int, Any]:
@@ -136,7 +140,7 @@ class SiteStep:
             return *program.function(network, state, constants, item), network.copies
 
         tables = self._router.tables(site)
-        item = _item_shapes(program, len(tables.ids))
+        item = _item_shapes(program, site, len(tables.ids))
         state, rest = self._of_site(site, state), (tables, program.constants, item)
         if program.network.compressor is not None:
             self._copy_shapes = jax.eval_shape(step, state, {}, *rest)[2]
@@ -203,10 +207,14 @@ def _with_counters(state: TrainState, counters: Mapping[int, Any]) -> TrainState
     return state._replace(algorithm=jax.tree.unflatten(structure, leaves))
 
 
-def _item_shapes(program: Program, agents: int) -> PyTree:
-    return jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), program.item
-    )
+def _cut(program: Program, site: int, item: PyTree) -> PyTree:
+    size = program.batch_sizes.get(site)
+    return item if size is None else jax.tree.map(lambda x: x[:, :size], item)
+
+
+def _item_shapes(program: Program, site: int, agents: int) -> PyTree:
+    item = jax.eval_shape(lambda whole: _cut(program, site, whole), program.item)
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), item)
 
 
 def _transfer(calls: Mapping[int, Call]) -> Transfer:
