@@ -26,6 +26,7 @@ class Stream(enum.IntEnum):
     DROPOUT = 10
     CENTRE = 11
     RESENDING = 12
+    SITE_BATCHES = 13
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

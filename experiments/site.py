@@ -45,7 +45,13 @@ from ccl_jax.sites import authority, identity
 from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
-from experiments._support import commands, connection_flags, saved_flags, site_flags
+from experiments._support import (
+    commands,
+    connection_flags,
+    saved_flags,
+    site_batch_flag,
+    site_flags,
+)
 
 # Settings where no flag is given.
 USUAL = site_runs.DEFAULTS
@@ -97,6 +103,8 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     if given.get("resume") and given.get("workdir"):
         workdir = Path(given["workdir"])
         saved, was_simulation = _saved_settings(workdir)
+        if "site_batch_size" in saved:
+            connecting = {"site_batch_size": saved.pop("site_batch_size")} | connecting
         is_simulation |= was_simulation and "coordinator" not in given and "sites" not in connecting
         given, connecting = connection_flags.with_saved(workdir, saved | given, connecting)
     file = connection_flags.read_site_file(given, connecting)
@@ -109,7 +117,8 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         sharing.share_if_local(addresses)
     config = dataclasses.replace(USUAL, **given)
     if is_simulation and not connecting.get("check"):
-        _simulate(config, given.keys(), file and [entry.name for entry in file.entries])
+        names = file and [entry.name for entry in file.entries]
+        _simulate(config, given.keys(), names, connecting.get("site_batch_size"))
     elif config.seeds > 1:
         raise ValueError(
             "--seeds requires --simulate. At real sites, start one run per --seed, each with its own "
@@ -175,21 +184,28 @@ def _with_defaults(config: Config, given: Collection[str], may_fall_back: bool =
     return chosen
 
 
-def _simulate(config: Config, given: Collection[str], names: Sequence[str] | None) -> None:
+def _simulate(
+    config: Config, given: Collection[str], names: Sequence[str] | None, site_batch_size: str | None
+) -> None:
     """Trains all sites in this process, once for each seed; `names` are those of a site file."""
     if config.seeds == 1:
-        _simulate_seed(config, given, names)
+        _simulate_seed(config, given, names, site_batch_size)
         return
     workdir = Path(config.workdir or preparation.new_workdir(config))
     if not config.resume:
         RunDirectory(workdir).check_free()
-    saved_flags.save(workdir, {name: getattr(config, name) for name in given})
+    flags = {name: getattr(config, name) for name in given}
+    if site_batch_size is not None:
+        flags["site_batch_size"] = site_batch_size
+    saved_flags.save(workdir, flags)
     summaries = []
     with signals.resumable(console.resume_command(workdir)):
         for place, run in sweep.by_seed(config).items():
             started = (workdir / place / "config.json").exists()
             run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
-            summaries.append(_simulate_seed(run, given, names, suggest_commands=False))
+            summaries.append(
+                _simulate_seed(run, given, names, site_batch_size, suggest_commands=False)
+            )
     hosts.tell(seeds_table([summaries]))
     hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
     hosts.tell(f"run directory: {workdir}")
@@ -199,6 +215,7 @@ def _simulate_seed(
     config: Config,
     given: Collection[str],
     expected_names: Sequence[str] | None,
+    site_batch_size: str | None,
     suggest_commands: bool = True,
 ) -> dict[str, Any]:
     # Choosing the defaults may download the backbone, so a mistyped path is reported first.
@@ -213,7 +230,8 @@ def _simulate_seed(
         )
     names = [f"site {number} ({name})" for number, name in enumerate(images)]
     own = list(images.values())
-    return _train_here(config, own, names, "epochs" not in given, suggest_commands)
+    sizes = site_batch_flag.of_simulation(site_batch_size, found, config)
+    return _train_here(config, own, names, "epochs" not in given, suggest_commands, sizes)
 
 
 def _train_here(
@@ -222,9 +240,10 @@ def _train_here(
     names: Sequence[str],
     choose_epochs: bool,
     suggest_commands: bool = True,
+    batch_sizes: Mapping[int, int] | None = None,
 ) -> dict[str, Any]:
     """Simulates sites whose images have been read, prints the results, and returns the summary."""
-    known = sites.agree(config, own, names)
+    known = dataclasses.replace(sites.agree(config, own, names), batch_sizes=batch_sizes or {})
     run = site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
     return _execute(run, own, lambda: simulation.simulate(run), suggest_commands)
 

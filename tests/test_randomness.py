@@ -23,6 +23,7 @@ def test_the_numbers_of_the_purposes_stay():
         "DROPOUT": 10,
         "CENTRE": 11,
         "RESENDING": 12,
+        "SITE_BATCHES": 13,
     }
 
 

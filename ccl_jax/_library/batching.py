@@ -11,7 +11,7 @@ import numpy as np
 from ccl_jax import _messages, ranges
 from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
-from ccl_jax.data import feeds
+from ccl_jax.data import feeds, site_batches
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
 from ccl_jax.randomness import check_seed
@@ -52,6 +52,7 @@ def batches(
     start_epoch: int = 0,
     seed: int = 0,
     weights: Any = None,
+    site_batch_sizes: Sequence[int | None] | None = None,
 ) -> Iterator[Batch]:
     """Iterates over stacked mini-batches, in the same order as the trainer.
 
@@ -72,6 +73,10 @@ def batches(
       seed: The seed of the shuffling.
       weights: The nonnegative weights of the losses, `[samples]` or `[samples, tokens]`. They become the
         `mask` of each batch, with 0 for padding.
+      site_batch_sizes: The `site_batch_size` of `train_at_site` for each agent; None means
+        whole batches. An agent uses a random subset of each batch, with larger weights in the `mask`, so
+        that the expected gradient is unchanged. The subsets are repeated as padding up to the largest
+        size. Batch statistics therefore equal those of a real site if its size divides the largest.
 
     Returns:
       An iterator of `Batch` with NumPy arrays. An epoch has `ceil(largest shard / batch_size)` steps.
@@ -95,12 +100,25 @@ def batches(
     shuffler = feeds.Shuffler(shards, batch_size, seed)
     if weights is not None:
         weights = as_weights(weights, samples)
+    sizes = _as_batch_sizes(site_batch_sizes, shards.agents, batch_size)
 
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
-            for rows, mask in zip(*shuffler.rows_and_mask(epoch), strict=True):
-                yield select(inputs, labels, rows, mask, weights)
+            order = zip(*shuffler.rows_and_mask(epoch), strict=True)
+            for position, (rows, is_real) in enumerate(order):
+                chosen, mask = rows, weighted_mask(rows, is_real, weights)
+                if min(sizes) < batch_size:
+                    chosen, mask = site_batches.subsample(
+                        rows,
+                        mask,
+                        range(len(sizes)),
+                        sizes,
+                        seed=seed,
+                        epoch=epoch,
+                        position=position,
+                    )
+                yield select(inputs, labels, chosen, mask)
 
     return iterate()
 
@@ -224,15 +242,34 @@ def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarra
     return select(inputs, labels, rows, mask)
 
 
-def select(
-    inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray, weights: Any = None
-) -> Batch:
-    """Returns the batch of the samples `rows [agents, batch]`, of which `mask` marks the real ones."""
-    inputs, labels, weights = jax.tree.map(operator.itemgetter(rows), (inputs, labels, weights))
+def select(inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray) -> Batch:
+    """Returns the batch of the samples `rows [agents, batch]`, with this mask."""
+    inputs, labels = jax.tree.map(operator.itemgetter(rows), (inputs, labels))
+    return Batch(inputs, labels, mask)
+
+
+def weighted_mask(rows: np.ndarray, is_real: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
+    """Returns the mask of the samples `rows`: their weights, if there are any, and 0 for padding."""
     if weights is None:
-        return Batch(inputs, labels, mask)
-    weights[~mask] = 0
-    return Batch(inputs, labels, weights)
+        return is_real
+    mask = weights[rows]
+    mask[~is_real] = 0
+    return mask
+
+
+def _as_batch_sizes(sizes: Any, agents: int, batch_size: int) -> list[int]:
+    """Returns the argument `site_batch_sizes` with a number for every agent."""
+    if sizes is None:
+        return [batch_size] * agents
+    if np.shape(sizes) != (agents,):
+        raise ValueError(
+            f"site_batch_sizes is {sizes!r}. Pass a list with a size or None for each of the {agents} "
+            "agents."
+        )
+    return [
+        site_batches.checked_size(f"site_batch_sizes[{agent}]", size, batch_size)
+        for agent, size in enumerate(sizes)
+    ]
 
 
 def _as_partition(partition: Partition | Sequence[Any], samples: int) -> Partition:

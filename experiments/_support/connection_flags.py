@@ -19,6 +19,7 @@ from ccl_jax.sites.driver.connection import (
     default_key_path,
     from_site_file,
 )
+from experiments._support import site_batch_flag
 
 _TEXTS = {
     "sites": "site file with the names, addresses and certificates of all sites, and the graph",
@@ -27,6 +28,7 @@ _TEXTS = {
     "listen": "local HOST:PORT to listen on; default: the port of this site's address",
     "certificates": "with --coordinator: folder with cert.pem, key.pem and ca.pem, which authenticate "
     "the sites",
+    "site_batch_size": site_batch_flag.HELP,
 }
 _PATHS = ("sites", "key", "certificates")
 
@@ -138,7 +140,7 @@ def connection(
 
 
 def with_options(found: Connection, config: Config, connecting: Mapping[str, Any]) -> Connection:
-    """Adds --listen, --patience and --min_sites to a connection, and the flags to save for --resume."""
+    """Adds this site's own options to a connection, and the flags to save for --resume."""
     saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if config.coordinator:
@@ -150,6 +152,7 @@ def with_options(found: Connection, config: Config, connecting: Mapping[str, Any
         listen=connecting.get("listen"),
         patience_seconds=patience,
         min_sites=connecting.get("min_sites"),
+        site_batch_size=site_batch_flag.of_real_site(connecting.get("site_batch_size")),
     )
 
 

@@ -17,6 +17,7 @@
                           a real site stores early_stopping.jsonl, and sums instead of means in best.npz,
                           which `_early_stopping` and `_scores` in sites/arrays migrate;
                           program.json has stable keys and `unknown` (`_old_descriptions` there);
+                          site.json and partition.json record the smaller batches of slow sites;
                           contradictions in image folders are refused; earlier runs keep their reading
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and

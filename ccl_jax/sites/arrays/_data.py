@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax import _messages
 from ccl_jax._library import batching, examples, grain_sources
-from ccl_jax.data import feeds
+from ccl_jax.data import feeds, site_batches
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _reading
@@ -35,7 +35,9 @@ class SiteData:
       digest: The SHA-256 of all examples, weights and groups.
       largest_label: The largest integer among the targets.
       facts: Everything that the other sites learn about the data.
-      example: A batch with the shapes and dtypes of all batches.
+      example: A batch with the shapes and dtypes of the run, which all sites have in common.
+      own_example: A batch with the shapes and dtypes that this site computes.
+      site_batch_size: The length of that batch.
       reader: Reads the batches ahead.
     """
 
@@ -48,11 +50,18 @@ class SiteData:
         seed: int,
         privacy: Mechanism | None,
         read_threads: int = 0,
+        site_batch_size: int | None = None,
     ) -> None:
+        if site_batch_size is not None:
+            site_batches.check_not_private(privacy is not None)
+        self.site_batch_size = site_batches.checked_size(
+            "site_batch_size", site_batch_size, batch_size
+        )
         self._examples = examples.of("data", data, weights)
         self._size = self._examples.size
         read_first = functools.partial(self._examples.take, np.zeros(1, int))
-        if privacy is not None and self._examples.has_weights:
+        self._has_weights = self._examples.has_weights
+        if privacy is not None and self._has_weights:
             raise ValueError(
                 "weights cannot be combined with privacy, which clips the gradient of each example. "
                 "Pass the weights in the targets, and apply them in loss_fn."
@@ -76,16 +85,18 @@ class SiteData:
         )
         # The size of a private dataset is secret, and its batches do not depend on other sites.
         self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
-        self.example = self._batch_function([self._size], site=0)(0)
+        self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
+        if self.site_batch_size < batch_size:
+            self.own_example = self._batch_function([self._size], 0, self.site_batch_size)(0)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
         self.digest, self.largest_label = _scan("data", self._examples, numbered_groups)
 
     def batches(self, sizes: Sequence[int], site: int, steps: range) -> Iterator[Any]:
         """Yields this site's rows of `ccl_jax.batches` for some steps, as `[1, batch, ...]`."""
-        return self.reader.map(self._batch_function(sizes, site), steps)
+        return self.reader.map(self._batch_function(sizes, site, self.site_batch_size), steps)
 
-    def _batch_function(self, sizes: Sequence[int], site: int) -> Callable[[int], Any]:
-        """Returns a function from the number of a step to its batch."""
+    def _batch_function(self, sizes: Sequence[int], site: int, length: int) -> Callable[[int], Any]:
+        """Returns a function from the number of a step to its batch of `length` examples."""
         if self._privacy is not None:
             return self._private_batch_function(self._privacy)
 
@@ -96,9 +107,33 @@ class SiteData:
         def batch_of(step: int) -> batching.Batch:
             epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
             rows, mask = (x[None, position] for x in order(epoch))
-            return self._examples.batch(rows, mask, 0 if self._repeats_first_epoch else epoch)
+            source_epoch = 0 if self._repeats_first_epoch else epoch
+            if length == self._batch_size:
+                return self._examples.batch(rows, mask, source_epoch)
+            subsample = functools.partial(
+                site_batches.subsample,
+                agents=[site],
+                sizes=[length],
+                seed=self._seed,
+                epoch=epoch + 1,
+                position=position,
+            )
+            return self._read_subset(rows, mask, source_epoch, subsample)
 
         return batch_of
+
+    def _read_subset(
+        self, rows: np.ndarray, mask: np.ndarray, epoch: int, subsample: Callable[..., Any]
+    ) -> batching.Batch:
+        """The subset depends on the weights, so a source that provides them is read for all rows."""
+        data = self._examples
+        if self._has_weights and data.weights is None:
+            whole = data.batch(rows, mask, epoch)
+            (inputs, targets), weights = subsample(whole[:2], whole.mask)
+        else:
+            rows, weights = subsample(rows, batching.weighted_mask(rows, mask, data.weights))
+            inputs, targets = data.take(rows, epoch)
+        return batching.Batch(inputs, targets, weights)
 
     def _private_batch_function(self, privacy: Mechanism) -> Callable[[int], Any]:
         numbers, lock = np.arange(self._size), threading.Lock()

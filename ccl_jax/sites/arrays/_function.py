@@ -73,6 +73,7 @@ def train_at_site(
     best_metric: str = "loss",
     best_mode: str | None = None,
     read_threads: int = 1,
+    site_batch_size: int | None = None,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
@@ -96,7 +97,8 @@ def train_at_site(
         Sources and lazy arrays are read twice for a checksum, and then a few batches at a time.
       sites: The path of the site file.
       name: This site's name in that file.
-      batch_size: The number of examples per step at the largest site. Omit it for a private step.
+      batch_size: The number of examples per step at the largest site, which all sites must pass.
+        Omit it for a private step.
       steps: The total number of steps. For a private step, the default is that of its mechanism.
       workdir: The directory for checkpoints, metrics and the log. The default is runs/NAME.
       seed: The seed of the shuffling.
@@ -137,6 +139,10 @@ def train_at_site(
       best_mode: "min" or "max". It is required for the metrics of a `loss_fn`.
       read_threads: The number of threads that read batches ahead, unless the data are arrays in memory.
         More than one requires a thread-safe source. With 0, the calling thread reads.
+      site_batch_size: The number of examples that this site computes per step, if it is slower than the
+        others. It uses a random subset of each batch with larger weights, so the expected gradient is
+        unchanged. It can change when the run resumes, if the method can continue without a lost site.
+        A private step does not support it.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
@@ -171,7 +177,9 @@ def train_at_site(
     shared = _checks.shared_values({} if shared is None else shared)
     read_threads = _checks.whole_number("read_threads", read_threads, 0)
     criterion = _checks.criterion(best_metric, best_mode)
-    own_data = _data.SiteData(data, weights, groups, batch_size, seed, privacy, read_threads)
+    own_data = _data.SiteData(
+        data, weights, groups, batch_size, seed, privacy, read_threads, site_batch_size
+    )
     validating = _checks.validation_options(
         validation,
         validate_every,

@@ -67,7 +67,9 @@ class ArrayTask(Task):
         self._exchange, self._directory, self._log = exchange, directory, log
         (self._site,) = exchange.here
         parts, network = program.parts, program.program.network
-        self.step = SiteStep(program.program, np.arange(len(names)), exchange, program.shapes)
+        own_program = program.program._replace(item=data.own_example)
+        self.batch_size, self.site_batch_size = data.example.mask.shape[1], data.site_batch_size
+        self.step = SiteStep(own_program, np.arange(len(names)), exchange, program.shapes)
         self.steps, self.names, self.shared = options.steps, names, {"steps": options.steps}
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
         self.is_private = parts.objective.privacy is not None

@@ -26,6 +26,7 @@ class Connection:
       patience_seconds: How long to wait for a disconnected neighbour, also in a check.
       is_temporary: Whether addresses and keys are valid for these processes only.
       min_sites: The size of the smallest group that continues with exact averages; None waits.
+      site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
     """
 
     entries: Sequence[Entry]
@@ -37,6 +38,7 @@ class Connection:
     patience_seconds: float = PATIENCE_SECONDS
     is_temporary: bool = False
     min_sites: int | None = None
+    site_batch_size: int | None = None
 
     def __post_init__(self) -> None:
         check_options(self.patience_seconds, self.listen)

@@ -25,7 +25,7 @@ from ccl_jax.sites.driver.run_identity import Entries, IsValid, OwnData, SiteRec
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
 from ccl_jax.sites.driver.task import Summary, Task
-from ccl_jax.sites.driver.training import Driver
+from ccl_jax.sites.driver.training import Driver, may_change_batches
 from ccl_jax.version import __version__
 
 # An entry of summary.json, which is added when the site leaves.
@@ -104,7 +104,10 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         directory, roster = self._directory, self._roster
-        record = SiteRecord(self._connection.flags, roster.agreed, self._own.digest)
+        self._check_batch_size(task)
+        record = SiteRecord(
+            self._connection.flags, roster.agreed, self._own.digest, task.site_batch_size
+        )
         # This file comes first, so that every directory that can be resumed has it.
         with writing_to(directory.path):
             directory.write_json(run_identity.SITE_FILE, record._asdict())
@@ -172,6 +175,21 @@ class Site:
                 "a new run instead, stop all sites and pass a new --workdir at every site."
             )
         return task
+
+    def _check_batch_size(self, task: Task) -> None:
+        """Reports or refuses a change of the site's batch size since its last start."""
+        if self._record is None:
+            return
+        before, now = self._record.site_batch_size or task.batch_size, task.site_batch_size
+        if before == now:
+            return
+        if not may_change_batches(task, self.neighbors):
+            raise ValueError(
+                f"This site's batch size was {before} and is now {now}, but with this method and "
+                "compression a resumed site must repeat its last steps exactly. Pass "
+                f"--site_batch_size={before}, or start a new run with a new --workdir at every site."
+            )
+        self._log.note(f"This site's batch size changes from {before} to {now}.")
 
     def _read_result(self, summary: Summary) -> Result | None:
         """The result is None if an earlier release saved the last checkpoint."""

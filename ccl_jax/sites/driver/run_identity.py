@@ -44,11 +44,14 @@ class SiteRecord(NamedTuple):
       roster: The agreed entries of all sites.
       data_digest: The plain digest of the site's data; "" if an earlier release began
         the run.
+      site_batch_size: The length of the batches that the site computes; None before format 6, which
+        means whole batches.
     """
 
     flags: dict[str, Any]
     roster: list[dict[str, Any]]
     data_digest: str
+    site_batch_size: int | None = None
 
 
 def _read_record(directory: RunDirectory, is_valid_facts: IsValid) -> SiteRecord | None:

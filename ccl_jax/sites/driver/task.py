@@ -39,6 +39,8 @@ class Task(abc.ABC):
     Attributes:
       step: The compiled step.
       steps: The number of steps of the run. The driver lowers it if a site asks to stop.
+      batch_size: The length of a whole batch.
+      site_batch_size: The length of the batches that this site computes.
       names: The names of all sites in reports.
       shared: Values that must be equal at all sites, besides the settings of the `Site`.
       tolerates_loss: The result of `recovery.tolerates_loss`.
@@ -52,6 +54,8 @@ class Task(abc.ABC):
 
     step: SiteStep
     steps: int
+    batch_size: int
+    site_batch_size: int
     names: Sequence[str]
     shared: dict[str, Any]
     tolerates_loss: bool

@@ -38,6 +38,11 @@ from ccl_jax.training.step import TrainState
 _LOG_BYTES_AT_END = 16 << 20
 
 
+def may_change_batches(task: Task, neighbors: Neighbors) -> bool:
+    """Whether a run stays correct if a restarted site repeats its last steps with other examples."""
+    return task.tolerates_loss or isinstance(neighbors, Group)
+
+
 class Driver:
     """Trains a task together with the neighbours.
 

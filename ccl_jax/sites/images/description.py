@@ -13,7 +13,7 @@ import jax
 import numpy as np
 
 from ccl_jax import randomness
-from ccl_jax.data import feeds, partition
+from ccl_jax.data import feeds, partition, site_batches
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
 from ccl_jax.devices import hosts
@@ -70,6 +70,7 @@ class Sites(DataLocation):
         the sites in this process.
       keeps_scores: Whether a real site keeps its test scores to itself.
       repeats_start: Whether an earlier process of a real site may have sent its private sums already.
+      batch_sizes: The values of --site_batch_size, by the number of a site in this process.
     """
 
     all: tuple[Site, ...]
@@ -79,6 +80,7 @@ class Sites(DataLocation):
     patients: np.ndarray | None = dataclasses.field(default=None, compare=False)
     keeps_scores: bool = False
     repeats_start: bool = False
+    batch_sizes: Mapping[int, int] = dataclasses.field(default_factory=dict, hash=False)
 
     shares_models: ClassVar[bool] = False
 
@@ -299,12 +301,16 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     batch_size, notes = run_data.choose_batch_size(
         config.batch_size, every, spreads_samples(config)
     )
+    for size in sites.batch_sizes.values():
+        check_site_batch_size(config.replace(batch_size=batch_size), size)
     dataset = _join(own, sites.class_names)
     agents = sites.agents_here
     known = partition.Partition("sites", tuple(held[agent] for agent in agents))
     domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
     report = run_data.describe(known, dataset, domains, np.zeros(len(domains), bool))
     report |= {"agents": agents, "domains": [site.name for site in sites.all]}
+    if sites.batch_sizes:
+        report["site_batch_sizes"] = sorted(sites.batch_sizes.items())
     notes = [
         *(note for each in own for note in each.notes),
         *site_classes.notes({site.name: site.classes for site in sites.all}),
@@ -314,6 +320,12 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     return run_data.Data(
         dataset, every, (), (), report, tuple(notes), batch_size, sites, None, groups
     )
+
+
+def check_site_batch_size(config: Config, size: int) -> None:
+    """Raises ValueError if --site_batch_size does not suit a run, whose batch size may still be open."""
+    site_batches.check_not_private(config.dp_epsilon is not None)
+    site_batches.checked_size("--site_batch_size", size, config.batch_size or size)
 
 
 def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndarray, ...]:

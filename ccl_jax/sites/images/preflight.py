@@ -16,6 +16,7 @@ from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, write_through
 from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.images import description
 
 
 def check(config: Config, dataset: Dataset | None, connection: Connection) -> None:
@@ -33,6 +34,8 @@ def check(config: Config, dataset: Dataset | None, connection: Connection) -> No
         with directory.lock():
             pass
     preparation.check_settings(config.replace(agents=sum(connection.agents)))
+    if connection.site_batch_size is not None:
+        description.check_site_batch_size(config, connection.site_batch_size)
     trackers.check_installed(["tensorboard"] * config.tensorboard)
     if config.init_from:
         warm_start.read(config.init_from)

@@ -94,6 +94,8 @@ class LocalSite:
         facts = [entry["facts"] for entry in entries]
         known = description.from_facts(config, names, facts, here=[connection.site])
         known = dataclasses.replace(known, keeps_scores=disclosure.keeps_scores(config))
+        if (size := connection.site_batch_size) is not None:
+            known = dataclasses.replace(known, batch_sizes={connection.site: size})
         plan = description.make_plan(known)
         run = site_runs.build_for(config, [self._dataset], known, self._choose_epochs, plan)
         if config.resume and not (self.record and self.record.data_digest):

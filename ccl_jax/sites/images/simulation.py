@@ -23,7 +23,7 @@ from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import Program, SiteStep
-from ccl_jax.sites.images import scoring
+from ccl_jax.sites.images import scoring, smaller_batches
 from ccl_jax.sites.images.description import Sites
 from ccl_jax.training import loop
 from ccl_jax.training.progress import Progress
@@ -54,7 +54,8 @@ def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:
             data_step = skip_non_finite(data_step)
         return data_step(state, constants, item)
 
-    return Program(step, run.network, feed.constants, feed.item)
+    sizes = smaller_batches.sizes_of(run)
+    return Program(step, run.network, feed.constants, feed.item, batch_sizes=sizes)
 
 
 class _FeedOfSite:
@@ -80,6 +81,13 @@ class Training(Fitter):
         super().__init__(run)
         self.sites = dataclasses.replace(run.data.sites, exchange=exchange)
         self.exchange = exchange
+
+    @functools.cached_property
+    def feed(self) -> Feed:
+        feed: Any = trainer.make_feed(self.run)
+        if smaller_batches.sizes_of(self.run):
+            feed = smaller_batches.SubsampledFeed(feed, self.run)
+        return feed
 
     @functools.cached_property
     def evaluator(self) -> scoring.Evaluator:

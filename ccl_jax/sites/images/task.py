@@ -26,7 +26,7 @@ from ccl_jax.sites.driver import fingerprints, recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
-from ccl_jax.sites.images import scoring
+from ccl_jax.sites.images import scoring, smaller_batches
 from ccl_jax.sites.images.simulation import Training
 from ccl_jax.training import divergence, loop
 from ccl_jax.training.progress import Progress, Row, Totals
@@ -55,6 +55,8 @@ class ImageTask(Training, Task):
         (self._site,) = exchange.here
         self.steps, self.names = run.steps, [site.name for site in self.sites.all]
         self.tolerates_loss, self.is_private = tolerates_loss(run), run.privacy is not None
+        self.batch_size = run.data.padded_batch_size
+        self.site_batch_size = smaller_batches.sizes_of(run).get(self._site, self.batch_size)
         self.checkpoint_minutes = config.checkpoint_minutes
         self.scores, self.keeps_scores = {}, self.sites.keeps_scores
         self._last_metrics: StepMetrics | None = None

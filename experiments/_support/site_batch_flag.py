@@ -1,0 +1,58 @@
+"""Reads --site_batch_size of experiments.site."""
+
+from collections.abc import Sequence
+
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+
+HELP = (
+    "number of images that each agent of a slow site computes per step, at most --batch_size; the site "
+    "keeps its weight; SIZE at a real site, NAME=SIZE,NAME=SIZE with --simulate; default: --batch_size"
+)
+
+
+def of_real_site(text: str | None) -> int | None:
+    """Returns the size for this site, or None if the flag was not passed."""
+    if text is not None and not _is_size(text):
+        raise ValueError(
+            f"--site_batch_size is {text!r}. At a real site, pass its own batch size as a positive "
+            "number, for example --site_batch_size=8."
+        )
+    return None if text is None else int(text)
+
+
+def of_simulation(text: str | None, names: Sequence[str], config: Config) -> dict[int, int]:
+    """Returns the sizes by the number of the site. A resumed simulation keeps its own."""
+    sizes = {} if text is None else _parse(text, names)
+    if sizes and config.on_divergence == "skip":
+        raise ValueError(
+            "A simulation cannot combine --site_batch_size with --on_divergence=skip. Remove one."
+        )
+    directory = RunDirectory(config.workdir or "")
+    if not (config.resume and (directory.path / "partition.json").exists()):
+        return sizes
+    stored = dict(directory.read_json("partition.json").get("site_batch_sizes", []))
+    if sizes and sizes != stored:
+        raise ValueError(
+            f"{directory.path} was not started with --site_batch_size={text}. Pass the original "
+            "flags to continue that simulation, or start a new one."
+        )
+    return stored
+
+
+def _parse(text: str, names: Sequence[str]) -> dict[int, int]:
+    sizes = {}
+    for entry in text.split(","):
+        name, _, size = entry.rpartition("=")
+        if name not in names or not _is_size(size) or names.index(name) in sizes:
+            raise ValueError(
+                f"--site_batch_size has the invalid entry {entry!r}. With --simulate, name each slow "
+                f"site once with a positive size, for example --site_batch_size={names[0]}=8. The sites "
+                f"are {', '.join(names)}."
+            )
+        sizes[names.index(name)] = int(size)
+    return sizes
+
+
+def _is_size(text: str) -> bool:
+    return text.isdecimal() and int(text) > 0
