@@ -42,7 +42,7 @@ from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import authority, identity
-from ccl_jax.sites.driver import absences
+from ccl_jax.sites.driver import absences, step_times
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
 from experiments._support import (
@@ -285,6 +285,8 @@ def _execute(
     hosts.tell(sites.results(summary, known))
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
+        if times := step_times.describe(summary):
+            hosts.tell(times)
         hosts.tell(absences.describe(summary))
     if suggest_commands:
         sweep.tell_next(run.config, run.directory)

@@ -41,6 +41,9 @@ class Kind(enum.IntEnum):
     LIMIT = 9
     STOP = 10
     FAILED = 11
+    PING = 12
+    PONG = 13
+    TIMES = 14
 
 
 # The fields of control frames and their types.
@@ -70,6 +73,18 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.LIMIT: {"size": int},
     Kind.STOP: {"attempt": int, "step": int},
     Kind.FAILED: {"site": str},
+    Kind.PING: {},
+    Kind.PONG: {},
+    Kind.TIMES: {
+        "site": str,
+        "step": int,
+        "batch_size": int,
+        "reading": float,
+        "computing": float,
+        "other": float,
+        "blocked": float,
+        "links": dict,
+    },
 }
 
 

@@ -20,6 +20,7 @@ import bisect
 import collections
 import math
 import threading
+import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -28,6 +29,7 @@ from ccl_jax.sites._transport import frames, payloads
 from ccl_jax.sites._transport.formats import Format
 from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.outages import Outages
+from ccl_jax.sites._transport.timing import LinkTimer
 
 # The slot before the first message of a step.
 REJOIN = -1
@@ -63,6 +65,7 @@ class Link:
       changed: Notified whenever the link changes.
       connection: The current connection, or None.
       outages: The time that was lost since the neighbour last completed a step.
+      timer: Measures the link.
       view: The view of this site.
       peer_view: The view of the neighbour; None until it is ready to train on this connection.
       next_to_send: The key from which the log is sent; None until the neighbour is ready in this view.
@@ -89,6 +92,7 @@ class Link:
         self.changed = threading.Condition()
         self.connection: Any = None
         self.outages = Outages()
+        self.timer = LinkTimer()
         self.view = 0
         self.peer_view: int | None = None
         self.next_to_send: Key | None = None
@@ -290,6 +294,7 @@ class Link:
             if connection.peer_instance != self.outages.instance:
                 self.failed_site = None
             self.outages.connect(connection.peer_instance)
+            self.timer.connect()
             self._inbox.clear()
             self._sending = iter(())
             self._sent_window = self._received_window = self._read_window = 0
@@ -349,16 +354,39 @@ class Link:
             self.outages.reset()
             self.changed.notify_all()
 
-    def next_frame(self) -> bytes | None:
-        """Returns the next data frame for the current connection, if one may be sent now."""
+    def measure(self, steps: int) -> list[float]:
+        """Returns `LinkTimer.per_step`, and starts a new measurement of the latency."""
         with self.changed:
-            if self._sent_window >= _WINDOW_BYTES:
+            self.ping()
+            return [0.0, 0.0] if self.is_dropped else self.timer.per_step(steps)
+
+    def ping(self) -> None:
+        """Measures the latency, if the neighbour is connected."""
+        with self.changed:
+            if self.connection is not None:
+                self.timer.ping()
+                self.connection.send(Kind.PING)
+
+    def note_pong(self) -> None:
+        """Records that the neighbour has answered a PING."""
+        with self.changed:
+            self.timer.pong()
+
+    def next_frame(self) -> bytes | None:
+        """Returns the next data frame or PING for the current connection, if one may be sent now."""
+        with self.changed:
+            is_paused = self._sent_window >= _WINDOW_BYTES
+            self.timer.set_paused(is_paused)
+            if is_paused:
                 return None
             while (frame := next(self._sending, None)) is None:
+                if self.timer.end_message():
+                    return frames.encode_control(Kind.PING)
                 message = self._next_message()
                 self._is_sending = message is not None
                 if message is None:
                     return None
+                self.timer.begin_message(message.key.step, len(message.payload))
                 self._sending = frames.encode_message(message, self._bytes_at_peer(message))
             self._sent_window += len(frame) - frames.HEADER_BYTES + _CHUNK_OVERHEAD_BYTES
             return frame
@@ -415,7 +443,9 @@ class Link:
         """Returns the next chunk that is not older than `key`, or None after a short wait."""
         with self.changed:
             if not self._inbox:
+                began = time.monotonic()
                 self.changed.wait(_POLL_SECONDS)
+                self.timer.blocked_seconds += time.monotonic() - began
             while self._inbox:
                 chunk = self._inbox[0]
                 if chunk.key > key and chunk.key.slot == REJOIN:

@@ -8,6 +8,8 @@ DATA      frames carry the messages of the link from there on.
 CREDIT    reports that data frames were read, so that more may be sent.
 SAVED     announces a checkpoint, after which older messages can be discarded.
 LIMIT     names the bytes of messages after which the receiver should save a checkpoint.
+PING      is answered with PONG, to measure the link.
+TIMES     reports the time that a step takes at a site, and is forwarded.
 STOP      asks all sites to end the run at a step, and is forwarded.
 FAILED    announces that the sender leaves, because its program or that of another site has failed.
 FINISHED  announces that the sender has saved its result.
@@ -25,7 +27,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, frames
+from ccl_jax.sites._transport import comparison, frames, timing
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
@@ -50,6 +52,7 @@ class Process:
       saved_step: The step of the last checkpoint.
       limit_bytes: The size of the largest log that it can keep for a neighbour, if there is a limit.
       stop_requests: The request to end the run early.
+      times: The times that the sites have reported.
       failure: An error that ends this process, which the training thread raises.
       farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
       verdicts: The outcome of the last handshake by name: a problem, or None.
@@ -76,6 +79,7 @@ class Process:
     log: Callable[[str], None] = lambda text: None
     limit_bytes: int | None = None
     stop_requests: StopRequests = dataclasses.field(default_factory=StopRequests)
+    times: timing.Reports = dataclasses.field(default_factory=timing.Reports)
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
@@ -91,6 +95,16 @@ class Process:
         """Records a `StopRequest` of this site or of a neighbour, and forwards it if it is new."""
         request = StopRequest(attempt, step)
         self.stop_requests.add(request, lambda: self.announce(Kind.STOP, **request._asdict()))
+
+    def report_times(self, **fields: Any) -> None:
+        """Records a `timing.Report` of any site, and forwards it if it is new."""
+        report = timing.Report(**fields)
+        if self.times.add(report):
+            # A site sends its report to its own neighbours itself.
+            informed = () if report.site == self.name else (report.site, *report.links)
+            for link in self.links.values():
+                if link.name not in informed and (session := link.connection) is not None:
+                    session.send(Kind.TIMES, **fields)
 
     def announce_roster(self) -> None:
         """Sends the roster on all current connections."""
@@ -142,6 +156,7 @@ class Session:
             if self._process.run is None or (self._is_ready and not again):
                 return
             self._is_ready = True
+            self._link.ping()  # No messages can delay it yet.
             if (request := self._process.stop_requests.current) is not None:
                 self.send(Kind.STOP, **request._asdict())
             self.send(Kind.READY, **self._link.position(), run=dict(self._process.run))
@@ -217,6 +232,9 @@ class Session:
             Kind.SAVED: self._link.acknowledge,
             Kind.LIMIT: self._link.note_limit,
             Kind.STOP: self._process.request_stop,
+            Kind.PING: lambda: self.send(Kind.PONG),
+            Kind.PONG: self._link.note_pong,
+            Kind.TIMES: self._process.report_times,
             Kind.FAILED: self._on_failed,
             Kind.CREDIT: self._link.credit,
             Kind.FINISHED: self._link.note_finished,

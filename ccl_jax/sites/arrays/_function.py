@@ -18,7 +18,7 @@ from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _task
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
-from ccl_jax.sites.driver import absences, run_identity
+from ccl_jax.sites.driver import absences, run_identity, step_times
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
@@ -223,6 +223,8 @@ def train_at_site(
             stopped.args = (f"{stopped} Repeat the call to continue.",)
             raise
         result = _task.read(program, directory, summary, final_state)
+    if progress and (times := step_times.describe(summary)):
+        SiteLog(None).note(times)
     if progress or not summary["complete"]:
         SiteLog(None).note(absences.describe(summary))
     params, model_state = result.consensus

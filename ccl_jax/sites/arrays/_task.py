@@ -18,7 +18,7 @@ from ccl_jax.sites.arrays import _description, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
-from ccl_jax.sites.driver import recovery, reductions
+from ccl_jax.sites.driver import bottleneck, recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
@@ -73,6 +73,10 @@ class ArrayTask(Task):
         self.steps, self.names, self.shared = options.steps, names, {"steps": options.steps}
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
         self.is_private = parts.objective.privacy is not None
+        remedies = bottleneck.remedies_of(
+            parts.method, parts.hyperparameters, network, parts.objective, parts.choices.compression
+        )
+        self.remedies, self.shows_progress = remedies._replace(read_threads=True), options.progress
         self.checkpoint_minutes = options.checkpoint_minutes
         self.scores, self.keeps_scores = {}, True
         self.ends_with_exchange = program.has_common_state

@@ -15,6 +15,7 @@ from ccl_jax.sites._transport.link import REJOIN, Link
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.session import Process
+from ccl_jax.sites._transport.timing import Reports
 from ccl_jax.sites.driver import absences, checkpoints, run_identity
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
@@ -241,7 +242,9 @@ def _make_node(
     warn = functools.lru_cache(maxsize=64)(log.note)
     is_valid_entry = functools.partial(run_identity.is_valid_entry, is_valid_facts=is_valid_facts)
     roster = Roster(len(entries), is_valid_entry)
-    process = Process(names[site], settings, roster, links, warn, log=log.write)
+    process = Process(
+        names[site], settings, roster, links, warn, log=log.write, times=Reports(names)
+    )
     process.limit_bytes = checkpoints.memory_for_logs() // max(1, len(links))
     return Node(entries, site, connection.key, process, connection.listen)
 

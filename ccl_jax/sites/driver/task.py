@@ -4,6 +4,7 @@ import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ccl_jax.sites.driver.bottleneck import Remedies
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.training.progress import Progress, Row
@@ -48,6 +49,8 @@ class Task(abc.ABC):
       checkpoint_minutes: The usual time between checkpoints.
       scores: JSON values by step, which checkpoints store and the sites exchange at the end.
       keeps_scores: Whether the scores must stay at this site.
+      remedies: The options that could speed up a slow link or source.
+      shows_progress: Whether progress lines are shown as well as logged.
       ends_with_exchange: Whether the last step has an exact average even if it is a local step.
       wants_to_stop: Set by the task to ask all sites to end the run soon.
     """
@@ -63,6 +66,8 @@ class Task(abc.ABC):
     checkpoint_minutes: float
     scores: dict[str, Any]
     keeps_scores: bool
+    remedies: Remedies
+    shows_progress: bool
     ends_with_exchange: bool = False
     wants_to_stop: bool = False
 

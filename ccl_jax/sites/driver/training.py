@@ -13,7 +13,7 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
-from ccl_jax.sites.driver import absences, ending, final_report, fingerprints, replicas
+from ccl_jax.sites.driver import absences, ending, final_report, fingerprints, replicas, step_times
 from ccl_jax.sites.driver.checkpoints import (
     CheckpointTimer,
     LinkState,
@@ -61,6 +61,11 @@ class Driver:
         self._run_id, self._is_restarted = run_id, is_restarted
         (self._site,) = neighbors.here
         self._notes = Notes()
+        remedies = task.remedies._replace(
+            smaller_batch=not task.is_private, on_resume=may_change_batches(task, neighbors)
+        )
+        show = log.note if task.shows_progress else log.write
+        self._times = step_times.StepTimes(task, neighbors.process, remedies, show)
         self._has_tried_start = is_restarted
         self._released = ReleasedSteps(is_known=not (task.is_private and is_restarted))
 
@@ -90,7 +95,9 @@ class Driver:
             "run_id": self._run_id,
             "measured_bytes": self._measured_bytes(),
             "result_from": self._notes.result_from,
+            **self._times.summary(),
         }
+        self._log.write(step_times.describe(entries))
         return Outcome(position.state, position.progress, self._notes.report | entries)
 
     def _make_protocol(self) -> LinkProtocol:
@@ -111,6 +118,7 @@ class Driver:
     def _continue(self) -> None:
         """Trains from the last completed step to the end, unless a failure interrupts it."""
         task, position = self._task, self._position
+        self._times.set_running(False)
         if not position.has_state:
             self._start()
         self._stopping.follow(position.step)
@@ -123,6 +131,8 @@ class Driver:
                 self._stopping.send_request(position.step)
                 if self._is_checkpoint_due():
                     self._save()
+            self._times.end_step(position.step)
+        self._times.set_running(False)
         self._finish()
 
     def _start(self) -> None:
@@ -134,11 +144,14 @@ class Driver:
     def _take_step(self, items: Iterator[PyTree]) -> None:
         task, position, began = self._task, self._position, time.perf_counter()
         item = next(items)
+        self._times.lap("reading")
         self._neighbors.begin_step(position.step)
         is_new = self._released.release(position.step)
         if task.is_private and not is_new:
             item = task.without_data(item)
         state, metrics = self._protocol.take_step(item)
+        jax.block_until_ready(state.params)
+        self._times.lap("computing")
         progress = task.after_step(state, metrics, position.progress, time.perf_counter() - began)
         self._stopping.follow(progress.step)
         position.advance(state, progress)

@@ -22,7 +22,7 @@ from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.runs.reporting import console
-from ccl_jax.sites.driver import fingerprints, recovery
+from ccl_jax.sites.driver import bottleneck, fingerprints, recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
@@ -37,6 +37,15 @@ def tolerates_loss(run: Run) -> bool:
     """Whether a run stays correct if messages are lost."""
     method = algorithms.get(run.config.algorithm)
     return recovery.tolerates_loss(method, run.config.hyperparameters(), run.network)
+
+
+def _remedies(run: Run) -> bottleneck.Remedies:
+    config, method = run.config, algorithms.get(run.config.algorithm)
+    remedies = bottleneck.remedies_of(
+        method, config.hyperparameters(), run.network, run.objective, config.compression
+    )
+    # Centring requires uncompressed messages.
+    return remedies._replace(compressions={}) if config.dp_centring else remedies
 
 
 class ImageTask(Training, Task):
@@ -60,8 +69,9 @@ class ImageTask(Training, Task):
         self.checkpoint_minutes = config.checkpoint_minutes
         self.scores, self.keeps_scores = {}, self.sites.keeps_scores
         self._last_metrics: StepMetrics | None = None
-        is_shown = config.progress and not config.quiet
-        waiting = console.waiting if is_shown else contextlib.nullcontext
+        self.remedies = _remedies(run)
+        self.shows_progress = config.progress and not config.quiet
+        waiting = console.waiting if self.shows_progress else contextlib.nullcontext
         with jax.enable_x64(False), precision(config):
             state = self._state_before_start()
             with waiting("compiling the training step"):

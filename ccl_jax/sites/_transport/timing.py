@@ -1,0 +1,179 @@
+"""Measures a link, and collects the times that the sites report. Training never depends on either.
+
+In about one step per second, a PING frame follows each message. The neighbour's connection thread
+answers with a PONG, even while that site computes. This separates a slow link from a slow neighbour, and
+needs no common clock.
+"""
+
+import collections
+import dataclasses
+import math
+import statistics
+import time
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from ccl_jax.sites._transport import frames
+
+_SAMPLE_INTERVAL_SECONDS = 1.0
+_KEPT_SAMPLES = 100
+
+# Messages below this share of the largest recent one, such as checksums, are not timed. They queue
+# behind large messages, whose time would then be counted twice.
+_SMALL_SHARE = 0.1
+
+
+@dataclasses.dataclass
+class _Sample:
+    """The time for which messages of one step were unconfirmed, and the round trips in that time."""
+
+    seconds: float = 0.0
+    round_trips: int = 0
+    unconfirmed: int = 0
+
+
+class LinkTimer:
+    """The times of one link. Callers hold the link's lock.
+
+    Attributes:
+      is_on: Whether messages are timed.
+      blocked_seconds: The total time for which training has waited for this link's messages.
+    """
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self.blocked_seconds = 0.0
+        self._samples: collections.deque[_Sample] = collections.deque(maxlen=_KEPT_SAMPLES)
+        self._pings: collections.deque[tuple[float, _Sample | None]] = collections.deque()
+        self._sample: _Sample | None = None
+        self._step: int | None = None
+        self._is_due = False
+        self._steps_with_messages = 0
+        self._largest_of_steps = collections.deque([0], maxlen=2)
+        self._began_at: float | None = None
+        self._paused_at: float | None = None
+        self._next_sample_at = self._last_pong_at = -math.inf
+        self._round_trip_seconds = math.inf
+
+    def connect(self) -> None:
+        """Forgets the pings of the previous connection."""
+        self._pings.clear()
+        self._began_at = None
+
+    def begin_message(self, step: int, size: int) -> None:
+        """Records that a message of this step, with `size` bytes, starts to leave."""
+        now, largest = time.monotonic(), self._largest_of_steps
+        if step != self._step:
+            self._step, self._sample, self._is_due = step, None, now >= self._next_sample_at
+            self._steps_with_messages += self.is_on
+            largest.append(0)
+        largest[-1] = max(largest[-1], size)
+        if not (self.is_on and self._is_due) or size < _SMALL_SHARE * max(largest):
+            return
+        if self._sample is None:
+            self._sample, self._next_sample_at = _Sample(), now + _SAMPLE_INTERVAL_SECONDS
+            self._samples.append(self._sample)
+        self._sample.unconfirmed += 1
+        self._began_at = now
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Excludes the time in which a message is held back because the neighbour does not read."""
+        now = time.monotonic()
+        if self._paused_at is not None and self._began_at is not None:
+            self._began_at += now - self._paused_at
+        self._paused_at = now if is_paused else None
+
+    def end_message(self) -> bool:
+        """Records that the current message has left, and returns whether a PING must follow."""
+        began_at, self._began_at = self._began_at, None
+        if began_at is not None:
+            self._pings.append((began_at, self._sample))
+        return began_at is not None
+
+    def ping(self) -> None:
+        """Records a PING without a message, which measures the latency."""
+        self._pings.append((time.monotonic(), None))
+
+    def pong(self) -> None:
+        """Records the answer to the oldest PING."""
+        if not self._pings:
+            return
+        now, (began_at, sample) = time.monotonic(), self._pings.popleft()
+        self._round_trip_seconds = min(self._round_trip_seconds, now - began_at)
+        if sample is not None:
+            sample.seconds += now - max(began_at, self._last_pong_at)
+            sample.round_trips += began_at >= self._last_pong_at
+            sample.unconfirmed -= 1
+            self._last_pong_at = now
+
+    def per_step(self, steps: int) -> list[float]:
+        """Returns the mean seconds per step for transmission and for latency, towards the neighbour."""
+        samples = [sample for sample in self._samples if not sample.unconfirmed]
+        if not samples:
+            return [0.0, 0.0]
+        round_trips = self._round_trip_seconds * statistics.fmean(x.round_trips for x in samples)
+        transmission = max(0.0, statistics.fmean(x.seconds for x in samples) - round_trips)
+        share = min(1.0, self._steps_with_messages / steps)
+        return [round(share * seconds, 6) for seconds in (transmission, round_trips / 2)]
+
+
+class Report(NamedTuple):
+    """The fields of a TIMES frame. Times are mean seconds per step since the site's process started.
+
+    Attributes:
+      site: The name of the site.
+      step: The number of steps done.
+      batch_size: The length of its batches.
+      reading: The time for which a step has waited for its batch.
+      computing: The time of the training step, without waiting for messages.
+      other: The time for evaluation, checkpoints, logging and callbacks.
+      blocked: The time for which it has waited for messages.
+      links: `LinkTimer.per_step` for each neighbour, by name.
+    """
+
+    site: str
+    step: int
+    batch_size: int
+    reading: float
+    computing: float
+    other: float
+    blocked: float
+    links: dict[str, list[float]]
+
+    @property
+    def work(self) -> float:
+        """The time of a step at this site if it never had to wait for a message."""
+        return self.reading + self.computing + self.other
+
+
+class Reports:
+    """The latest `Report` of each of the sites with these names."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self._names = set(names)
+        self._latest: dict[str, tuple[float, Report]] = {}
+
+    def add(self, report: Report) -> bool:
+        """Records a report, and returns whether it is new. Raises `Refused` if it is invalid."""
+        is_valid = (
+            self._names >= {report.site, *report.links}
+            and 0 < report.batch_size < 2**31
+            and _are_seconds([report.reading, report.computing, report.other, report.blocked], 4)
+            and all(_are_seconds(seconds, 2) for seconds in report.links.values())
+        )
+        if not is_valid:
+            raise frames.Refused("a TIMES frame with invalid values")
+        is_new = report.site not in self._latest or report.step > self._latest[report.site][1].step
+        if is_new:
+            self._latest[report.site] = (time.monotonic(), report)
+        return is_new
+
+    def since(self, moment: float) -> list[Report]:
+        """Returns the reports that have arrived since a `time.monotonic`, in the order of the names."""
+        latest = list(self._latest.values())
+        return sorted(report for arrived_at, report in latest if arrived_at >= moment)
+
+
+def _are_seconds(values: Any, count: int) -> bool:
+    has_length = isinstance(values, list) and len(values) == count
+    return has_length and all(type(x) is float and 0 <= x < 1e9 for x in values)

@@ -1,0 +1,174 @@
+"""Finds the site or link that delays a run most, and the option that would help."""
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ccl_jax.algorithms import Method
+from ccl_jax.network import Network
+from ccl_jax.sites._transport.timing import Report
+from ccl_jax.training import assemble
+from ccl_jax.training.objective import Objective
+
+# A delay gets no advice if it is below this share of a step, or within the jitter of thread scheduling.
+_NOTABLE_SHARE, _NOTABLE_SECONDS = 0.2, 0.01
+
+# A step has costs that no batch size reduces, so the advice lowers the size by at most this factor.
+_LARGEST_REDUCTION = 4
+
+# The factors by which these compressors reduce the bytes of float32 messages.
+_COMPRESSION_FACTORS = {"none": 1, "int8": 4, "int4": 7, "int2": 12}
+
+
+class Remedies(NamedTuple):
+    """The options that a run accepts.
+
+    Attributes:
+      compressions: The compressors that are stronger than the run's, with their factors over it.
+      local_steps: Whether the method supports local steps.
+      read_threads: Whether the program has that argument.
+      smaller_batch: Whether a site can have its own batch size.
+      on_resume: Whether that size can change during the run.
+    """
+
+    compressions: Mapping[str, float] = {}
+    local_steps: bool = False
+    read_threads: bool = False
+    smaller_batch: bool = False
+    on_resume: bool = False
+
+
+class LinkTime(NamedTuple):
+    """The seconds per step that the link between two sites takes, and the latency among them."""
+
+    seconds: float
+    latency: float
+    sites: tuple[str, ...]
+
+
+def remedies_of(
+    method: Method | None,
+    hyperparameters: Mapping[str, Any],
+    network: Network,
+    objective: Objective,
+    compressor: str,
+) -> Remedies:
+    """Returns the remedies for a slow link that pass the checks of a new run."""
+
+    def accepts(name: str, local_steps: int) -> bool:
+        if method is None:
+            return False
+        try:
+            assemble(
+                method,
+                hyperparameters,
+                network.topology,
+                objective,
+                compression=name,
+                faults=network.faults,
+                seed=0,
+                gossip_batch_stats=False,
+                local_steps=local_steps,
+                gossip_steps=network.gossip_steps,
+            )
+        except ValueError:
+            return False
+        return True
+
+    current = _COMPRESSION_FACTORS.get(compressor, math.inf)
+    stronger = {
+        name: factor / current
+        for name, factor in _COMPRESSION_FACTORS.items()
+        if factor > current and accepts(name, network.local_steps)
+    }
+    return Remedies(stronger, accepts(compressor, network.local_steps + 1))
+
+
+def link_times(reports: Sequence[Report], takes_turns: bool) -> list[LinkTime]:
+    """Combines both directions of each link. A sum `takes_turns`, and gossip uses both at once."""
+    directions: dict[tuple[str, ...], list[tuple[float, float]]] = {}
+    for report in reports:
+        for neighbor, (transmission, latency) in report.links.items():
+            sites = tuple(sorted((report.site, neighbor)))
+            directions.setdefault(sites, []).append((transmission + latency, latency))
+    links = []
+    for sites, times in directions.items():
+        seconds, latency = map(sum, zip(*times, strict=True)) if takes_turns else max(times)
+        # A link causes no delay while one of its ends is still busy.
+        delay = min(seconds, *(report.blocked for report in reports if report.site in sites))
+        links.append(LinkTime(delay, min(latency, delay), sites))
+    return links
+
+
+def find(
+    reports: Sequence[Report], links: Sequence[LinkTime], remedies: Remedies
+) -> dict[str, Any]:
+    """Returns the "cause" of the largest delay or None, the "sites" concerned, and a "message".
+
+    There must be reports of at least two sites.
+    """
+    *others, slowest = sorted(reports, key=lambda report: report.work)
+    link = max(links, default=LinkTime(0.0, 0.0, ()))
+    usual = statistics.median_low(report.computing for report in others)
+    delays = {
+        "reading": slowest.reading,
+        "computing": slowest.computing - usual,
+        "other": slowest.other - statistics.median_low(report.other for report in others),
+        "link": link.seconds,
+    }
+    cause = max(delays, key=delays.__getitem__)
+    site = f"The slowest site is {slowest.site}"
+    if delays[cause] < max(_NOTABLE_SHARE * (slowest.work + link.seconds), _NOTABLE_SECONDS):
+        message = f"{site}, but no site or link delays the run much."
+        return {"cause": None, "sites": [slowest.site], "message": message}
+    if cause == "link":
+        message = (
+            f"The slowest link is between {' and '.join(link.sites)}, and takes "
+            f"{duration(link.seconds)} per step. {_link_advice(link, slowest.work, remedies)}"
+        )
+        return {"cause": cause, "sites": list(link.sites), "message": message}
+    if cause == "computing":
+        message = (
+            f"{site}, which computes for {duration(slowest.computing)} per step, compared with "
+            f"{duration(usual)} elsewhere. {_batch_advice(slowest, usual, remedies)}"
+        )
+    elif cause == "reading":
+        threads = ", or pass more read_threads if the source is thread-safe" * remedies.read_threads
+        message = (
+            f"{site}, which reads data for {duration(slowest.reading)} per step. Use faster storage "
+            f"there{threads}."
+        )
+    else:
+        message = (
+            f"{site}, which spends {duration(slowest.other)} per step on evaluation, checkpoints and "
+            "callbacks. Check its disk and callbacks, or evaluate less often."
+        )
+    return {"cause": cause, "sites": [slowest.site], "message": message}
+
+
+def duration(seconds: float) -> str:
+    """Formats a time, such as "12 ms" or "3.4 s"."""
+    return f"{seconds:,.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+
+
+def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> str:
+    if not remedies.smaller_batch or report.batch_size == 1:
+        return "Its batch cannot be reduced, so it needs a faster machine."
+    fraction = max(usual_seconds / report.computing, 1 / _LARGEST_REDUCTION)
+    flag = f"--site_batch_size={max(1, int(fraction * report.batch_size))}"
+    when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"
+    return f"Pass {flag} at that site {when}."
+
+
+def _link_advice(link: LinkTime, work_seconds: float, remedies: Remedies) -> str:
+    transmission = link.seconds - link.latency
+    fewer = "more --local_steps" if remedies.local_steps else "fewer steps with larger batches"
+    if link.latency > transmission:
+        return f"Most of this is latency, which compression does not reduce. In a new run, use {fewer}."
+    if not (factors := remedies.compressions):
+        return f"In a new run, use {fewer}."
+    # Compression costs accuracy, so this is the mildest one after which transmission does not dominate.
+    rest = work_seconds + link.latency
+    name = next((x for x in factors if transmission / factors[x] <= rest), list(factors)[-1])
+    return f"In a new run, --compression={name} sends about {factors[name]:.2g} times fewer bytes."
