@@ -14,7 +14,7 @@ from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.driver.step.stages import Staged
 from ccl_jax.sites.driver.training import Driver
 from experiments import site as site_command
-from tests.sites.test_function import private
+from tests.sites.test_function import PROGRAMS, private
 from tests.sites.test_real_sites import FINE_TUNED, with_network
 from tests.support import digits_of_sites, real_sites
 from tests.support.array_sites import (
@@ -143,6 +143,22 @@ def test_real_sites_equal_the_loop_although_one_changes_its_size(method, folder,
         assert result.summary["complete"] and not result.summary["restored_models"]
     assert computed_lengths == {2, 3, 8}
     assert "batch size changes from 8 to 3" in (folder / "a/site.log").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["nnx", "tokens", "compressed ccl"])
+def test_other_programs_equal_the_loop(name, folder):
+    step, state, (inputs, targets, *weights) = program = PROGRAMS[name]()
+    sizes = {"a": 4, "b": 2, "c": None}
+    results = at_all_sites(
+        lambda site: train(program, folder, site, steps=5, site_batch_size=sizes[site])
+    )
+    options = {"weights": next(iter(weights), None), "site_batch_sizes": list(sizes.values())}
+    for batch in ccl_jax.batches(inputs, targets, SHARDS, BATCH_SIZE, **options):
+        state, _ = jax.jit(step)(state, batch)
+    # A rounding error can change a quantized value by one level.
+    atol = 4e-3 if name == "compressed ccl" else 1e-5
+    assert_close(results[0].consensus[0], ccl_jax.consensus(state.params), atol)
 
 
 @pytest.mark.slow
