@@ -13,11 +13,12 @@ from tqdm import tqdm
 from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
+from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import _description, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
-from ccl_jax.sites.driver import recovery, reductions
+from ccl_jax.sites.driver import bottleneck, recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
@@ -66,10 +67,16 @@ class ArrayTask(Task):
         self._exchange, self._directory, self._log = exchange, directory, log
         (self._site,) = exchange.here
         parts, network = program.parts, program.program.network
-        self.step = SiteStep(program.program, np.arange(len(names)), exchange, program.shapes)
+        own_program = program.program._replace(item=data.own_example)
+        self.batch_size, self.site_batch_size = data.example.mask.shape[1], data.site_batch_size
+        self.step = SiteStep(own_program, np.arange(len(names)), exchange, program.shapes)
         self.steps, self.names, self.shared = options.steps, names, {"steps": options.steps}
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
         self.is_private = parts.objective.privacy is not None
+        remedies = bottleneck.remedies_of(
+            parts.method, parts.hyperparameters, network, parts.objective, parts.choices.compression
+        )
+        self.remedies, self.shows_progress = remedies._replace(read_threads=True), options.progress
         self.checkpoint_minutes = options.checkpoint_minutes
         self.scores, self.keeps_scores = {}, True
         self.ends_with_exchange = program.has_common_state
@@ -88,7 +95,9 @@ class ArrayTask(Task):
 
     def execute(self, train: Train) -> Summary:
         directory, saved = self._directory, _checkpoints(self._directory)
-        changes = directory.read_json(_description.PROGRAM_FILE).get("changes", [])
+        description = _description.read(directory)
+        assert description is not None
+        changes = description["changes"]
         with writing_to(directory.path), saved:
             progress = saved.progress(saved.choose("last")) if saved.steps() else Progress()
             _step_logs.drop_rows_after(directory.path / "metrics.jsonl", progress.step)
@@ -215,7 +224,9 @@ class ArrayTask(Task):
         if self.steps < planned:
             entries["planned_steps"] = planned
         if changes:
-            entries["changes"] = changes
+            entries["changes"] = [
+                x | {"changed": list(map(labels.of, x["changed"]))} for x in changes
+            ]
         if (privacy := self._program.parts.objective.privacy) is not None:
             # A stop can depend on the data, so it does not lower the guarantee's epsilon.
             spent = {"epsilon": privacy.epsilon(planned), "steps": planned}

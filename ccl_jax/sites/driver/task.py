@@ -4,6 +4,7 @@ import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ccl_jax.sites.driver.bottleneck import Remedies
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.training.progress import Progress, Row
@@ -39,6 +40,8 @@ class Task(abc.ABC):
     Attributes:
       step: The compiled step.
       steps: The number of steps of the run. The driver lowers it if a site asks to stop.
+      batch_size: The length of a whole batch.
+      site_batch_size: The length of the batches that this site computes.
       names: The names of all sites in reports.
       shared: Values that must be equal at all sites, besides the settings of the `Site`.
       tolerates_loss: The result of `recovery.tolerates_loss`.
@@ -46,12 +49,16 @@ class Task(abc.ABC):
       checkpoint_minutes: The usual time between checkpoints.
       scores: JSON values by step, which checkpoints store and the sites exchange at the end.
       keeps_scores: Whether the scores must stay at this site.
+      remedies: The options that could speed up a slow link or source.
+      shows_progress: Whether progress lines are shown as well as logged.
       ends_with_exchange: Whether the last step has an exact average even if it is a local step.
       wants_to_stop: Set by the task to ask all sites to end the run soon.
     """
 
     step: SiteStep
     steps: int
+    batch_size: int
+    site_batch_size: int
     names: Sequence[str]
     shared: dict[str, Any]
     tolerates_loss: bool
@@ -59,6 +66,8 @@ class Task(abc.ABC):
     checkpoint_minutes: float
     scores: dict[str, Any]
     keeps_scores: bool
+    remedies: Remedies
+    shows_progress: bool
     ends_with_exchange: bool = False
     wants_to_stop: bool = False
 
