@@ -64,7 +64,8 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
         raise ValueError(f"{name} {bears.uncompressed}, or remove --compression.")
     if is_low_bit and not bears.along_tree:
         raise ValueError(
-            f"int4 and int2 apply only to tree-all-reduce and diloco. With {name}, use --compression=int8."
+            f"int4 and int2 apply only to tree-all-reduce and diloco. With {name}, use "
+            "--compression=int8."
         )
     if wanted["message_noise"] and bears.how == "average":
         raise ValueError(

@@ -263,8 +263,8 @@ class OnlySums(Exact):
 
     def start(self, values: PyTree) -> PyTree:
         raise ValueError(
-            "int4 and int2 compress only the sums of tree-all-reduce and diloco, but gossip or a feature "
-            "loss sends other messages. Use --compression=int8."
+            "int4 and int2 compress only the sums of tree-all-reduce and diloco, but gossip or a "
+            "feature loss sends other messages. Use --compression=int8."
         )
 
 

@@ -13,6 +13,7 @@ or to earlier messages, in which sites can differ. Vectors and small tensors are
 
 import dataclasses
 import functools
+import itertools
 import math
 from typing import Any
 
@@ -85,7 +86,7 @@ def encode(x: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
         return largest[None] / 127, (jnp.round(127 * x.ravel()) + 127).astype(jnp.uint8)
     matrix = _cosine_transform(x).reshape(_sides(x.shape))
     matrix, (gains, factors) = jax.lax.scan(_subtract_component, matrix, length=_rank(x.shape))
-    gain, scales, entries = _quantize_residual(matrix.reshape(x.shape), bits)
+    gain, scales, entries = _quantize_residual(matrix.reshape(_with_merged_taps(x.shape)), bits)
     codes = jnp.concatenate([_pack(factors, _FACTOR_BITS), *scales, _pack(entries, bits)])
     return largest * jnp.append(gains, gain), codes
 
@@ -100,8 +101,10 @@ def decode(gains: jax.Array, codes: jax.Array, shape: Shape, bits: int) -> jax.A
     factors = _unpack(factors, (_rank(shape), rows + columns), _FACTOR_BITS)
     left, right = jnp.split(_look_up(_FACTOR_LEVELS, factors, gains.dtype), [rows], axis=1)
     low_rank = _matmul(left.T, gains[:-1, None] * right).reshape(shape)
-    residual = _residual(scales, _unpack(entries, shape, bits), bits, gains.dtype)
-    return _cosine_transform(low_rank + gains[-1] * residual, inverse=True)
+    residual = _residual(
+        scales, _unpack(entries, _with_merged_taps(shape), bits), bits, gains.dtype
+    )
+    return _cosine_transform(low_rank + gains[-1] * residual.reshape(shape), inverse=True)
 
 
 def _subtract_component(
@@ -164,9 +167,17 @@ def _cosine_transform(x: jax.Array, inverse: bool = False) -> jax.Array:
     return x
 
 
+def _with_merged_taps(shape: Shape) -> Shape:
+    """Merges adjacent axes of a convolution's taps, so that each frequency gets its own scale."""
+    merged: list[int] = []
+    for are_taps, lengths in itertools.groupby(shape, _KERNEL_SIZES.__contains__):
+        merged += [math.prod(lengths)] if are_taps else lengths
+    return tuple(merged)
+
+
 def _has_8_bits(shape: Shape) -> bool:
     """Whether a tensor is small, or so thin that its scales would outweigh the saving."""
-    return math.prod(shape) <= max(_SMALL_SIZE, 2 * sum(shape))
+    return math.prod(shape) <= max(_SMALL_SIZE, 2 * sum(_with_merged_taps(shape)))
 
 
 def _sides(shape: Shape) -> tuple[int, int]:
@@ -183,7 +194,11 @@ def _rank(shape: Shape) -> int:
 def _section_bytes(shape: Shape, bits: int) -> list[int]:
     """Returns the sizes of the factors, of each axis's scales, and of the entries."""
     factor_bits = _FACTOR_BITS * _rank(shape) * sum(_sides(shape))
-    return [math.ceil(factor_bits / 8), *shape, math.ceil(bits * math.prod(shape) / 8)]
+    return [
+        math.ceil(factor_bits / 8),
+        *_with_merged_taps(shape),
+        math.ceil(bits * math.prod(shape) / 8),
+    ]
 
 
 def _normal_levels(bits: int) -> np.ndarray:

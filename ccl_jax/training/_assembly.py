@@ -12,6 +12,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network
 from ccl_jax.network.compression import make as make_compressor
+from ccl_jax.network.low_bit import Codec
 from ccl_jax.training.objective import Objective
 
 
@@ -73,4 +74,9 @@ def assemble(
                 capabilities.check_mixed_statistics(method)
         with checking():
             objective.check_method(method, hyperparameters)
+    if isinstance(network.compressor, Codec) and needs.foreign(objective.needs):
+        raise ValueError(
+            "int4 and int2 do not compress the models that feature losses receive. Remove the feature "
+            "losses, or use --compression=int8."
+        )
     return network, objective

@@ -13,6 +13,8 @@ from pathlib import Path
 
 from ccl_jax.names import look_up
 from experiments._tables import accuracy, sources, speed
+from experiments.benchmark import compression
+from experiments.benchmark.slow_links import command as slow_links
 from experiments.study.outcome import Table
 from experiments.study.table_formats import markdown
 
@@ -22,10 +24,12 @@ TABLES: dict[str, Callable[..., Table]] = {
     "candidates": accuracy.candidates,
     "ccl_effect": accuracy.ccl_effect,
     "columns": speed.columns,
+    "compression": lambda path: compression.table(sources.read(path)),
     "differences": accuracy.differences,
     "first_look": accuracy.first_look,
     "published": accuracy.published,
     "situations": accuracy.situations,
+    "slow_links": lambda path: slow_links.table(sources.read(path)),
     "steps": speed.steps,
 }
 GENERATED = re.compile(r"^(<!-- table: (.+) -->)(?:\n+\|.*(?:\n\|.*)*)?", re.MULTILINE)

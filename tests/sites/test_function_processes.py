@@ -54,9 +54,26 @@ def test_a_site_with_another_processor_ends_with_the_same_model(tmp_path):
         sites.wait(600)
     summary = RunDirectory(tmp_path / "b").summary()
     assert summary["complete"] and summary["consensus_distance"] == 0
-    # After the first difference, then every 20 steps, and at the end.
-    assert summary["restored_models"] == {"c": 5}
+    # Every 20 steps, and at the end.
+    assert summary["restored_models"] == {"c": 4}
     assert "restored from it after step 70" in (tmp_path / "c/site.log").read_text()
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="SSE4_2 is an instruction set of x86")
+def test_another_processor_adds_few_bytes_to_2_bit_messages(tmp_path):
+    sent = []
+    for instruction_set in ("AVX2", "SSE4_2"):
+        folder = tmp_path / instruction_set
+        folder.mkdir()
+        real_sites.write_site_file(folder, "ab")
+        with Processes(folder) as sites:
+            for name, limit in (("a", "AVX2"), ("b", instruction_set)):
+                options = {"optimizer": "soap", "compression": "int2", "steps": 80}
+                start(sites, folder, name, "transformer", f"--xla_cpu_max_isa={limit}", **options)
+            sites.wait(600)
+        np.testing.assert_array_equal(model_of(folder, "a"), model_of(folder, "b"))
+        sent.append(RunDirectory(folder / "a").summary()["measured_bytes"]["b"]["sent"])
+    assert sent[0] < sent[1] < 1.2 * sent[0]
 
 
 @needs_hosts

@@ -28,6 +28,14 @@ RUNS = {
     "two agents and a merge": (*FINE_TUNED, "--agents=2", "--final_merge"),
     "all-reduce": ("--algorithm=all-reduce", "--class_weights=balanced"),
     "tree-all-reduce": ("--algorithm=tree-all-reduce", "--hparam=optimizer=muon", "--lr=0.02"),
+    "soap and int2": ("--preset=recommended", "--compression=int2", "--model=digits-cnn"),
+    "diloco and int4": (
+        "--algorithm=diloco",
+        "--local_steps=2",
+        "--compression=int4",
+        "--model=digits-cnn",
+        "--lr=0.01",
+    ),
     "soap and int8": (
         "--algorithm=tree-all-reduce",
         "--hparam=optimizer=soap",

@@ -45,6 +45,7 @@ CASES = {
     "spanning tree of a chain": {"algorithm": "tree-all-reduce", "topology": "chain"},
     "spanning tree of several agents per site": {"algorithm": "tree-all-reduce", "agents": 2},
     "compressed sums": {"algorithm": "tree-all-reduce", "compression": "int8"},
+    "2-bit sums": {"algorithm": "tree-all-reduce", "compression": "int2", "model": "digits-cnn"},
     "compressed sums of two agents per site": {
         "algorithm": "tree-all-reduce",
         "compression": "int8",

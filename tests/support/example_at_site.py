@@ -51,6 +51,7 @@ def main(examples, folder, name, task, *pairs):
         learning_rate=optax.cosine_decay_schedule(0.01, arguments["steps"]),
         hyperparameters={"optimizer": arguments.pop("optimizer", "adam")},
         loss_fn=loss_fn,
+        compression=arguments.pop("compression", None),
     )
     inputs, targets = data[names.index(name)]
     state = init(jax.jit(model.init)(jax.random.key(0), inputs[:1]), inputs[:1])

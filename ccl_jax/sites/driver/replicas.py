@@ -5,8 +5,8 @@ if processors round differently, or if a restarted site repeats a step with othe
 therefore sends a checksum to its parent in the tree before every exchange. If it differs from the
 parent's, the parent sends its model after the step. Both messages travel with the sum, and add no round.
 
-The optimizer state can be ten times as large, and normally needs no repair: all sites compute it from the
-same sums, so its rounding errors do not grow.
+The optimizer state can be ten times as large, and normally needs no repair: all sites compute it from
+the same sums, so its rounding errors do not grow.
 """
 
 import math

@@ -14,6 +14,7 @@ import threading
 from pathlib import Path
 
 import jax
+import numpy as np
 
 from ccl_jax import models, training
 from ccl_jax.devices import environment
@@ -21,7 +22,7 @@ from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
 from ccl_jax.sites.arrays import _description, _function
-from ccl_jax.sites.driver import ending, fingerprints, group, protocols, start
+from ccl_jax.sites.driver import ending, fingerprints, group, protocols, replicas, start
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
@@ -147,6 +148,7 @@ def install(patch):
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
     patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
     _install_short_logs(patch)
+    _install_rounding(patch)
     _install_signals(patch)
     _install_disks(patch)
     _install_observers(patch)
@@ -162,6 +164,29 @@ def _install_short_logs(patch):
             protocol._logged_steps = 1
 
     _before(patch, protocols.GroupProtocol, "take_step", shorten)
+
+
+def _install_rounding(patch):
+    """At some sites, every step changes the last bits of the model and of the optimizer state."""
+    take_step = site_step.SiteStep.__call__
+
+    def perturb(x):
+        return x * np.float32(1 + 2**-22) if x.dtype == np.float32 else x
+
+    def step(self, state, item):
+        state, metrics = take_step(self, state, item)
+        if (names := current.plan.rounds_differently) and local.life.name in names:
+            params, algorithm = jax.tree.map(perturb, (state.params, state.algorithm))
+            state = state._replace(params=params, algorithm=algorithm)
+        return state, metrics
+
+    def afford(verifier, arrays):
+        # The runs are shorter than the usual interval between restorations.
+        return 5 if current.plan.rounds_differently else steps_to_afford(verifier, arrays)
+
+    steps_to_afford = replicas.Verifier._steps_to_afford
+    patch.setattr(site_step.SiteStep, "__call__", step)
+    patch.setattr(replicas.Verifier, "_steps_to_afford", afford)
 
 
 def _serialize_parsing(patch):

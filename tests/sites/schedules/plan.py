@@ -13,13 +13,16 @@ METHODS = {
     "exact": {"algorithm": "tree-all-reduce"},
     "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0},
 }
-EXACT_METHODS = ("exact", "private", "int8", "diloco")
+EXACT_METHODS = ("exact", "private", "int8", "diloco", "int2", "diloco with int4")
 
 # The seeds from here on also have exact averages, permanent losses, split graphs and `train_at_site`.
 FIRST_GROUP_SEED = 500
 # The seeds from here on pass one model, whose memory the steps reuse, and have one of these features.
 FIRST_FEATURE_SEED = 850
 FEATURES = ("short logs", "accumulates", "validates", "stops", "uneven rounds")
+# The seeds from here on train a matrix with these methods, at sites that mostly round differently.
+FIRST_LOW_BIT_SEED = 1000
+LOW_BIT_METHODS = ("int2", "diloco with int4")
 GRAPHS = (("ab", "chain"), ("abc", "ring"), ("abc", "chain"), ("abcd", "ring"))
 
 # These faults kill a site, and change its files before it is started again.
@@ -52,10 +55,13 @@ class Plan:
     uses_function: bool = False
     min_sites: int | None = None
     feature: str | None = None
+    rounds_differently: str = ""
 
 
 def draw(seed: int) -> Plan:
     choice = random.Random(seed)
+    if seed >= FIRST_LOW_BIT_SEED:
+        return _draw_with_low_bits(choice)
     if seed >= FIRST_FEATURE_SEED:
         return _draw_with_feature(choice)
     if seed >= FIRST_GROUP_SEED:
@@ -76,6 +82,16 @@ def draw(seed: int) -> Plan:
         checkpoint_every=choice.choice([0, 2, 3]),
         start_delays=[choice.choice([0, 0, 0.2]) for _ in names],
         faults=faults,
+    )
+
+
+def _draw_with_low_bits(choice: random.Random) -> Plan:
+    while (plan := _draw_for_groups(choice)).method != "int8":
+        pass
+    return dataclasses.replace(
+        plan,
+        method=choice.choice(["int2", *LOW_BIT_METHODS]),
+        rounds_differently=choice.choice(["", "a", "b", "bc"]),
     )
 
 

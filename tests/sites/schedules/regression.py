@@ -7,12 +7,17 @@ import numpy as np
 import optax
 
 import ccl_jax
-from tests.sites.schedules.plan import STEPS
+from tests.sites.schedules.plan import LOW_BIT_METHODS, STEPS
 
 BATCH_SIZE, MOMENTUM = 8, 0.8
 
 # The steps per update with the feature "accumulates", and the step from which a site asks to stop.
 ACCUMULATED_STEPS, STOP_STEP = 5, 13
+
+# Low-bit messages need a large matrix. The three weights are its orthonormal projections, for which SGD
+# takes the same steps.
+SIDE = 40
+PROJECTION = np.linalg.qr(np.random.default_rng(0).normal(size=(SIDE**2, 3)))[0].astype(np.float32)
 
 
 def learning_rate(step):
@@ -45,9 +50,19 @@ def program(method, topology, sites, feature):
         "int8": exact | {"compression": "int8"},
         "diloco": exact
         | {"algorithm": "diloco", "local_steps": 5 if feature == "uneven rounds" else 3},
+        "int2": exact | {"compression": "int2"},
+        "diloco with int4": exact
+        | {"algorithm": "diloco", "local_steps": 3, "compression": "int4"},
         "continues": {"algorithm": optimizer},
     }[method]
     graph = ccl_jax.graphs.make(topology, sites)
+    if method in LOW_BIT_METHODS:
+        return ccl_jax.make_train_step(
+            lambda w, x: x @ (w.ravel() @ PROJECTION),
+            graph,
+            loss_fn=optax.squared_error,
+            **arguments,
+        )[1], np.zeros((SIDE, SIDE), np.float32)
     if feature is not None:
         return ccl_jax.make_train_step(
             lambda params, x: params["base"] * x @ params["w"],

@@ -1,7 +1,7 @@
 """Seeded schedules of faults over the whole life of a run.
 
 The seed fixes the faults and the events that trigger them, but not the timing of the threads.
-`pytest -m "" tests/sites/schedules` runs about 100 seeds, and `--seeds=1000` runs 1,000.
+`pytest -m "" tests/sites/schedules` runs about 120 seeds, and `--seeds=1100` runs 1,100.
 """
 
 import pytest
@@ -12,12 +12,12 @@ from tests.support import seeds
 # These have every kind of fault, and most of them share their compiled steps.
 IN_CI = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
 IN_CI += (505, 519, 526, 535, 547, 555, 563, 572, 583, 591, 608)
-IN_CI += (850, 851)
+IN_CI += (850, 851, 1003, 1010)
 
 
 def pytest_generate_tests(metafunc):
     # The kind of schedule depends on the range of its seed, so the slow seeds cover all ranges.
-    seeds.parametrize(metafunc, fast=IN_CI, slow=range(0, 1000, 13))
+    seeds.parametrize(metafunc, fast=IN_CI, slow=[*range(0, 1000, 13), *range(1000, 1020)])
 
 
 @pytest.fixture(scope="module", autouse=True)

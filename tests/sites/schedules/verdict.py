@@ -61,7 +61,7 @@ def _check_features(schedule: Schedule, name: str, summary: dict, saved: Checkpo
         wanted = {"count": updates, "gradient_step": updates, "mini_step": rest}
         wanted |= {"notfinite_count": 0, "total_notfinite": 0}
     assert counters == wanted
-    if plan.method == "diloco":
+    if "diloco" in plan.method:
         assert not arrays[".algorithm.samples"].any(), "The last local steps were not averaged."
     if plan.feature == "validates" and not summary["result_from"]:
         assert summary["validation"]["step"] == STEPS
@@ -93,15 +93,19 @@ def _check_exact(
             "A budget was spent twice."
         )
         return
-    assert truth.has_regrouped or not summary["restored_models"], "A step was not repeated exactly."
-    if plan.uses_function and plan.method != "diloco":
+    may_differ = truth.has_regrouped or plan.rounds_differently
+    assert may_differ or not summary["restored_models"], "A step was not repeated exactly."
+    if plan.uses_function and "diloco" not in plan.method:
         versions = {
             x: min(truth.data_versions[x], default=schedule.versions[x]) for x in plan.names
         }
-        atol = 0.01 if plan.method == "int8" else 1e-5
+        atol = 0.01 if plan.method in ("int8", "int2") else 1e-5
         steps_per_update = regression.ACCUMULATED_STEPS if plan.feature == "accumulates" else 1
         expected = regression.expected(versions, absent, steps, steps_per_update)
-        np.testing.assert_allclose(_params(saved), expected, atol=atol)
+        weights = (
+            _params(saved) @ regression.PROJECTION if plan.method == "int2" else _params(saved)
+        )
+        np.testing.assert_allclose(weights, expected, atol=atol)
     elif not plan.uses_function and summary["complete"]:
         _check_against_simulation(schedule, number, summary, saved, truth)
 
