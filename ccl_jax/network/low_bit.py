@@ -66,15 +66,12 @@ class Codec:
         return jax.tree.map(lambda x: decode(*encode(x, self.bits), x.shape, self.bits), tree)
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:
-        parts = [self.encoded_shapes(x.shape[lead:], x.dtype) for x in jax.tree.leaves(tree)]
-        return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(parts))
+        return sum(self._bytes(x.shape[lead:], x.dtype.itemsize) for x in jax.tree.leaves(tree))
 
-    def encoded_shapes(self, shape: Shape, dtype: Any) -> list[jax.ShapeDtypeStruct]:
-        """Returns the shapes of the results of `encode`."""
-        gains, codes = 1, math.prod(shape)
-        if not _has_8_bits(shape):
-            gains, codes = 1 + _rank(shape), sum(_section_bytes(shape, self.bits))
-        return [jax.ShapeDtypeStruct((gains,), dtype), jax.ShapeDtypeStruct((codes,), np.uint8)]
+    def _bytes(self, shape: Shape, gain_bytes: int) -> int:
+        if _has_8_bits(shape):
+            return gain_bytes + math.prod(shape)
+        return (1 + _rank(shape)) * gain_bytes + sum(_section_bytes(shape, self.bits))
 
 
 @functools.partial(jax.jit, static_argnames="bits")

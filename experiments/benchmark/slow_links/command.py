@@ -2,10 +2,11 @@
 
     python -m experiments.benchmark.slow_links RECORDS.jsonl
 
-Each method's learning rate is first tuned over unlimited links, for the fewest steps to the target. The
-timed runs then use another seed. The command trains the runs that have no record yet, and prints the
-table. It needs Linux and a checkout. If PyTorch is in another environment, set CCL_TORCH_PYTHON to its
-interpreter.
+The learning rates are first tuned over unlimited links, for the fewest steps to the target: one for each
+of PyTorch's hooks, and one for each optimizer of ccl_jax. The timed runs then use other seeds.
+
+The command trains the runs that have no record yet, and prints the table. It needs Linux and a checkout.
+If PyTorch is in another environment, set CCL_TORCH_PYTHON to its interpreter.
 """
 
 import argparse
@@ -87,12 +88,11 @@ def _recorded(file: Path, method: Method, seed: int, lr: float, max_steps: int) 
 
 def run(file: Path, rounds: int) -> None:
     """Tunes all methods, times them in alternating rounds, and prints the table."""
-    rates = {
-        method: tune(
-            functools.partial(_recorded, file, method, TUNING_SEED), FIRST_RATES[method.optimizer]
-        )
-        for method in METHODS
-    }
+    rates = {}
+    for method in METHODS:
+        tuned = method._replace(compression="none") if method.library == "ccl_jax" else method
+        train = functools.partial(_recorded, file, tuned, TUNING_SEED)
+        rates[method] = tune(train, FIRST_RATES[method.optimizer])
     for seed in range(rounds):
         for method in METHODS:
             _recorded(file, method, seed, rates[method], MAX_STEPS)

@@ -29,7 +29,7 @@ def compressed_sum(
       lossy: The number of leading arrays that are compressed.
       values: The arrays `[agents, ...]` of each site in this process.
     """
-    specs = [Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]]]
+    specs = tuple(Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]])
     if isinstance(compressor, Codec):
         coding = _as_bytes(compressor, specs, lossy)
     else:
@@ -45,17 +45,18 @@ def compressed_sum(
     return {site: totals + errors[site] for site in values}
 
 
-def _as_values(compressor: Compressor, specs: list[Spec], lossy: int) -> Coding:
+def _as_values(compressor: Compressor, specs: tuple[Spec, ...], lossy: int) -> Coding:
     """Sends the compressor's results, whose structure `packing` recognises."""
 
     def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
         # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
         return [np.asarray(x) + 0 for x in _compress(compressor, sums[:lossy])] + sums[lossy:]
 
-    return Coding(Arrays(tuple(specs), is_compressed=True), encode)
+    return Coding(Arrays(specs, is_compressed=True), encode)
 
 
-def _as_bytes(codec: Codec, specs: list[Spec], lossy: int) -> Coding:
+@functools.lru_cache(maxsize=16)
+def _as_bytes(codec: Codec, specs: tuple[Spec, ...], lossy: int) -> Coding:
     """Sends two arrays for each compressed tensor: its gains and its packed codes."""
 
     def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
@@ -69,8 +70,10 @@ def _as_bytes(codec: Codec, specs: list[Spec], lossy: int) -> Coding:
         ]
         return jax.device_get(decoded) + message[2 * lossy :]
 
-    encoded = [Spec.of(part) for spec in specs[:lossy] for part in codec.encoded_shapes(*spec)]
-    return Coding(Arrays((*encoded, *specs[lossy:])), encode, decode)
+    # All sites compile these functions now, and not one after another as the first sum passes them.
+    example = encode(0, [np.zeros(*spec) for spec in specs])
+    decode(example)
+    return Coding(Arrays(tuple(map(Spec.of, example))), encode, decode)
 
 
 @functools.partial(jax.jit, static_argnums=0)
