@@ -167,7 +167,8 @@ def _cosine_transform(x: jax.Array, inverse: bool = False) -> jax.Array:
 def _with_merged_taps(shape: Shape) -> Shape:
     """Merges adjacent axes of a convolution's taps, so that each frequency gets its own scale."""
     merged: list[int] = []
-    for are_taps, lengths in itertools.groupby(shape, _KERNEL_SIZES.__contains__):
+    for are_taps, group in itertools.groupby(shape, _KERNEL_SIZES.__contains__):
+        lengths = list(group)
         merged += [math.prod(lengths)] if are_taps else lengths
     return tuple(merged)
 

@@ -404,9 +404,9 @@ class Round:
         errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
         totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors))
         if lossy and not self._measuring:
-            # An optimizer may skip a non-finite sum, whose error must not enter all later ones.
-            new_errors = jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), new_errors)
-            self._new[name] = trees.where(self.active, new_errors, errors)
+            # An optimizer may skip a non-finite sum, whose errors must not enter later ones.
+            is_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy]).all()
+            self._new[name] = trees.where(self.active & is_finite, new_errors, errors)
         return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
 
     def measuring(self) -> Self:

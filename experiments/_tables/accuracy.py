@@ -85,9 +85,9 @@ def situations() -> Table:
                 {
                     "situation": cell[0],
                     soap: show_spread(outcome.spread(cell, soap, _OWN), _OWN),
-                    "rival": rival,
-                    "its accuracy": show_spread(outcome.spread(cell, rival, _OWN), _OWN),
-                    "its seeds": str(len(outcome.runs(cell, rival))),
+                    "baseline": rival,
+                    "baseline accuracy": show_spread(outcome.spread(cell, rival, _OWN), _OWN),
+                    "baseline seeds": str(len(outcome.runs(cell, rival))),
                 }
             )
     return as_table(rows)

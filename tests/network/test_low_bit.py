@@ -88,7 +88,7 @@ def test_error_feedback_loses_nothing_and_recovers_from_a_non_finite_sum(name):
         return comm.memory(), total
 
     values = normal(31, 4, *SHAPE)
-    values[0] = 0
+    values[0] *= 1e20
     values[0, 3, 0, 0] = np.inf
     memory = Memory.before(jax.eval_shape(one_sum, Memory(), values[0])[0])
     memory, totals = jax.device_get(jax.lax.scan(one_sum, memory, values))

@@ -1,6 +1,8 @@
 """A slow site computes fewer examples, and the expected gradient stays the same."""
 
 import itertools
+import shutil
+from unittest import mock
 
 import grain
 import jax
@@ -11,12 +13,13 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites.arrays._data import SiteData
+from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step.stages import Staged
 from ccl_jax.sites.driver.training import Driver
 from experiments import site as site_command
 from tests.sites.test_function import PROGRAMS, private
 from tests.sites.test_real_sites import FINE_TUNED, with_network
-from tests.support import digits_of_sites, real_sites
+from tests.support import array_sites, digits_of_sites, real_sites
 from tests.support.array_sites import (
     BATCH_SIZE,
     RING,
@@ -256,3 +259,33 @@ def test_invalid_flags_are_refused(flags, message, digits, tmp_path, capsys):
         digits_of_sites.simulate(digits("ab"), tmp_path, *f"--site_batch_size={flags}".split()) == 2
     )
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_root_that_repeats_steps_with_another_size_rejoins_the_others_at_once(folder):
+    program, models = array_sites.classifier(compression="int2"), {}
+
+    def run(site):
+        options = {"patience": np.inf, "checkpoint_every": 2}
+        if site == "a":
+            with pytest.raises(array_sites.Crash):
+                array_sites.train(program, folder, site, on_step=copy_then_crash, **options)
+            shutil.rmtree(folder / "a")
+            (folder / "at step 3").rename(folder / "a")
+            options["site_batch_size"] = 2
+
+        def record(state, _):
+            models[site, int(state.step)] = np.array(state.params["head"])
+
+        array_sites.train(program, folder, site, on_step=record, **options)
+
+    def copy_then_crash(state, metrics):
+        if state.step == 3:
+            shutil.copytree(folder / "a", folder / "at step 3")
+        array_sites.crash_at(6)(state, metrics)
+
+    # The neighbours keep their messages, as they do if the root is killed before its next checkpoint.
+    with mock.patch.object(Neighbors, "announce_checkpoint"):
+        array_sites.at_all_sites(run)
+    assert ("a", 3) in models
+    np.testing.assert_array_equal(models["a", 8], models["b", 8])

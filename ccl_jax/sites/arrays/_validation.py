@@ -123,7 +123,7 @@ class Validation:
         return self._stopping is not None and self._stopping.after(step).stops
 
     def share_best(self, like: tuple[PyTree, PyTree]) -> None:
-        """Passes the best model to the sites that have missed it; `like` is any model of `run`."""
+        """Passes the best model of one site to all others; `like` is any model of `run`."""
         if not self.options.is_shared:
             return
         own = self._saved_best()
@@ -136,7 +136,8 @@ class Validation:
         # A restarted site may answer differently than before, so the sum never depends on the answers.
         values = {self._site: [*arrays, np.array(is_source, np.int32)]}
         *sums, sources = self._exchange.total("best model", values)
-        if best is not None and best != own and sources == 1:
+        # With different processors, a site can have the same scores and a slightly different model.
+        if best is not None and not is_source and sources == 1:
             self._save(self._program.complete(*jax.tree.unflatten(structure, sums)), best)
 
     def summary(self, step: int) -> dict[str, Any]:

@@ -17,7 +17,7 @@ _NOTABLE_SHARE, _NOTABLE_SECONDS = 0.2, 0.01
 # A step has costs that no batch size reduces, so the advice lowers the size by at most this factor.
 _LARGEST_REDUCTION = 4
 
-# The factors by which these compressors reduce the bytes of float32 messages.
+# The factors by which these compressors reduce the bytes of a typical float32 model.
 _COMPRESSION_FACTORS = {"none": 1, "int8": 4, "int4": 7, "int2": 12}
 
 
@@ -171,4 +171,6 @@ def _link_advice(link: LinkTime, work_seconds: float, remedies: Remedies) -> str
     # Compression costs accuracy, so this is the mildest one after which transmission does not dominate.
     rest = work_seconds + link.latency
     name = next((x for x in factors if transmission / factors[x] <= rest), list(factors)[-1])
-    return f"In a new run, --compression={name} sends about {factors[name]:.2g} times fewer bytes."
+    return (
+        f"In a new run, --compression={name} typically sends {factors[name]:.2g} times fewer bytes."
+    )

@@ -124,9 +124,8 @@ class GroupProtocol(LinkProtocol):
     ) -> None:
         super().__init__(task, group, position, released)
         self._group, self._log, self._is_restarted = group, log, is_restarted
-        self._verifier = replicas.Verifier(
-            task, group, position.state, is_restarted, self._record_restoration
-        )
+        self._verifier = replicas.Verifier(task, group, position.state, self._record_restoration)
+        self._may_have_repeated = is_restarted
         self._late_failure: Exception | None = None
         self.needs_whole_logs = not replicas.is_replaceable(position.state)
         step_bytes = sum(x.nbytes for x in jax.tree.leaves(position.state.params))
@@ -152,6 +151,10 @@ class GroupProtocol(LinkProtocol):
         if membership.view and step < membership.first_step + self._local_steps:
             self._task.step.copies = None  # The first exchange of a new group requests them again.
         differing = self._verifier.compare(self._position.state)
+        if differing and self._may_have_repeated:
+            # A repeated step gave another sum, for example with other noise or another batch size. The
+            # children may be many steps ahead, and would never read a restoration for this step.
+            raise Regroup
         state, metrics = super().take_step(item)
         try:
             state = self._verifier.restore(state, differing)
@@ -235,6 +238,7 @@ class GroupProtocol(LinkProtocol):
                 self._record_restoration(done)
                 position.advance(state)
         group.join(offers[leader])
+        self._may_have_repeated = False
 
     def _record_restoration(self, step: int) -> None:
         self._group.record.restorations += 1

@@ -1,9 +1,9 @@
 """Hands a site's state to its neighbours, and keeps the models of exact averages identical.
 
 Such methods exchange only gradients, so a difference between two models would never shrink. One arises
-if processors round differently, or if a restarted site repeats a step with other noise. Each site
-therefore sends a checksum to its parent in the tree before every exchange. If it differs from the
-parent's, the parent sends its model after the step. Both messages travel with the sum, and add no round.
+if processors round differently. Each site therefore sends a checksum to its parent in the tree before
+every exchange. If it differs from the parent's, the parent sends its model after the step. Both messages
+travel with the sum, and add no round.
 
 The optimizer state can be ten times as large, and normally needs no repair: all sites compute it from
 the same sums, so its rounding errors do not grow.
@@ -31,6 +31,10 @@ PyTree = Any
 
 # Different processors disagree after every step, so restorations are limited to this part of the bytes.
 _RESTORATION_SHARE = 0.05
+
+# SOAP's models diverge mostly in the first steps, while its factors are singular. A run that can afford
+# a restoration therefore makes the first one early.
+_EARLY_STEP = 20
 
 _CHECKSUM = Json(lambda value: isinstance(value, str), max_bytes=100)
 
@@ -88,27 +92,19 @@ class Verifier:
       task: The task.
       group: The open links.
       state: A state, for its shapes.
-      is_restarted: Whether this site may have repeated a step with another result. Its first
-        restoration is then immediate, and includes the optimizer state.
       on_restored: Is called with the step after which this site's model was replaced.
     """
 
     def __init__(
-        self,
-        task: Task,
-        group: Group,
-        state: TrainState,
-        is_restarted: bool,
-        on_restored: Callable[[int], None],
+        self, task: Task, group: Group, state: TrainState, on_restored: Callable[[int], None]
     ) -> None:
         self._task, self._group, self._on_restored = task, group, on_restored
         self._format = _format_of(state)
         network = task.step.network
         size_of = network.compressor.message_bytes if network.compressor else message_bytes
         self._step_bytes = size_of(state.params, lead=1) / network.local_steps
-        self._has_other_state = is_restarted
-        model = self._format.specs[: self._format.prefix]
-        self._next_restoration = 0 if is_restarted else self._steps_to_afford(model)
+        interval = self._steps_to_afford(self._format.specs[: self._format.prefix])
+        self._next_restoration = min(interval, _EARLY_STEP) if interval < task.steps else interval
 
     def compare(self, state: TrainState, is_last: bool = False) -> list[int]:
         """Returns the children whose model differs from that of this site."""
@@ -126,14 +122,12 @@ class Verifier:
         received = _pass_down(group, group.tree, self._format, offered, children, forwards=True)
         if arrays := received or offered:
             self._next_restoration = step + self._steps_to_afford(arrays)
-            self._has_other_state = False
         if received is None:
             return state
         self._on_restored(step)
         restored = from_arrays(received, state)
         if isinstance(state.algorithm, DilocoState):  # Its inner optimizer is meant to differ.
-            inner, common = state.algorithm.inner, jax.tree.map(np.copy, restored.params)
-            algorithm = restored.algorithm._replace(inner=inner, common=common)
+            algorithm = state.algorithm._replace(common=jax.tree.map(np.copy, restored.params))
             return restored._replace(algorithm=algorithm)
         return restored
 
@@ -141,7 +135,7 @@ class Verifier:
         model = (state.params, state.model_state)
         # The result of a schedule-free optimizer, for example, also depends on its state.
         is_result = _leaf_digests(self._task.models(state)) == _leaf_digests(model)
-        if is_result and not self._has_other_state:
+        if is_result or isinstance(state.algorithm, DilocoState):
             return _of_first_agent(model)
         return to_arrays(state)
 

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -56,6 +57,7 @@ def train(method: Method, seed: int, lr: float, max_steps: int, has_slow_links: 
             workers.append(stack.enter_context(worker))
         for worker in workers:
             stack.callback(worker.kill)
+            threading.Thread(target=_end_with, args=(worker, workers[0]), daemon=True).start()
 
         curve, sent = [], []
         for step, seconds, loss in map(json.loads, workers[0].stdout or ()):
@@ -73,6 +75,12 @@ def train(method: Method, seed: int, lr: float, max_steps: int, has_slow_links: 
                     }
                 )
     raise SystemExit(f"error: A process of {', '.join(method)} has failed; see above.")
+
+
+def _end_with(worker: subprocess.Popen[bytes], first: subprocess.Popen[bytes]) -> None:
+    """The first site would wait for ever for a site that has failed."""
+    if worker.wait():
+        first.kill()
 
 
 @contextlib.contextmanager
