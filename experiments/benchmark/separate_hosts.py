@@ -72,7 +72,7 @@ class Host:
         self._channel, theirs = socket.socketpair()
         with theirs:
             command = [*UNSHARE, sys.executable, "-P", __file__, address]
-            self._process = subprocess.Popen(command, stdin=theirs)
+            self._process = subprocess.Popen(command, stdin=theirs.fileno())
         (self._interface,) = socket.recv_fds(self._channel, 1, 1)[1]
         target = f"--target={self._process.pid}"
         self.prefix = ["nsenter", target, "--user", "--net", "--preserve-credentials"]

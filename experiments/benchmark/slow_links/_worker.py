@@ -62,7 +62,8 @@ def train_at_site(run: Mapping[str, Any], folder: Path, rank: int) -> None:
 
     _, optimizer, compression = run["method"]
     rows, held_out = _read_texts(folder, rank)
-    steps, model = len(rows) // BATCH_SIZE, GPT(WIDTH).apply
+    steps = len(rows) // BATCH_SIZE
+    model: Callable[..., Any] = GPT(WIDTH).apply
     hyperparameters = ccl_jax.recommended(steps)["hyperparameters"]
     if optimizer == "adamw":
         hyperparameters = {"optimizer": "adamw", "b1": B1, "b2": B2, "weight_decay": WEIGHT_DECAY}
