@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from experiments._tables import sources
-from experiments.paper import _verdict
+from experiments.paper import verdict
 from experiments.study import beside_published, catalogue, effects, grid, records, reuse, tuning
 from experiments.study.outcome import Outcome, Table, as_table, show_spread
 
@@ -51,14 +51,14 @@ def ccl_effect() -> Table:
     rows, complete = [], []
     for data in catalogue.datasets("paper_reduced"):
         outcome = sources.outcome("paper_reduced", data)
-        points = list(_verdict.distinct_points([outcome]).values())
+        points = list(verdict.distinct_points([outcome]).values())
         if all(len(runs) == len(outcome.study.seeds) for point in points for runs in point):
             rows.append(_effect_row(_link(outcome), points))
             complete.append(outcome)
     if len(complete) > 1:
-        pooled = _verdict.with_most_seeds(complete)
+        pooled = verdict.with_most_seeds(complete)
         label = f"**all with {len(pooled[0].study.seeds)} seeds**"
-        rows.append(_effect_row(label, list(_verdict.distinct_points(pooled).values())))
+        rows.append(_effect_row(label, list(verdict.distinct_points(pooled).values())))
     return as_table(rows)
 
 

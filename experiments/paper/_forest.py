@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ccl_jax import plots
-from experiments.paper import _verdict
+from experiments.paper import verdict
 from experiments.study import effects
 from experiments.study.outcome import Outcome, heading
 
@@ -13,21 +13,21 @@ def write(outcomes: Sequence[Outcome], file: Path) -> None:
     """Draws each paired effect with its costs, their mean, and the paper's claim."""
     study = outcomes[0].study
     metric, rows = study.metrics[0], []
-    for label, point in _verdict.distinct_points(outcomes).items():
+    for label, point in verdict.distinct_points(outcomes).items():
         difference, _, diverged = effects.mean_effect([point], metric)
         if difference.n:
             note = f" ({sum(diverged)} diverged)" if any(diverged) else ""
-            rows.append((label + note, difference, _verdict.costs(point)))
+            rows.append((label + note, difference, verdict.costs(point)))
     if not rows:
         raise ValueError(
             "--figure needs a finished run of CCL and of its baseline. Train them first."
         )
-    mean = _verdict.effect(_verdict.with_most_seeds(outcomes), metric)
+    mean = verdict.effect(verdict.with_most_seeds(outcomes), metric)
     rows.append((f"mean of {mean.included} grid points", mean.difference, None))
 
     figure = plots.new_figure(figsize=(10, 1.3 + 0.27 * len(rows)), layout="constrained")
     axes, table = figure.subplots(1, 2, sharey=True, width_ratios=(1, 1))
-    low, high = _verdict.CLAIMED_POINTS
+    low, high = verdict.CLAIMED_POINTS
     axes.axvspan(
         low, high, color=plots.COLORS[1], alpha=0.2, label="the paper's claim at full size"
     )
@@ -45,7 +45,7 @@ def write(outcomes: Sequence[Outcome], file: Path) -> None:
     axes.set_yticks(range(len(rows)), [label for label, _, _ in rows])
     axes.set_ylim(len(rows) - 0.4, -1.5)
     axes.set_xlabel(f"gain in {heading(metric, unit=False)} (points)")
-    figure.suptitle(f"{_verdict.METHOD} compared with {study.reference}")
+    figure.suptitle(f"{verdict.METHOD} compared with {study.reference}")
     figure.legend(loc="outside lower right", frameon=False)
     file.parent.mkdir(parents=True, exist_ok=True)
     plots.save(figure, file, dpi=110)

@@ -33,7 +33,7 @@ from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments._support import commands
-from experiments.paper import _estimate, _forest, _verdict
+from experiments.paper import _estimate, _forest, verdict
 from experiments.study import catalogue, command, grid, inputs, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale
 from experiments.study.plan import Cell, Job, Study
@@ -167,8 +167,8 @@ def show(studies: Sequence[Study], results: Path, update_reports: bool) -> list[
         if finished < study.total:
             print(f"Unfinished: {finished} of {study.total} results are available.")
         print()
-    if verdict := _verdict.text(outcomes):
-        print(verdict, flush=True)
+    if text := verdict.text(outcomes):
+        print(text, flush=True)
     return outcomes
 
 

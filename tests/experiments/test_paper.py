@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from experiments import cifar10, presets
-from experiments.paper import _estimate, _forest, _verdict
+from experiments.paper import _estimate, _forest, verdict
 from experiments.paper import command as paper
 from experiments.study import catalogue, figures, records, run_identity
 from experiments.study.outcome import Outcome
@@ -134,7 +134,7 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     main["torus 32, alpha 0.1"] = {123: 30}
     rings = {"ring 16": shared, "ring 8": {123: 2, 124: 2, 125: 0}}
     outcomes = [outcome_with_effects("cifar10", main), outcome_with_effects("cifar10-rings", rings)]
-    difference, *counts = _verdict.effect(outcomes, "consensus_accuracy")
+    difference, *counts = verdict.effect(outcomes, "consensus_accuracy")
     # The diverged run counts as 10%, which is 40 points below its baseline.
     by_seed = np.array([1 + 0 + 2, 2 - 40 + 2, 6 + 3 + 0]) / 3 / 100
     interval = stats.ttest_1samp(by_seed, 0).confidence_interval()
@@ -142,7 +142,7 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     # The two tables have 8 and 5 grid points, of which they share the rings of 16 and 32.
     assert counts == [3, 8, 1]
     one_seed = outcome_with_effects("cifar100", {"alpha 0.1": {123: 30}}, seeds=[123])
-    lines = _verdict.text([*outcomes, one_seed]).splitlines()
+    lines = verdict.text([*outcomes, one_seed]).splitlines()
     assert lines[1].startswith(f"  consensus accuracy: {difference.text()}, cannot tell; it takes")
     # Each row's own effect is the mean in its report, although the rows are unfinished.
     for outcome in outcomes:
@@ -154,7 +154,7 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
         "Unfinished grid points, which are omitted: 8.",
         "Rows with fewer seeds, which are omitted: cifar100.",
     ]
-    assert _verdict.text([outcome_with_effects("cifar10", {})]) == ""
+    assert verdict.text([outcome_with_effects("cifar10", {})]) == ""
 
 
 def test_the_forest_plot_has_each_grid_point_once_with_its_costs(tmp_path, monkeypatch):

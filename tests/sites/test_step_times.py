@@ -11,7 +11,8 @@ from ccl_jax.sites._transport import timing
 from ccl_jax.sites._transport.frames import Refused
 from ccl_jax.sites.driver import bottleneck, step_times
 from ccl_jax.sites.driver.bottleneck import Remedies
-from tests.support import real_sites, separate_hosts
+from experiments.benchmark import separate_hosts
+from tests.support import real_sites
 from tests.support.array_sites import assert_close, at_all_sites, classifier, simulate, train
 
 USUAL = timing.Report("a", 5, 32, reading=0.0, computing=1.0, other=0.0, blocked=99.0, links={})
