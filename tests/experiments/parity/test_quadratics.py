@@ -41,7 +41,7 @@ def test_other_variants_are_refused_with_the_reason(name, reason, capsys):
 
 def test_all_recordings_are_here():
     assert len(FILES) == 52
-    page = FOLDER.parents[2] / "docs" / "paper.md"
+    page = FOLDER.parents[2] / "experiments/results/benchmark/details.md"
     assert f"{len(FILES) - len(NOT_OFFERED)} of the {len(FILES)} runs" in page.read_text()
 
 
