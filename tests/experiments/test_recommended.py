@@ -29,7 +29,7 @@ def test_the_preset_and_the_library_have_the_settings_that_were_tested():
     rates = [arguments["learning_rate"](step) for step in (0, 5, 10, 50, 75)]
     np.testing.assert_allclose(rates, config.lr * np.array([0, 0.5, 1, 1, 0.5]), rtol=1e-6)
     settings = {"algorithm": config.algorithm, "lr": config.lr, **config.hyperparameters()}
-    runs = recommended._read(RESULTS / "accuracies.jsonl")
+    runs = recommended.read(RESULTS / "accuracies.jsonl")
     tested = [run["settings"] for run in runs if run["method"] == "recommended"]
     assert tested == [settings] * 3 * len(recommended.TASKS)
 
