@@ -72,7 +72,8 @@ def test_another_processor_adds_few_bytes_to_2_bit_messages(tmp_path):
                 start(sites, folder, name, "transformer", f"--xla_cpu_max_isa={limit}", **options)
             sites.wait(600)
         np.testing.assert_array_equal(model_of(folder, "a"), model_of(folder, "b"))
-        sent.append(RunDirectory(folder / "a").summary()["measured_bytes"]["b"]["sent"])
+        # The sender also counts frames that never arrive, for example while its neighbour starts.
+        sent.append(RunDirectory(folder / "b").summary()["measured_bytes"]["a"]["received"])
     assert sent[0] < sent[1] < 1.2 * sent[0]
 
 
