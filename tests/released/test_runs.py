@@ -71,7 +71,7 @@ def test_unequal_agents_of_e3ae6277_keep_their_order_and_their_muon(
     assert ended["local_loss_mean"] == pytest.approx(loss, rel=1e-4)
 
 
-@pytest.mark.parametrize("release", ["753723fb", "f8f7ed5c"])
+@pytest.mark.parametrize("release", ["753723fb", "f8f7ed5c", "689b4683"])
 def test_a_finished_run_is_read_and_extended(release, tmp_path):
     """The expected values are those of one further epoch with that release."""
     run, data = ccl_jax.load_run(unpack(f"{release}/ccl", tmp_path)), datasets.load("digits")

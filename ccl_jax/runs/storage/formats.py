@@ -11,7 +11,7 @@
     5  f8f7ed5c           stricter rules for folders of images; earlier runs keep their reading;
                           a real site's program.json has `local` and `changes`, and its checkpoints
                           record a request to stop
-    6                     study records have `inputs`, and their settings include the labels; plan.json,
+    6  689b4683           study records have `inputs`, and their settings include the labels; plan.json,
                           finding.json, and `space` in trials.json. `records.filed_under`, `reuse` and
                           `tuning` in experiments/study migrate earlier records and trials;
                           a real site stores early_stopping.jsonl, and sums instead of means in best.npz,
