@@ -1,6 +1,7 @@
 """Which values a setting may have: stated once, checked wherever the setting is given."""
 
 import math
+import numbers
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ UP_TO_1 = Range("in (0, 1]", lambda x: 0 < x <= 1)
 RATE = Range("in (0, 1], or ars:START:GROWTH", lambda x: isinstance(x, str) or UP_TO_1.holds(x))
 # Steps are counted in int32.
 COUNT = Range("at least 1, and below 2**31", lambda x: 1 <= x < 2**31)
+WHOLE_COUNT = Range("a whole number > 0", lambda x: isinstance(x, numbers.Integral) and int(x) > 0)
 SEED = Range("0 to 2**32 - 1", lambda x: 0 <= x < 2**32)
 
 

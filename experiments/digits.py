@@ -43,9 +43,10 @@ def compare(
     weights = {"lambda_m": 0.1, "lambda_d": 0.0 if config.dp_epsilon else 0.1}
     # The losses that were given, if any.
     ccl = {} if given & set(plain) else weights
+    baseline = config.replace(cross_neighbors=None, **plain)
     contestants = {
-        "dsgdm-n": config.replace(algorithm="dsgdm-n", **plain),
-        "qg-dsgdm-n": config.replace(algorithm="qg-dsgdm-n", **plain),
+        "dsgdm-n": baseline.replace(algorithm="dsgdm-n"),
+        "qg-dsgdm-n": baseline.replace(algorithm="qg-dsgdm-n"),
         "ccl": config.replace(algorithm="qg-dsgdm-n", **ccl),
     }
     if len({each.label for each in contestants.values()}) < 3:

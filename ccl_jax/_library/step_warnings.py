@@ -12,15 +12,19 @@ from ccl_jax.algorithms import Algorithm
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.training import FunctionalModel, batch_statistics, custom_loss, known_problems
 from ccl_jax.training.known_problems import Choices
+from ccl_jax.training.objective import Objective
 
 PyTree = Any
 
 
-def of_arguments(choices: Choices, algorithm: Algorithm, topology: Topology, model: Any) -> None:
+def of_arguments(
+    choices: Choices, algorithm: Algorithm, topology: Topology, model: Any, objective: Objective
+) -> None:
     """Issues the warnings that follow from the arguments of `make_train_step`."""
     for problem in (
         *known_problems.of_graph(choices, algorithm, topology),
         *known_problems.of_settings(choices),
+        *known_problems.of_objective(objective),
         *_loop_problems(choices, topology),
         *model_checks.mode_problems(model),
     ):

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import numbers
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -26,10 +25,6 @@ from ccl_jax.training.step import StepMetrics, TrainState
 
 PyTree = Any
 StepFn = Callable[[TrainState, Batch | PrivateBatch], tuple[TrainState, StepMetrics]]
-
-_GROUP_SIZES = ranges.Range(
-    "a whole number > 0", lambda x: isinstance(x, numbers.Integral) and int(x) > 0
-)
 
 
 class InitFn(Protocol):
@@ -56,6 +51,7 @@ def make_train_step(
     hyperparameters: Mapping[str, Any] | None = None,
     lambda_m: float = 0.0,
     lambda_d: float = 0.0,
+    cross_neighbors: int | None = None,
     distance: str = "mse",
     feature_losses: Mapping[str, float] | None = None,
     loss_options: Mapping[str, Mapping[str, Any]] | None = None,
@@ -113,6 +109,9 @@ def make_train_step(
         "tree-all-reduce", `{"optimizer": ...}` is a name such as "muon", or an Optax optimizer.
       lambda_m: The weight of CCL's model-variant loss. A loss with weight 0 is not computed.
       lambda_d: The weight of CCL's data-variant loss.
+      cross_neighbors: The number of neighbours whose models an agent evaluates in each step, in turn.
+        The model-variant loss is rescaled, so that its mean over a cycle is the full loss. By default,
+        all neighbours are used, as in the CCL paper.
       distance: The distance between features: "mse", "l1", "huber" or "cosine".
       feature_losses: The weights of other registered feature losses, such as `{"moon": 1.0}`.
       loss_options: Their options, such as `{"moon": {"temperature": 0.5}}`.
@@ -202,7 +201,7 @@ def make_train_step(
         graph = _topology_for(method, topology)
     graph = graph or _topology_for(None, topology)
     ranges.check_range("seed", seed, ranges.SEED)
-    ranges.check_range("agents_at_once", agents_at_once, _GROUP_SIZES)
+    ranges.check_range("agents_at_once", agents_at_once, ranges.WHOLE_COUNT)
     loss_checks.check_task(loss_fn, num_classes)
 
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
@@ -214,6 +213,7 @@ def make_train_step(
             len(weights_by_class),  # A placeholder until the shape of the logits is known.
             lambda_m=lambda_m,
             lambda_d=lambda_d,
+            cross_neighbors=cross_neighbors,
             distance=distance,
             feature_losses=tuple(dict(feature_losses or {}).items()),
             loss_options=loss_options or {},
@@ -258,7 +258,7 @@ def make_train_step(
         clip_norm=clip_norm,
         sam_rho=sam_rho,
     ).following(built_algorithm)
-    step_warnings.of_arguments(choices, built_algorithm, graph, model)
+    step_warnings.of_arguments(choices, built_algorithm, graph, model, objective)
 
     parts = StepParts(
         model=source,

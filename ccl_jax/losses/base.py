@@ -72,6 +72,7 @@ class FeatureLoss:
       memory: `memory(own) -> arrays`: what one agent remembers before its first step; of `own` there
         are shapes and dtypes alone, for a batch of one. `received["memory"]` then has what is
         remembered, and `loss` returns `(scalar, arrays)`. None for a loss without memory.
+      over_neighbors: "sum" or "mean", how the loss combines the neighbours' terms; None if unknown.
     """
 
     name: str
@@ -81,6 +82,7 @@ class FeatureLoss:
     reference: str
     apart: tuple[str, ...] | None = None
     memory: Callable[[Own], PyTree] | None = None
+    over_neighbors: str | None = None
 
     @property
     def options(self) -> dict[str, Any]:
@@ -172,6 +174,7 @@ def register(
     reference: str,
     apart: tuple[str, ...] | None = None,
     memory: Callable[[Own], PyTree] | None = None,
+    over_neighbors: str | None = None,
 ) -> Callable[..., Any]:
     """Registers a feature loss under a name, for `make_train_step`, `Config` and the commands.
 
@@ -188,6 +191,9 @@ def register(
       apart: Its needs if there are local steps between exchanges; None for the same needs.
       memory: `memory(own) -> pytree` returns the initial state of a stateful loss. The loss then reads
         `received["memory"]` and returns `(scalar, new state)`.
+      over_neighbors: "sum" or "mean", how the loss combines the terms of the neighbours' models. It is
+        required only with `cross_neighbors`, which masks some neighbours in each step. A "sum" is then
+        multiplied by the number of neighbours over the number of selected ones.
 
     Returns:
       A decorator that returns the function unchanged.
@@ -215,6 +221,10 @@ def register(
                 f"{argument} of feature loss {name} is {names!r:.40}. Pass a tuple of names from "
                 "ccl_jax.losses.NEEDS."
             )
+    if over_neighbors not in (None, "sum", "mean"):
+        raise ValueError(
+            f"over_neighbors of feature loss {name} is {over_neighbors!r:.40}. Pass 'sum' or 'mean'."
+        )
 
     def enter(loss: Callable[..., Any]) -> Callable[..., Any]:
         there = {key: entry.loss for key, entry in REGISTRY.items()}
@@ -223,7 +233,9 @@ def register(
         signatures.check_callable(f"feature loss {name}", loss, "own", "received", "distance")
         if memory is not None:
             signatures.check_callable(f"memory of feature loss {name}", memory, "own")
-        REGISTRY[name] = FeatureLoss(name, loss, needs, summary, reference, apart, memory)
+        REGISTRY[name] = FeatureLoss(
+            name, loss, needs, summary, reference, apart, memory, over_neighbors
+        )
         return loss
 
     return enter

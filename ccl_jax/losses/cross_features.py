@@ -95,6 +95,7 @@ def data_variant_loss(
 @base.register(
     "model_variant",
     needs=("neighbor_features",),
+    over_neighbors="sum",
     summary="pulls features towards the neighbours' models' features on the local batch",
     reference=_REFERENCE,
 )
@@ -106,6 +107,7 @@ def _model_variant(own: Own, received: Mapping[str, Any], distance: Distance) ->
 @base.register(
     "data_variant",
     needs=("class_sums",),
+    over_neighbors="mean",
     summary="pulls features towards their class means over local and neighbours' data",
     reference=_REFERENCE,
 )

@@ -26,6 +26,7 @@ from ccl_jax.losses.base import Distance, Own
 @base.register(
     "logit_distillation",
     needs=("neighbor_logits",),
+    over_neighbors="sum",
     summary="pulls predictions towards the neighbours' predictions on the local batch",
     reference="Hinton et al., arXiv:1503.02531",
 )

@@ -63,6 +63,7 @@ def moon_loss(
     "moon",
     needs=("neighbor_features", "previous_features"),
     apart=("mixed_features", "previous_features"),
+    over_neighbors="mean",
     summary="pulls features towards the neighbours' (or mixed) model, away from the unmixed one",
     reference="Li et al., CVPR 2021, arXiv:2103.16257",
 )

@@ -114,6 +114,9 @@ NEEDS = {
     ),
 }
 
+NEIGHBOR_SCALE = "neighbor_scale"
+"""The key under which `collect` returns the factor of sums over a selection of the neighbours."""
+
 
 def foreign(needs: Iterable[str]) -> bool:
     """Whether any of the needs takes neighbours' models."""
@@ -183,6 +186,7 @@ def collect(
     own: dict[str, PyTree] | None = None,
     *,
     per_sample: bool = True,
+    cross_neighbors: int | None = None,
 ) -> dict[str, Any]:
     """Exchanges what losses need.
 
@@ -198,23 +202,28 @@ def collect(
       received: What has been received in this step already, if anything.
       own: By need, the other models of the agents' own that needs take, leaves `[agents, ...]`.
       per_sample: Whether `forward` treats each sample independently; see `Round.cross`.
+      cross_neighbors: The number of neighbours whose models each agent evaluates; None for all.
 
     Returns:
       `received`, and for each need its NamedTuple of this module, or its features `[agents, batch, F]`,
-      stacked and detached.
+      stacked and detached. If only some neighbours are evaluated, it also has `NEIGHBOR_SCALE`.
     """
     chex.assert_rank([batch.labels, batch.mask], 2)
     received = dict(received or {})
     features = lambda model, images: forward(model, images)[0]
     if "neighbor_prototypes" in needs:  # They are sent first, to share a round with the models.
         prototypes = talk.send("prototypes", kept["prototypes"], compress=False, after_mix=False)
+    turn = talk.turn(cross_neighbors) if foreign(needs) else None
+    mask = talk.mask if turn is None else turn.mask
+    if turn is not None:
+        received[NEIGHBOR_SCALE] = turn.scale
     if "neighbor_logits" in needs:
-        z, logits = talk.cross(forward, models, batch.images, per_sample=per_sample)
-        received["neighbor_features"] = NeighborFeatures(z, talk.mask)
-        received["neighbor_logits"] = NeighborLogits(logits, talk.mask)
+        z, logits = talk.cross(forward, models, batch.images, per_sample=per_sample, turn=turn)
+        received["neighbor_features"] = NeighborFeatures(z, mask)
+        received["neighbor_logits"] = NeighborLogits(logits, mask)
     elif foreign(needs) and "neighbor_features" not in received:
-        z = talk.cross(features, models, batch.images, per_sample=per_sample)
-        received["neighbor_features"] = NeighborFeatures(z, talk.mask)
+        z = talk.cross(features, models, batch.images, per_sample=per_sample, turn=turn)
+        received["neighbor_features"] = NeighborFeatures(z, mask)
     for need in own_models(needs):
         received[need] = lowering.over_agents(features)(own[need], batch.images)
     if "class_sums" in needs:
@@ -223,6 +232,8 @@ def collect(
         sums, counts = jax.vmap(per_neighbor, in_axes=(0, 0, 0, None))(
             received["neighbor_features"].features, batch.labels, batch.mask, num_classes
         )
+        if turn is not None:
+            counts = jnp.where(turn.mask[..., None], counts, 0)
         sums = talk.reply("class sums", sums).sum(axis=1)
         # Noise does not hide that counts are whole.
         counts = jnp.round(talk.reply("class counts", counts, compress=False)).sum(axis=1)

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 
 from ccl_jax import lowering, trees
 from ccl_jax.graphs.topology import Edges, Topology
+from ccl_jax.network._turns import Turn
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.mixing import Tables
 
@@ -130,15 +131,38 @@ class Links:
 
         return lowering.over_agents(of_agent)(self.gather(values), self.tables.incoming.mask, data)
 
+    def cross_in_turn(self, fn: CrossFn, values: PyTree, data: PyTree, turn: Turn) -> PyTree:
+        """Computes `cross` for the selected neighbours only; the other entries are zero.
+
+        The values move to the receivers. Each receiver selects K senders, but one sender may be
+        selected by all of its neighbours, so moving the data would save nothing.
+        """
+        agents, count = turn.slots.shape
+        rows = jnp.arange(agents)[:, None]
+        peers = jnp.asarray(self.tables.incoming.peers)[rows, turn.slots].reshape(-1)
+        selected = jax.tree.map(lambda x: x[peers], self.block.collect(values))
+        repeated = jax.tree.map(lambda x: jnp.repeat(x, count, axis=0), data)
+
+        def at_slots(x: jax.Array) -> jax.Array:
+            table = jnp.zeros((*turn.mask.shape, *x.shape[1:]), x.dtype)
+            table = table.at[rows, turn.slots].set(x.reshape(agents, count, *x.shape[1:]))
+            return _zero_unless(turn.mask, table)
+
+        return jax.tree.map(at_slots, lowering.over_agents(fn)(selected, repeated))
+
     def _take(self, tree: PyTree, edges: Edges, at_slots: bool = False) -> PyTree:
         """Returns the peers' values, or their entries for these edges; zero where there is no edge."""
 
         def take(x: jax.Array) -> jax.Array:
             value = x[edges.peers, edges.slots] if at_slots else x[edges.peers]
-            real = edges.mask.reshape(edges.mask.shape + (1,) * (value.ndim - edges.mask.ndim))
-            return jnp.where(real, value, jnp.zeros_like(value))
+            return _zero_unless(edges.mask, value)
 
         return jax.tree.map(take, self.block.collect(tree))
+
+
+def _zero_unless(mask: Any, x: jax.Array) -> jax.Array:
+    """Zeroes the entries of `x` at which a mask over its leading axes is False."""
+    return jnp.where(mask.reshape(mask.shape + (1,) * (x.ndim - mask.ndim)), x, jnp.zeros_like(x))
 
 
 def _on_concatenated_batches(fn: CrossFn, values: PyTree, batches: PyTree) -> PyTree:

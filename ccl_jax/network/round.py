@@ -35,7 +35,7 @@ import optax
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs import shallowest_tree
-from ccl_jax.network import _tree_sums
+from ccl_jax.network import _tree_sums, _turns
 from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network.channels import Channel, Feedback, Moment
@@ -273,6 +273,7 @@ class Round:
         data: PyTree,
         *,
         per_sample: bool = False,
+        turn: _turns.Turn | None = None,
     ) -> PyTree:
         """Applies each neighbour's message, such as its model, to each agent's own data.
 
@@ -285,6 +286,8 @@ class Round:
           data: A pytree with leaves `[agents, ...]`.
           per_sample: Whether `fn` treats each sample of a batch independently. The neighbours' batches
             are then concatenated instead of vmapped, which is much faster on accelerators.
+          turn: The result of `Round.turn`. Only its neighbours are computed, and the other entries
+            are zero. By default, all neighbours are computed.
 
         Returns:
           The results of `fn`, with leaves `[agents, degree, ...]`. Entry (i, d) belongs to the message
@@ -292,9 +295,27 @@ class Round:
         """
         self._pay_if_owed(message)
         self._counter.receive(message.sources)
+        if turn is not None:
+            return self._links.cross_in_turn(fn, message.known, data, turn)
         if self._network.sites:
             return self._links.cross_at_receivers(fn, message.known, data)
         return self._links.cross(fn, message.known, data, per_sample)
+
+    def turn(self, count: int | None) -> _turns.Turn | None:
+        """Selects `count` neighbours of each agent for `cross`, and the next ones in the next exchange.
+
+        Returns:
+          The selection, or None if `count` is None or covers all neighbours of all agents. Its `mask`
+          replaces `Round.mask`. Its `scale`, `[agents]`, is the factor that makes a sum over the
+          selected neighbours equal to the sum over all neighbours, on average over a cycle.
+        """
+        network, topology = self._network, self._network.topology
+        if count is None or count >= topology.degree:
+            return None
+        edges = jnp.asarray(topology.mask)[self._first_hop % topology.rounds, self.ids]
+        exchange = self.step // network.local_steps
+        number = _turns.turn_number(exchange, topology.rounds, network.gossip_steps)
+        return _turns.select(edges, self.mask, count, number)
 
     @accepts_old_form("bare_arrays", name=str)
     def reply(

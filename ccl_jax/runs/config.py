@@ -223,8 +223,11 @@ class Config(
         """What tables and figures call this method."""
         ccl = ["CCL"] if self.lambda_m or self.lambda_d else []
         others = [name for name, weight in self.feature_losses() if weight]
-        others += ["SAM"] if self.sam_rho else []
-        return " + ".join([*ccl, *others, self.method_name or self.algorithm])
+        names = ccl + others
+        if names and (count := self.cross_neighbors):
+            names[-1] += f" ({count} neighbour{'s' * (count > 1)})"
+        names += ["SAM"] if self.sam_rho else []
+        return " + ".join([*names, self.method_name or self.algorithm])
 
 
 OWN = ("folder", "folder-full", "npz", "table")  # Datasets that say nothing of what they show.

@@ -314,6 +314,7 @@ def notes(run: Run) -> list[str]:
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
     problems += known_problems.of_agents(run)
+    problems += known_problems.of_losses(run)
     problems += known_problems.of_devices(run)
     if run.config.init_from:
         problems.append(warm_start.describe(run.config.init_from, run))

@@ -61,6 +61,7 @@ def assemble(
         **network_options,
     )
     objective = objective.on(network)
+    objective.check_cross_neighbors()
     if network.compressor and network.faults.drop and needs.foreign(objective.needs):
         raise ValueError(
             "Feature losses receive the neighbours' models, whose compressed copies would differ after "

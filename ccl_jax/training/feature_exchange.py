@@ -156,6 +156,7 @@ def exchange_for_losses(
             received,
             own,
             per_sample=per_sample,
+            cross_neighbors=objective.cross_neighbors,
         )
     received |= {name: kept[name] for name in ("memory", CENTRE) if name in kept}
     return received, models

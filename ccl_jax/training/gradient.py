@@ -70,6 +70,8 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
                 needed["memory"] = received["memory"][name]
             options = objective.loss_options.get(name, {})
             parts[name], memory = entry.value_and_memory(own, needed, distance, **options)
+            if entry.over_neighbors == "sum" and needs.NEIGHBOR_SCALE in received:
+                parts[name] *= received[needs.NEIGHBOR_SCALE].astype(parts[name].dtype)
             if entry.memory is not None:
                 memories[name] = memory
         # A loss of weight 0 stays out of the sum: 0 * inf would be NaN.

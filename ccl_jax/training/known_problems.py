@@ -16,7 +16,9 @@ from ccl_jax import algorithms
 from ccl_jax.algorithms import Algorithm, Capabilities, tree_all_reduce
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network, Round
+from ccl_jax.training.objective import Objective
 
 # From here on the model-variant loss, as squared error, has run away where nothing is normalised, on a
 # ring of 16 agents, alpha 0.01, quasi-global momentum (the study `stability`): LeNet-5 on Fashion-MNIST
@@ -121,6 +123,15 @@ def of_graph(choices: Choices, algorithm: Algorithm, topology: Topology) -> list
         *_drifting_momentum(choices, algorithm, topology),
         *_before_the_average(choices, algorithm),
     ]
+
+
+def of_objective(objective: Objective) -> Iterator[str]:
+    """Yields the warnings for settings of the losses that have no effect."""
+    if objective.cross_neighbors is not None and not needs.foreign(objective.reported_needs):
+        yield (
+            "--cross_neighbors has no effect, because no feature loss uses the neighbours' models. "
+            "Add, for example, --lambda_m=0.1."
+        )
 
 
 def batch_statistics(choices: Choices, agents: int) -> Iterator[str]:

@@ -44,6 +44,12 @@ class LossSettings:
     label_smoothing: float = setting(
         0.0, "fraction of each label that is spread over all classes, in [0, 1)", ranges.BELOW_1
     )
+    cross_neighbors: int | None = setting(
+        None,
+        "number of neighbours with which an agent computes cross-features in each step, in turn; "
+        "default: all, as in the CCL paper",
+        ranges.WHOLE_COUNT,
+    )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -125,6 +131,17 @@ class Objective(LossSettings, _Classes):
         if self.privacy is not None:
             check_objective(self.weights, self.sam_rho, self.measure)
 
+    def check_cross_neighbors(self) -> None:
+        """Raises ValueError if `cross_neighbors` would scale a loss by an unknown factor."""
+        for name in self.weights if self.cross_neighbors is not None else ():
+            uses_neighbors = losses.needs.foreign(self.needs_of(name))
+            if uses_neighbors and losses.get(name).over_neighbors is None:
+                raise ValueError(
+                    f"The feature loss {name} does not declare how it combines the neighbours, so it "
+                    "cannot be rescaled for a selection of them. Register it with "
+                    "over_neighbors='sum' or 'mean', or remove --cross_neighbors."
+                )
+
     def check_method(self, method: Method, hyperparameters: Mapping[str, Any]) -> None:
         """Refuses a loss that compares with the mixed model beside a method that never sees it there.
 
@@ -190,7 +207,8 @@ class Objective(LossSettings, _Classes):
         received = self.needs | self.measured_needs
         there = exchanges * neighbors
         gradients = (1 + crossed * there) * (2 if self.sam_rho else 1)
-        foreign = there if losses.needs.foreign(received) else 0
+        selected = min(neighbors, self.cross_neighbors or neighbors)
+        foreign = exchanges * selected if losses.needs.foreign(received) else 0
         return 3 * gradients + foreign + len(losses.needs.own_models(received))
 
     def rise(self, step: jax.Array) -> jax.Array:

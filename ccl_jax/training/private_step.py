@@ -99,6 +99,8 @@ def _by_example(received: Any, size: int) -> jax.Array:
     if isinstance(received, needs.NeighborFeatures | needs.NeighborLogits):
         degree, _, width = received[0].shape
         return received[0].reshape(degree, size, -1, width).swapaxes(0, 1)
+    if received.ndim == 0:
+        return jnp.broadcast_to(received, size)
     return received.reshape(size, -1, received.shape[-1])
 
 

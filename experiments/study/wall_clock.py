@@ -75,6 +75,7 @@ def cost(
         feature_losses=config.feature_losses(),
         local_steps=config.local_steps,
         sam_rho=config.sam_rho,
+        cross_neighbors=config.cross_neighbors,
     )
     passes = objective.passes(neighbors, crossed, 1 / config.local_steps)
     per_image = flops.forward_by_xla(model or config.model, num_classes, image_shape, config.norm)

@@ -161,5 +161,5 @@ def test_a_later_format_is_refused_by_name(stored):
     settings = json.loads((folder / "config.json").read_text())
     settings["made_with"] |= {"format": formats.FORMAT + 1, "ccl_jax": "9.0"}
     (folder / "config.json").write_text(json.dumps(settings))
-    with pytest.raises(ValueError, match=r"format is 7.* up to 6; use version 9\.0 or later"):
+    with pytest.raises(ValueError, match=r"format is 8.* up to 7; use version 9\.0 or later"):
         ccl_jax.load_run(folder)

@@ -40,6 +40,11 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
     return known_problems.of_graph(_choices(config).following(algorithm), algorithm, topology)
 
 
+def of_losses(run: Run) -> Iterator[str]:
+    """Yields the warnings for the losses of a run."""
+    yield from known_problems.of_objective(run.objective)
+
+
 def of_devices(run: Run) -> Iterator[str]:
     """Yields the warnings that depend on the platform."""
     yield from known_problems.slow_dtype(run.config.dtype, run.plan.platform)

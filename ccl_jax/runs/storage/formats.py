@@ -19,6 +19,7 @@
                           program.json has stable keys and `unknown` (`_old_descriptions` there);
                           site.json and partition.json record the smaller batches of slow sites;
                           contradictions in image folders are refused; earlier runs keep their reading
+    7                     the setting `cross_neighbors`, whose default is the behaviour of earlier runs
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -31,7 +32,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 6
+FORMAT = 7
 
 Arrays = dict[str, np.ndarray]
 
