@@ -90,7 +90,7 @@ def stacked_batch(
             f"[{rows}, batch]. {fix} For other targets, pass a loss_fn to make_train_step."
         )
     check_leading_axes("inputs", inputs, (rows,), fix)
-    mask = _as_mask(mask, labels.shape)
+    mask = as_mask(mask, labels.shape)
     if mask.shape != labels.shape:
         raise ValueError(
             f"mask has shape {list(mask.shape)}. Pass one value per label, {list(labels.shape)}."
@@ -110,7 +110,7 @@ def stacked_examples(
     check_leading_axes("inputs", inputs, (rows,), fix)
     shape = (rows, *(jax.tree.leaves(inputs)[0].shape[1:2] or (1,)))
     check_leading_axes("targets", targets, shape, fix)
-    mask = _as_mask(mask, shape)
+    mask = as_mask(mask, shape)
     if mask.shape[:2] != shape:
         raise ValueError(
             f"mask has shape {list(mask.shape)}. Pass one value per example, {list(shape)}, or one "
@@ -119,7 +119,7 @@ def stacked_examples(
     return inputs, targets, mask
 
 
-def _as_mask(mask: Any, shape: tuple[int, ...]) -> jax.Array:
+def as_mask(mask: Any, shape: tuple[int, ...]) -> jax.Array:
     """Returns one boolean per example, or else floating-point weights."""
     mask = jnp.ones(shape, bool) if mask is None else jnp.asarray(mask)
     is_plain = mask.dtype == bool and mask.shape == shape

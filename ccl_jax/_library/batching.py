@@ -2,7 +2,7 @@
 
 import itertools
 import operator
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -41,6 +41,38 @@ class Batch(NamedTuple):
     mask: Any = None
 
 
+@jax.tree_util.register_pytree_node_class
+class SubsampledBatch(Batch):
+    """A `Batch` that holds a random subset of each agent's examples, with scaled weights as its mask.
+
+    It still unpacks into three values. The step needs the attribute to give a `loss_fn` the mask that
+    it would receive without the subsampling.
+
+    Attributes:
+      origin: The mask of the whole batches, `[agents, batch, ...]`, and the positions of the examples
+        in them, `[agents, subset]`.
+    """
+
+    origin: tuple[Any, Any]
+
+    @classmethod
+    def of(cls, batch: Iterable[Any], origin: tuple[Any, Any]) -> "SubsampledBatch":
+        """Adds the origin to the inputs, labels and mask of a batch."""
+        result = cls(*batch)
+        result.origin = origin
+        return result
+
+    def _replace(self, **changes: Any) -> "SubsampledBatch":
+        return self.of(Batch(*self)._replace(**changes), self.origin)
+
+    def tree_flatten(self) -> tuple[tuple[Any, ...], None]:
+        return (*self, self.origin), None
+
+    @classmethod
+    def tree_unflatten(cls, _: None, children: Sequence[Any]) -> "SubsampledBatch":
+        return cls.of(children[:3], children[3])
+
+
 @_messages.python_names()
 def batches(
     inputs: PyTree,
@@ -77,6 +109,8 @@ def batches(
         whole batches. An agent uses a random subset of each batch, with larger weights in the `mask`, so
         that the expected gradient is unchanged. The subsets are repeated as padding up to the largest
         size. Batch statistics therefore equal those of a real site if its size divides the largest.
+        To change such a batch, use `batch._replace(inputs=...)` or `jax.tree.map`. A new `Batch` would
+        pass the larger weights to a `loss_fn`, which is wrong if it multiplies its losses by the mask.
 
     Returns:
       An iterator of `Batch` with NumPy arrays. An epoch has `ceil(largest shard / batch_size)` steps.
@@ -107,18 +141,14 @@ def batches(
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
             order = zip(*shuffler.rows_and_mask(epoch), strict=True)
             for position, (rows, is_real) in enumerate(order):
-                chosen, mask = rows, weighted_mask(rows, is_real, weights)
-                if min(sizes) < batch_size:
-                    chosen, mask = site_batches.subsample(
-                        rows,
-                        mask,
-                        range(len(sizes)),
-                        sizes,
-                        seed=seed,
-                        epoch=epoch,
-                        position=position,
-                    )
-                yield select(inputs, labels, chosen, mask)
+                mask = weighted_mask(rows, is_real, weights)
+                if min(sizes) == batch_size:
+                    yield select(inputs, labels, rows, mask)
+                    continue
+                chosen, scaled, positions = site_batches.subsample(
+                    rows, mask, range(len(sizes)), sizes, seed=seed, epoch=epoch, position=position
+                )
+                yield SubsampledBatch.of(select(inputs, labels, chosen, scaled), (mask, positions))
 
     return iterate()
 

@@ -5,13 +5,14 @@ from typing import Any
 
 import jax
 import numpy as np
-import optax
 
 from ccl_jax import _messages, ranges, trees
-from ccl_jax._library import class_metrics, evaluator, examples, step_parts
+from ccl_jax._library import examples, step_parts
 from ccl_jax._library.functions import consensus
 from ccl_jax._library.parameters import Layout
-from ccl_jax.algorithms import Algorithm
+from ccl_jax.names import look_up
+from ccl_jax.training import class_metrics, evaluated_weights, scorer, scores
+from ccl_jax.training.metrics import REGISTRY
 from ccl_jax.training.step import TrainState
 
 PyTree = Any
@@ -36,7 +37,7 @@ def evaluate(
     the loss requires a fixed batch size.
 
     Args:
-      step: The step from `make_train_step`.
+      step: The step from `make_train_step`, which may have been passed to `jax.jit` or `shard_step`.
       state: A `TrainState`, to evaluate the consensus of its `evaluation_params`; or the parameters of
         one model.
       data: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
@@ -45,7 +46,9 @@ def evaluate(
       metrics: Any of "balanced_accuracy", "macro_f1" and "auc". Each is a mean over the classes for
         which it is defined. The AUC compares each class with the rest, from a histogram of at most 4,096
         bins; the result's entry "auc_error" bounds its difference from the exact value. The model must
-        return logits, not probabilities; one logit per label means two classes.
+        return logits, not probabilities; one logit per label means two classes. The names of
+        `training.metrics.register` are also accepted; these metrics omit rows of weight 0, and ignore
+        other weights.
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:
@@ -67,7 +70,7 @@ def evaluate(
     """
     parts = step_parts.of(step)
     ranges.check_range("batch_size", batch_size, ranges.COUNT)
-    requested = evaluator.class_metric_names(metrics)
+    requested = metric_names(metrics, [*class_metrics.NAMES, *REGISTRY])
     if not isinstance(state, TrainState):
         variables = step_parts.initial_variables(state, model_state)
     elif model_state is None:
@@ -77,9 +80,8 @@ def evaluate(
     held_out = examples.held_out("data", data)
     size = min(batch_size, parts.objective.microbatch_size or batch_size)
     batch = held_out.batch(np.zeros((1, size), int))
-    totals = evaluator.Evaluator(parts, variables, batch, requested).totals(variables, held_out)
-    means = {name: evaluator.mean_of(sums) for name, sums in totals.sums.items()}
-    return means | class_metrics.compute(totals.counts, requested)
+    totals = scorer.Scorer(parts, variables, batch, requested).totals(variables, held_out)
+    return scores.compute(totals, requested)
 
 
 def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
@@ -88,7 +90,7 @@ def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
     They differ from `state.params` for push-sum algorithms and for schedule-free optimizers.
 
     Args:
-      step: The step from `make_train_step`.
+      step: The step from `make_train_step`, which may have been passed to `jax.jit` or `shard_step`.
       state: A state of that step.
 
     Returns:
@@ -104,37 +106,16 @@ def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
     """
     parts = step_parts.of(step)
     layout = Layout(trees.shapes_of_one(state.params), parts.trainable)
-    trained = trained_params(parts.algorithm, layout.for_algorithm(state))
-    return layout.complete(trained, state.params)
+    trained = layout.for_algorithm(state).params
+    weights = evaluated_weights.of(parts.algorithm, trained, state.algorithm)
+    return layout.complete(weights, state.params)
 
 
-def trained_params(algorithm: Algorithm, state: TrainState) -> PyTree:
-    """Like `evaluation_params`, for a result of `Layout.for_algorithm`."""
-    # With `optax.partition`, an optimizer's state covers only some of the parameters.
-    by_path = {
-        path: optimizer._replace(z=z)
-        for optimizer in schedule_free_states(state)
-        for path, z in jax.tree.leaves_with_path(optimizer.z)
-    }
-
-    def convert(path: Any, y: jax.Array) -> jax.Array:
-        if (optimizer := by_path.get(path)) is None:
-            return y
-        b1, z = optimizer.b1.ravel()[0].astype(y.dtype), optimizer.z.astype(y.dtype)
-        return optax.contrib.schedule_free_eval_params(optimizer._replace(b1=b1, z=z), y)
-
-    return jax.tree.map_with_path(convert, algorithm.models(state.params, state.algorithm))
-
-
-def schedule_free_states(state: TrainState) -> list[Any]:
-    """Returns the states of the schedule-free optimizers inside the algorithm's state."""
-
-    def is_schedule_free(node: Any) -> bool:
-        return isinstance(node, optax.contrib.ScheduleFreeState)
-
-    return list(
-        filter(is_schedule_free, jax.tree.leaves(state.algorithm, is_leaf=is_schedule_free))
-    )
+def metric_names(names: str | Iterable[str], known: Iterable[str]) -> tuple[str, ...]:
+    """Checks the names of requested metrics."""
+    table = {name: name for name in known}
+    requested = [names] if isinstance(names, str) else names
+    return tuple(sorted({look_up("metric", name, table) for name in requested}))
 
 
 _consensus = jax.jit(consensus)

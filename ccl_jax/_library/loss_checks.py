@@ -49,23 +49,28 @@ def warn_about_padding(loss_fn: LossFn, outputs: PyTree, targets: PyTree, batch_
         )
 
 
-def _compares_examples(loss_fn: LossFn, shapes: tuple[PyTree, PyTree], size: int) -> bool:
-    """Whether the losses of half of a random batch change if the other half is replaced."""
+def random_examples(shapes: PyTree, size: int, replace_half: bool = False) -> PyTree:
+    """Returns `size` random outputs and targets. `replace_half` changes the second half of them."""
     leaves, structure = jax.tree.flatten(shapes)
-    half = size // 2
+    batch = next(like.shape[:1] for like in leaves if like.shape)
 
-    def draw(position: int, like: Any, is_replaced: bool) -> jax.Array:
-        shape = (size, *like.shape[1:]) if like.shape[:1] == leaves[0].shape[:1] else like.shape
+    def draw(position: int, like: Any) -> jax.Array:
+        shape = (size, *like.shape[1:]) if like.shape[:1] == batch else like.shape
         values = jax.random.uniform(jax.random.key(position), shape, minval=0.1, maxval=0.9)
-        if is_replaced and shape[:1] == (size,):
-            values = values.at[half:].set(1 - values[half:])
+        if replace_half and shape[:1] == (size,):
+            values = values.at[size // 2 :].set(1 - values[size // 2 :])
         is_float = jnp.issubdtype(like.dtype, jnp.inexact)
         return (values if is_float else values.round()).astype(like.dtype)
 
-    def losses_of(is_replaced: bool) -> jax.Array:
-        arrays = [draw(position, like, is_replaced) for position, like in enumerate(leaves)]
-        outputs, targets = jax.tree.unflatten(structure, arrays)
-        return custom_loss.call(loss_fn, outputs, targets, jnp.ones(size, bool))[0][:half]
+    return jax.tree.unflatten(structure, [draw(*pair) for pair in enumerate(leaves)])
+
+
+def _compares_examples(loss_fn: LossFn, shapes: tuple[PyTree, PyTree], size: int) -> bool:
+    """Whether the losses of half of a random batch change if the other half is replaced."""
+
+    def losses_of(replace_half: bool) -> jax.Array:
+        outputs, targets = random_examples(shapes, size, replace_half)
+        return custom_loss.call(loss_fn, outputs, targets, jnp.ones(size, bool))[0][: size // 2]
 
     def is_unchanged() -> jax.Array:
         return jnp.allclose(losses_of(False), losses_of(True), rtol=1e-4, atol=1e-6, equal_nan=True)

@@ -90,7 +90,19 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
             check_scalars(scalars)
         return state, metrics
 
-    return sharded_step
+    return ShardedStep(sharded_step, step)
+
+
+class ShardedStep:
+    """The result of `shard_step`. Unlike a user's wrapper, it is known to compute the same step."""
+
+    def __init__(self, sharded: Step, step: Step) -> None:
+        self._sharded = sharded
+        self.__wrapped__ = step
+        self.__name__ = sharded.__name__
+
+    def __call__(self, state: PyTree, batch: PyTree) -> tuple[PyTree, PyTree]:
+        return self._sharded(state, batch)
 
 
 def _with_scalars(step: Step) -> Step:

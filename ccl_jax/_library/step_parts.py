@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,14 +11,22 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import _messages, trees
-from ccl_jax._library import arguments, budget, loss_checks, model_checks, step_warnings
-from ccl_jax._library.batching import Batch
+from ccl_jax._library import (
+    arguments,
+    budget,
+    loss_checks,
+    model_checks,
+    step_warnings,
+    subsampled_loss,
+)
+from ccl_jax._library.batching import Batch, SubsampledBatch
 from ccl_jax._library.parameters import Layout
+from ccl_jax._library.sharding import ShardedStep
 from ccl_jax.algorithms import Algorithm, Method, optimizers
 from ccl_jax.losses import needs
 from ccl_jax.network import Network, device_blocks
 from ccl_jax.privacy import PrivateBatch
-from ccl_jax.training import FunctionalModel, custom_loss, example_weights
+from ccl_jax.training import FunctionalModel, custom_loss, example_weights, gradient_noise
 from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
@@ -61,6 +70,7 @@ class StepParts:
     seed: int
     agents_at_once: int | None
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
+    _subset_forms: dict[tuple[str, ...], str] = dataclasses.field(default_factory=dict)
 
     @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def init(
@@ -168,6 +178,8 @@ class StepParts:
             gossip_batch_stats=self.gossip_batch_stats,
             agents_at_once=self.agents_at_once,
         )
+        if isinstance(batch, SubsampledBatch):
+            stacked = self._as_subset(stacked, batch.origin, variables)
         new_state, metrics = step(state, stacked)
         if len(batch) > 2 and batch[2] is not None:
             self._check_mask(stacked, variables)
@@ -176,6 +188,14 @@ class StepParts:
         elif objective.loss_fn is None:  # A private step must not react to one example.
             new_state = _fail_on_large_labels(new_state, stacked, objective.num_classes)
         return new_state, metrics if self.optimizer is None else metrics._replace(lr=None)
+
+    def checked_batch(self, batch: Batch) -> needs.Batch:
+        """Converts a batch of held-out examples; see `scorer.Task`."""
+        return _stacked_batch(batch, 1, dataclasses.replace(self.objective, privacy=None))
+
+    def outputs(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> PyTree:
+        """Applies the model in evaluation mode; see `scorer.Task`."""
+        return self.for_step(self.model).forward(variables, inputs)
 
     def for_step(self, model: FunctionalModel) -> FunctionalModel:
         """Returns a model as the step calls it."""
@@ -205,6 +225,36 @@ class StepParts:
             )
         return logits.shape[-1]
 
+    @functools.cached_property
+    def keeps_weights(self) -> bool:
+        """Whether an agent with a smaller batch keeps its weight among the agents."""
+        return gradient_noise.keeps_weights(self.algorithm, self.network, self.objective.clip_norm)
+
+    def subset_form(
+        self, variables: tuple[PyTree, PyTree], inputs: PyTree, targets: PyTree, mask: Any
+    ) -> subsampled_loss.Form:
+        """Returns how the loss is computed on a subset, given one agent's shapes and original mask."""
+        if (loss_fn := self.objective.loss_fn) is None:
+            return subsampled_loss.Form("scaled", is_exact=True)
+        outputs = jax.eval_shape(self.model.forward, variables, inputs)
+        is_microbatched = self.objective.microbatch_size is not None
+        return subsampled_loss.choose_form(loss_fn, outputs, targets, mask, is_microbatched)
+
+    def _as_subset(
+        self, batch: needs.Batch, origin: tuple[Any, Any], variables: tuple[PyTree, PyTree]
+    ) -> Any:
+        """Prepares a subsampled batch for the loss, and warns if it changes the objective."""
+        shapes = trees.shapes_of_one((batch.images, batch.labels, origin[0]))
+        key = tuple(map(trees.form, jax.tree.leaves(shapes)))
+        if key not in self._subset_forms:  # The step may run without jit.
+            form = self.subset_form(variables, *shapes)
+            if not form.is_exact:
+                _messages.warn(subsampled_loss.WARNING)
+            if not self.keeps_weights:
+                _messages.warn(gradient_noise.WARNING)
+            self._subset_forms[key] = form.name
+        return subsampled_loss.in_form(self._subset_forms[key], batch, *origin)
+
     def _check_mask(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
         """Warns if the padding of a batch affects the result."""
         if batch.mask.shape in self._checked_masks:  # The step may run without jit.
@@ -224,14 +274,14 @@ class StepParts:
 
 
 def of(step: Any) -> StepParts:
-    """Returns the parts of a step, which may have been passed to `jax.jit`."""
-    while isinstance(step, jax.stages.Wrapped):
+    """Returns the parts of a step, which may have been passed to `jax.jit` or `shard_step`."""
+    while isinstance(step, jax.stages.Wrapped | ShardedStep):
         step = getattr(step, "__wrapped__", None)
     parts = getattr(step, "__self__", None)
     if not isinstance(parts, StepParts) or step != parts.step:
         raise ValueError(
             "step is not the function that make_train_step returned. Pass that function without a "
-            "wrapper or shard_step. Preprocessing and augmentation can be part of the model; see "
+            "wrapper of your own. Preprocessing and augmentation can be part of the model; see "
             "FunctionalModel."
         )
     return parts

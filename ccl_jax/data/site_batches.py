@@ -6,7 +6,7 @@ p = min(1, w / t), and then has the weight w / p. The threshold t makes the prob
 smaller batch size. This is the resampling scheme of Fearnhead and Clifford (2003).
 
 Every subset has exactly the total weight of the whole batch. The site's mean gradient is therefore
-unbiased, and its weight among the sites is unchanged. No other site needs to know its batch size.
+unbiased, and has the same weight in an average. No other site needs to know its batch size.
 """
 
 import numbers
@@ -51,7 +51,7 @@ def subsample(
     seed: int,
     epoch: int,
     position: int,
-) -> tuple[PyTree, np.ndarray]:
+) -> tuple[PyTree, np.ndarray, np.ndarray]:
     """Reduces the batches of one step.
 
     Args:
@@ -64,8 +64,8 @@ def subsample(
       position: The step within the epoch.
 
     Returns:
-      The examples and their weights, `[agents, max(sizes), ...]`. After its own size, an agent's batch
-      repeats its examples with the weight 0.
+      The examples, their weights and their positions in the whole batch, `[agents, max(sizes), ...]`.
+      After its own size, an agent's batch repeats its examples with the weight 0.
     """
     weights = mask.astype(np.promote_types(mask.dtype, np.float32))
     totals = weights.reshape(*mask.shape[:2], -1).sum(axis=2, dtype=np.float64)
@@ -77,7 +77,7 @@ def subsample(
         columns[row] = np.resize(chosen, max(sizes))
     rows = np.arange(len(agents))[:, None]
     examples, weights = jax.tree.map(lambda x: x[rows, columns], (examples, weights))
-    return examples, weights * np.expand_dims(factors, tuple(range(2, mask.ndim)))
+    return examples, weights * np.expand_dims(factors, tuple(range(2, mask.ndim))), columns
 
 
 def _choose(weights: np.ndarray, size: int, offset: float) -> tuple[np.ndarray, np.ndarray]:

@@ -19,7 +19,7 @@ from ccl_jax.losses import Batch
 from ccl_jax.runs import warm_start
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.preparation import Run, run_data
-from ccl_jax.training import evaluation, loop, programs
+from ccl_jax.training import evaluated_weights, evaluation, loop, programs
 from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.progress import LAST_EPOCHS
@@ -65,7 +65,7 @@ def count_parameters(state: training.TrainState) -> int:
 
 def make_models_of(run: Run) -> ModelsOf:
     """Makes a function of a state that returns the parameters and statistics in use."""
-    in_use = jax.jit(run.algorithm.models)
+    in_use = jax.jit(functools.partial(evaluated_weights.of, run.algorithm))
     return lambda state: (in_use(state.params, state.algorithm), state.model_state)
 
 

@@ -213,11 +213,16 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         with np.load(file) as found:
             return [found[f"arr_{k}"] for k in range(len(found))]
 
-    def read(self, step: int, like: TrainState) -> TrainState:
-        """The state at a checkpoint, as `restore` does; of what is None in `like`, nothing."""
+    def read(
+        self, step: int, like: TrainState, arrays: dict[str, np.ndarray] | None = None
+    ) -> TrainState:
+        """Returns the state at a checkpoint, without the parts that are None in `like`.
+
+        A caller that has already read the checkpoint's `arrays` can pass them.
+        """
         wanted = _by_name(like)
         parts = tuple(f".{name}" for name, part in like._asdict().items() if part is not None)
-        migrated = formats.arrays(self.arrays(step), wanted)
+        migrated = formats.arrays(arrays or self.arrays(step), wanted)
         found = {name: x for name, x in migrated.items() if name.startswith(parts)}
         # Given what is wanted, orbax would cut and pad arrays to their shapes without a word.
         kind = lambda array: "missing" if array is None else f"{array.dtype}{array.shape}"

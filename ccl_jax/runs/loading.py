@@ -38,7 +38,7 @@ from ccl_jax.runs.preparation import in_memory, python_objects, run_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import unsaved
-from ccl_jax.training import TrainState, evaluation
+from ccl_jax.training import TrainState, evaluated_weights, evaluation
 from ccl_jax.training.evaluation import consensus
 from ccl_jax.training.progress import Row
 
@@ -388,5 +388,8 @@ def _models(
         begun = jax.eval_shape(lambda x: algorithm.init(x, talk), stack(params, config.agents))
         own = lambda x: jax.ShapeDtypeStruct((held, *x.shape[1:]) if x.ndim else (), x.dtype)
         like = like._replace(algorithm=jax.tree.map(own, begun))
-    state = saved.read(step, like)
-    return {"params": algorithm.models(state.params, state.algorithm), **state.model_state}
+    arrays = saved.arrays(step)
+    state = saved.read(step, like, arrays)
+    # The state of an optimizer object is known only from the checkpoint.
+    weights = evaluated_weights.to_average(algorithm.models(state.params, state.algorithm), arrays)
+    return {"params": weights, **state.model_state}

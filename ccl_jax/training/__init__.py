@@ -4,7 +4,9 @@ step, objective, gradient, feature_exchange   the step, its losses and their gra
 custom_loss, example_weights                  a user's `loss_fn`, and weighted examples
 private_step, batch_statistics, sam           variants of the gradient and the model state
 loop, programs, progress, schedules           epochs of compiled steps, and learning rates
-evaluation, metrics, merge, final_gossip      the accuracy of the agents' models
+evaluation, scorer                            evaluate many image models, or one model with any loss
+scores, class_metrics, metrics                the metrics, and how they are pooled
+evaluated_weights, merge, final_gossip        the weights that are evaluated and returned
 recipe                                        the recommended optimizer and schedule
 divergence, known_problems                    explanations of failures, and warnings
 """

@@ -8,7 +8,7 @@ flattened to one row per example.
 import inspect
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,6 +21,25 @@ PyTree = Any
 LossFn = Callable[..., Any]
 
 _NEEDS_WITH_LABELS = frozenset(["class_sums", "neighbor_prototypes"])
+
+
+class SubsetBatch(NamedTuple):
+    """A random subset of a batch, in which `loss_fn` does not see the weights of the subset.
+
+    Attributes:
+      images: The inputs, as in `Batch`.
+      labels: The targets.
+      mask: The weights with which the losses are averaged.
+      original_mask: The entries of the whole batch's mask for these examples.
+      whole: The mask of the whole batch and the positions of these examples in it, if `loss_fn` needs
+        that mask; otherwise None.
+    """
+
+    images: PyTree
+    labels: PyTree
+    mask: jax.Array
+    original_mask: jax.Array
+    whole: tuple[jax.Array, jax.Array] | None
 
 
 def takes_mask(loss_fn: LossFn) -> bool:
@@ -39,9 +58,14 @@ def call(loss_fn: LossFn, outputs: PyTree, targets: PyTree, mask: Any) -> tuple[
     return result if is_pair else (result, None)
 
 
-def mean_loss(loss_fn: LossFn, outputs: PyTree, batch: Batch) -> tuple[jax.Array, PyTree]:
+def mean_loss(
+    loss_fn: LossFn, outputs: PyTree, batch: Batch | SubsetBatch
+) -> tuple[jax.Array, PyTree]:
     """Returns the weighted means of one agent's losses and metrics."""
-    values, metrics = call(loss_fn, outputs, batch.labels, batch.mask)
+    if isinstance(batch, SubsetBatch):
+        values, metrics = _call_on_subset(loss_fn, outputs, batch)
+    else:
+        values, metrics = call(loss_fn, outputs, batch.labels, batch.mask)
     if getattr(values, "shape", None) == batch.mask.shape:
         return mean_over_examples(values, batch.mask), mean_over_examples(metrics, batch.mask)
     form, size = jax.tree.map(trees.form, values), len(batch.mask)
@@ -55,6 +79,30 @@ def mean_loss(loss_fn: LossFn, outputs: PyTree, batch: Batch) -> tuple[jax.Array
         f"shape [{size}], or a pair (losses, metrics). Average over all other axes, but not over the "
         "batch. To return one loss per token, pass a mask or weights per token."
     )
+
+
+def _call_on_subset(loss_fn: LossFn, outputs: PyTree, batch: SubsetBatch) -> tuple[Any, PyTree]:
+    values, metrics = call(loss_fn, outputs, batch.labels, batch.original_mask)
+    if batch.whole is None:
+        return values, metrics
+    # The examples return to their rows of the whole batch. The other rows only complete its shape.
+    mask, positions = batch.whole
+    rows = jnp.zeros(len(mask), int).at[positions].set(jnp.arange(len(positions)))
+    is_chosen = jnp.zeros(len(mask), bool).at[positions].set(True)
+    outputs, targets = rows_of((outputs, batch.labels), rows, len(positions))
+
+    def detach_others(x: jax.Array) -> jax.Array:
+        # An example need not fit the token mask of another row, and could have a NaN gradient there.
+        if jnp.shape(x)[:1] != is_chosen.shape:
+            return x
+        return jnp.where(trees.per_agent(is_chosen, x), x, jax.lax.stop_gradient(x))
+
+    return call(loss_fn, jax.tree.map(detach_others, outputs), targets, mask)[0][positions], metrics
+
+
+def rows_of(tree: PyTree, rows: Any, size: int) -> PyTree:
+    """Selects rows of the leaves that have one for each of `size` examples."""
+    return jax.tree.map(lambda x: x[rows] if jnp.shape(x)[:1] == (size,) else x, tree)
 
 
 def mean_over_examples(metrics: PyTree, mask: jax.Array) -> PyTree:

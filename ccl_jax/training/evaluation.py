@@ -2,9 +2,9 @@
 
 Papers differ in what they report (local models, the consensus model, each agent's own distribution), so
 all of it is measured: mean, min, max and std over the agents' own models on the whole test set, their
-accuracy by class, the consensus model (the parameter mean), and the consensus distance. Sums are masked
-and divided once, so every test image counts exactly once whatever the batch size. Metrics that are
-registered (`metrics`) are given the logits of all of them.
+accuracy by class, the consensus model (the parameter mean), and the consensus distance. The devices
+compute sums, which `scores` turns into metrics, so every test image counts exactly once whatever the
+batch size. Registered metrics (`metrics`) receive the logits of all test images.
 
 It runs where training does: each device shows the test set to its own agents, and the consensus model
 its share of it. Models never come to the host. If all agents have the same model, it is evaluated once.
@@ -12,12 +12,12 @@ its share of it. Models never come to the host. If all agents have the same mode
 
 import functools
 import math
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import PartitionSpec
 
 from ccl_jax import lowering, models
@@ -27,12 +27,16 @@ from ccl_jax.devices.parallel import BATCH, Plan
 from ccl_jax.models import finetuning
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network.device_blocks import AXIS
-from ccl_jax.training import metrics
+from ccl_jax.training import class_metrics, metrics, scores
+from ccl_jax.training.scores import Totals
 
 PyTree = Any
 
 # Agents whose models a TPU evaluates at once: their channels lie side by side in its lanes.
 TOGETHER_ON_TPU = 8
+
+COLUMNS = ("accuracy", "loss", "balanced_accuracy")
+"""The scores in a row of `table_row`. The loss is the cross-entropy without weights or smoothing."""
 
 # Multiples of 1, 2 and 5 in which people count.
 _INTERVALS = tuple(step * 10**power for power in range(6) for step in (1, 2, 5))
@@ -74,9 +78,8 @@ class Evaluation(NamedTuple):
             if not np.isnan(accuracy).all():
                 own["local_accuracy_own_distribution"] = float(np.nanmean(accuracy))
         if self.accuracy_by_class is not None:
-            # Classes without test samples are NaN.
-            balanced = np.nanmean(self.accuracy_by_class, axis=1)
-            own["local_balanced_accuracy_mean"] = float(balanced.mean())
+            balanced = list(map(class_metrics.balanced_accuracy, self.accuracy_by_class))
+            own["local_balanced_accuracy_mean"] = float(np.mean(balanced))
         return {
             "local_accuracy_mean": float(local.mean()),
             "local_accuracy_min": float(local.min()),
@@ -188,7 +191,7 @@ class Evaluator:
         if batch_size is None:
             batch_size = 500 if streamed else images_per_pass()
         self._batch_size = batch_size
-        self._chunks: dict[int, Any] = {}
+        self._chunks: dict[tuple[int, range, int], Any] = {}
         self._workers, self._skipped = workers, feeds.Skipped(max_unreadable)
 
     def __call__(
@@ -202,125 +205,163 @@ class Evaluator:
           with_mean: If False, the mean model sees no image: its accuracy and loss are NaN, and
             registered metrics are left out.
         """
-        plan = self._plan
-        stacked = plan.on_mesh((params, model_state))
+        stacked = self._plan.on_mesh((params, model_state))
         agents = jax.tree.leaves(params)[0].shape[0]
-        block = agents // plan.blocks
         # One agent after another where this is what convolutions are fastest at.
-        together = math.gcd(block, self._together)
-        info, platform, logits = DatasetInfo.of(self._dataset), lowering.platform(), []
-        key = (self._model, info, plan.mesh, together, platform, bool(metrics.REGISTRY))
-        try:
-            share, average = programs(*key)
-        except TypeError:  # The model has an array among its attributes, which cannot be looked up.
-            share, average = programs.__wrapped__(*key)
-        mean, distances = average(stacked)
-        squares, squares_with_state = plan.fetch(distances)
+        together = math.gcd(agents // self._plan.blocks, self._together)
+        mean, distances = self._programs(together)[1](stacked)
+        squares, squares_with_state = self._plan.fetch(distances)
         are_identical = not np.any(squares_with_state)
 
+        own = None if are_identical else stacked
+        tests = range(len(self._dataset.test_labels))
+        *local, of_mean = self._totals(
+            own, mean, together, tests, self._batch_size, with_mean or are_identical
+        )
+        names = list(metrics.REGISTRY) if with_mean else []
+        local = local or [of_mean] * agents
+        table = np.array([table_row(totals, names) for totals in local])
+        consensus = table_row(of_mean, names) if with_mean else [math.nan] * len(COLUMNS)
+        registered = slice(len(COLUMNS), None)
+        return Evaluation(
+            table[:, 0],
+            table[:, 1],
+            consensus[0],
+            consensus[1],
+            math.sqrt(np.asarray(squares, np.float64).mean()),
+            np.array([class_metrics.accuracy_by_class(totals.counts) for totals in local]),
+            metrics.summary(table[:, registered], np.array([consensus[registered]]))
+            if names
+            else {},
+        )
+
+    def totals(
+        self, params: PyTree, model_state: PyTree, tests: range, batch_size: int | None = None
+    ) -> Totals:
+        """Evaluates one model on some test images. The plan must have one device.
+
+        Args:
+          params: Its parameters, without an agents axis.
+          model_state: Its other variables.
+          tests: The indices of the images.
+          batch_size: A limit on the images of a forward pass, besides that of the evaluator.
+        """
+        model = self._plan.on_mesh(jax.tree.map(lambda x: x[None], (params, model_state)))
+        size = min(self._batch_size, batch_size or self._batch_size)
+        return self._totals(None, model, 1, tests, size, with_mean=True)[0]
+
+    def _programs(self, together: int) -> tuple[Any, Any]:
+        info, platform = DatasetInfo.of(self._dataset), lowering.platform()
+        key = (self._model, info, self._plan.mesh, together, platform, bool(metrics.REGISTRY))
+        try:
+            return programs(*key)
+        except TypeError:  # The model has an array among its attributes, which cannot be looked up.
+            return programs.__wrapped__(*key)
+
+    def _totals(
+        self,
+        own: PyTree | None,
+        mean: PyTree,
+        together: int,
+        tests: range,
+        batch_size: int,
+        with_mean: bool,
+    ) -> list[Totals]:
+        """Returns the totals of the agents' `own` models, if there are any, and then of the `mean`."""
+        plan, (share, _) = self._plan, self._programs(together)
+        block = 0 if own is None else jax.tree.leaves(own)[0].shape[0] // plan.blocks
         shape = (plan.blocks, plan.batch_devices, together)
         shares = math.prod(shape)
         # The first share that is shown to each model, and how many: devices with the same agents divide
         # them.
         several = np.int32(plan.blocks * together)
         all_shares = np.broadcast_to(several * np.arange(shape[1])[None, :, None], shape)
-        each_one, of_mean = np.arange(shares), np.int32(with_mean or are_identical)
-        classes = self._dataset.num_classes
-        hits, losses = np.zeros((plan.blocks, block, classes)), np.zeros((plan.blocks, block))
-        whole, sizes = np.full(2, 0.0 if with_mean else np.nan), np.zeros(classes, np.int64)
-        for labels, chunk in self._images(shares):
+        models, classes = plan.blocks * block + 1, self._dataset.num_classes
+        counts, losses = np.zeros((models, 3, classes)), np.zeros(models)
+        predictions: list[list[tuple[np.ndarray, np.ndarray]]] = [[] for _ in range(models)]
+        for labels, chunk in self._images(shares, tests, batch_size):
             # All are under way before the first result is waited for.
             first = plan.each(all_shares.ravel())
-            found = {
-                start: share(stacked, self._frozen, chunk, start, first, several)
-                for start in range(0, 0 if are_identical else block, together)
-            }
-            found_mean = share(mean, self._frozen, chunk, 0, plan.each(each_one), of_mean)
-            found, found_mean = plan.fetch((found, found_mean))
-            for start, sums in found.items():
-                models = slice(start, start + together)
-                by_device = [np.asarray(x, np.float64).reshape(*shape, -1) for x in sums[:2]]
-                hits[:, models] += by_device[0].sum(axis=1)
-                losses[:, models] += by_device[1].sum(axis=(1, 3))
-            if are_identical:
-                hits += np.asarray(found_mean[0], np.float64).sum(axis=0)
-                losses += np.asarray(found_mean[1], np.float64).sum()
-            whole += [np.asarray(x, np.float64).sum() for x in found_mean[:2]]
-            real = labels != feeds.PADDING
-            sizes += np.bincount(labels[real], minlength=classes)
+            groups = [
+                share(own, self._frozen, chunk, start, first, several)
+                for start in range(0, block, together)
+            ]
+            each_one = plan.each(np.arange(shares))
+            of_mean = share(mean, self._frozen, chunk, 0, each_one, np.int32(with_mean))
+            groups, of_mean = plan.fetch((groups, of_mean))
+            counts += _by_model(groups, of_mean, 0, shape, np.float64)
+            losses += _by_model(groups, of_mean, 1, shape, np.float64).sum(axis=1)
             if metrics.REGISTRY and with_mean:
-                by_model = _in_order([*found.values()], found_mean, shape, agents)
-                logits.append((by_model[real], labels[real]))
-        size, hits = sizes.sum(), hits.reshape(agents, classes)
-        distance = math.sqrt(np.asarray(squares, np.float64).mean())
-        return Evaluation(
-            hits.sum(axis=1) / size,
-            losses.reshape(agents) / size,
-            float(whole[0] / size),
-            float(whole[1] / size),
-            distance,
-            hits / np.where(sizes > 0, sizes, np.nan),
-            _measure(logits),
-        )
+                real = labels != feeds.PADDING
+                by_model = _by_model(groups, of_mean, 2, shape, np.float32)
+                for pairs, logits in zip(predictions, by_model, strict=True):
+                    pairs.append((logits.reshape(-1, classes)[real], labels[real]))
+        return list(map(_as_totals, counts, losses, predictions))
 
-    def _images(self, shares: int) -> Any:
+    def _images(self, shares: int, tests: range, batch_size: int) -> Any:
         """Labels of a chunk of the test set, `PADDING` where there is no image, and the chunk.
 
         Chunks are `[rows, batch, ...]` with a multiple of `shares` rows.
         """
-        dataset, plan = self._dataset, self._plan
-        size = len(dataset.test_labels)
+        dataset, plan, size = self._dataset, self._plan, len(tests)
         if isinstance(dataset, StreamedDataset):
             # A batch at a time, which is divided into shares.
-            batch = -(-min(self._batch_size, size) // shares)
+            batch = -(-min(batch_size, size) // shares)
             rows = shares
         else:
-            rows = -(-size // min(self._batch_size, size))
+            rows = -(-size // min(batch_size, size))
             rows = -(-rows // shares) * shares
             batch = -(-size // rows)
         indices = np.full(-(-size // (rows * batch)) * rows * batch, feeds.PADDING)
-        indices[:size] = np.arange(size)
+        indices[:size] = tests
         indices = indices.reshape(-1, rows, batch)
+        known = lambda labels, mask: np.where(mask, labels, feeds.PADDING).ravel()
         if isinstance(dataset, StreamedDataset):
             decoded = feeds.decode_ahead(
                 dataset.test, indices, dataset.stored_side, self._skipped, workers=self._workers
             )
-            known = lambda labels, mask: np.where(mask, labels, feeds.PADDING).ravel()
             return ((known(*chunk[1:]), plan.replicate(chunk)) for chunk in decoded)
-        if shares not in self._chunks:
-            shown = np.maximum(indices[0], 0)
-            whole = dataset.test_images[shown], dataset.test_labels[shown], indices[0] >= 0
-            self._chunks[shares] = plan.replicate(jax.tree.map(jnp.asarray, whole))
-        padding = (0, indices.size - size)
-        labels = np.pad(dataset.test_labels, padding, constant_values=feeds.PADDING)
-        return [(labels, self._chunks[shares])]
+        shown, mask = np.maximum(indices[0], 0), indices[0] >= 0
+        if (key := (shares, tests, batch_size)) not in self._chunks:
+            whole = dataset.test_images[shown], dataset.test_labels[shown], mask
+            self._chunks[key] = plan.replicate(jax.tree.map(jnp.asarray, whole))
+        return [(known(dataset.test_labels[shown], mask), self._chunks[key])]
 
 
-def _in_order(own: list[Any], mean: Any, shape: tuple[int, int, int], count: int) -> np.ndarray:
-    """`[images, agents + 1, classes]`: the logits in what `share` returns, the mean model's last.
+def table_row(totals: Totals, registered: Collection[str]) -> list[float]:
+    """Returns the scores `COLUMNS` of a classifier, followed by the `registered` metrics."""
+    computed = scores.compute(totals, ["balanced_accuracy"])
+    return [*(computed[name] for name in COLUMNS), *scores.measure(totals, registered).values()]
+
+
+def _as_totals(counts: np.ndarray, loss: float, predictions: list[Any]) -> Totals:
+    correct, images, _ = counts.sum(axis=1)
+    sums = {"loss": scores.as_sums(loss, images), "accuracy": scores.as_sums(correct, images)}
+    return Totals(sums, {"classes": counts}, tuple(predictions))
+
+
+def _by_model(
+    groups: list[Any], mean: Any, part: int, shape: tuple[int, int, int], dtype: Any
+) -> np.ndarray:
+    """Adds up one part of the results of `share` over the devices; the mean model's row is last.
 
     Args:
-      own: Of the agents' own models, some of each device at a time; empty if they equal the mean.
-      mean: Of the mean model.
-      shape: Blocks of agents, devices for each block, models at once.
-      count: The number of agents.
+      groups: The results of the agents' own models, some of each device at a time.
+      mean: The result of the mean model.
+      part: The position in each result.
+      shape: The blocks of agents, the devices of each block, and the models that are computed at once.
+      dtype: The type of the sums.
     """
-    # Where a device has not shown a share to a model, there are zeros.
-    by_device = lambda found: found[2].reshape(*shape, -1, found[2].shape[-1])
+
+    def by_device(result: Any) -> np.ndarray:
+        # The entries of the shares that a device has not shown to a model are zero.
+        return np.asarray(result[part], dtype).reshape(*shape, *result[part].shape[1:])
+
     consensus = by_device(mean).sum(axis=(0, 1, 2))
-    if not own:
-        return np.stack([consensus] * (count + 1), axis=1)
-    agents = np.concatenate([by_device(each).sum(axis=1) for each in own], axis=1)
-    return np.stack([*agents.reshape(-1, *consensus.shape), consensus], axis=1)
-
-
-def _measure(chunks: list[tuple[np.ndarray, np.ndarray]]) -> dict[str, float]:
-    """What is recorded of registered metrics, given logits and labels; {} without any."""
-    if not chunks:
-        return {}
-    logits, labels = map(np.concatenate, zip(*chunks, strict=True))
-    found = np.array([metrics.measure(of_model, labels) for of_model in logits.swapaxes(0, 1)])
-    return metrics.summary(found[:-1], found[-1:])
+    if not groups:
+        return consensus[None]
+    agents = np.concatenate([by_device(group).sum(axis=1) for group in groups], axis=1)
+    return np.concatenate([agents.reshape(-1, *consensus.shape), consensus[None]])
 
 
 @functools.lru_cache(maxsize=16)
@@ -350,11 +391,9 @@ def programs(
     def batch_sums(frozen, params, model_state, images, labels, mask):
         whole = finetuning.join(model, frozen)
         _, logits = _forward(whole, info, params, model_state, images)
-        loss = optax.losses.softmax_cross_entropy_with_integer_labels(logits, labels)
-        hit = (logits.argmax(axis=-1) == labels) & mask
-        of_class = labels[:, None] == jnp.arange(info.num_classes)[None]
-        hits = (hit[:, None] & of_class).sum(axis=0, dtype=jnp.int32)
-        return hits, jnp.where(mask, loss, 0.0).sum(), logits if with_logits else None
+        loss = scores.of_examples(logits, labels)["loss"]
+        counts = class_metrics.count(logits, labels, mask.astype(jnp.int32))
+        return counts, jnp.where(mask, loss, 0.0).sum(), logits if with_logits else None
 
     def share(stacked, frozen, chunk, start, first, several):
         chunk = jax.tree.map(lambda x: x.reshape(shares, -1, *x.shape[1:]), chunk)
@@ -362,15 +401,15 @@ def programs(
         def one_model(variables, first):
             def show(i, sums):
                 images = jax.tree.map(lambda x: x[first + i], chunk)
-                hits, losses, logits = jax.lax.map(
+                counts, losses, logits = jax.lax.map(
                     lambda b: batch_sums(frozen, *variables, *b), images
                 )
-                hits, at = sums[0] + hits.sum(axis=0), first + i
+                counts, at = sums[0] + counts.sum(axis=0), first + i
                 losses = sums[1].at[at].set(losses.sum())
-                return hits, losses, sums[2].at[at].set(logits) if with_logits else None
+                return counts, losses, sums[2].at[at].set(logits) if with_logits else None
 
             logits = jnp.zeros((*chunk[1].shape, info.num_classes)) if with_logits else None
-            none = jnp.zeros(info.num_classes, jnp.int32), jnp.zeros(shares), logits
+            none = jnp.zeros((3, info.num_classes), jnp.int32), jnp.zeros(shares), logits
             return jax.lax.fori_loop(0, several, show, none)
 
         cut = lambda x: jax.lax.dynamic_slice_in_dim(x, start, together)

@@ -1,15 +1,27 @@
 """The late merge: after the last step, all models are replaced by their exact average."""
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
 
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Network, Round, Traffic
+from ccl_jax.training import evaluated_weights
 from ccl_jax.training.step import TrainState
 
+PyTree = Any
 Merge = Callable[[TrainState], tuple[TrainState, Traffic]]
+
+
+def with_mean_model(state: TrainState, average: Callable[[PyTree], PyTree]) -> TrainState:
+    """Returns a state in which every agent's evaluated model is the `average` of all of them."""
+    optimizer = evaluated_weights.named(state.algorithm)
+    weights = evaluated_weights.to_average(state.params, optimizer)
+    weights, model_state = average((weights, state.model_state))
+    params = evaluated_weights.from_average(weights, optimizer)
+    return state._replace(params=params, model_state=model_state)
 
 
 def make_merge(topology: Topology, plan: Plan) -> Merge:
@@ -35,8 +47,7 @@ def make_merge(topology: Topology, plan: Plan) -> Merge:
 
     def merge(state: TrainState, _: tuple[()]) -> tuple[TrainState, Traffic]:
         talk = Round(network, 0)
-        params, model_state = talk.average((state.params, state.model_state))
-        return state._replace(params=params, model_state=model_state), talk.traffic()
+        return with_mean_model(state, talk.average), talk.traffic()
 
     merge = jax.jit(plan.wrap(merge), donate_argnums=0)
 

@@ -7,7 +7,7 @@
 Recorded are `local_NAME_mean`, `_min` and `_max`, over the agents' own models, and `consensus_NAME`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import numpy as np
 
@@ -28,7 +28,7 @@ def register(name: str) -> Callable[[Metric], Metric]:
 
     The decorated function maps one model's logits `[n, classes]` on all test images and their labels
     `[n]`, both NumPy arrays, to a number. It is recorded as `local_NAME_mean`, `local_NAME_min`,
-    `local_NAME_max` and `consensus_NAME`.
+    `local_NAME_max` and `consensus_NAME`. `ccl_jax.evaluate` computes it if its name is in `metrics`.
 
     Args:
       name: The name of the metric.
@@ -61,17 +61,20 @@ def recorded() -> list[str]:
     return list(summary(*np.zeros((2, 1, len(REGISTRY)))))
 
 
-def measure(logits: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """`[metrics]` float64: all that are registered, of one model; arguments as of a `Metric`.
+def measure(
+    logits: np.ndarray, labels: np.ndarray, names: Collection[str] | None = None
+) -> np.ndarray:
+    """Returns `[metrics]` float64, the named metrics of one model, or by default all registered ones.
 
     They are NaN for a model that has diverged, of which many a function would raise an error.
 
     Raises:
       ValueError: One returns something else than a number.
     """
+    names = REGISTRY if names is None else names
     if not np.isfinite(logits).all():
-        return np.full(len(REGISTRY), np.nan)
-    values = {name: np.asarray(metric(logits, labels)) for name, metric in REGISTRY.items()}
+        return np.full(len(names), np.nan)
+    values = {name: np.asarray(REGISTRY[name](logits, labels)) for name in names}
     for name, value in values.items():
         if value.ndim or value.dtype.kind not in "fiub":
             is_ = f"an array {list(value.shape)}" if value.ndim else repr(value.item())

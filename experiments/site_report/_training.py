@@ -21,7 +21,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.sites.images import site_runs
-from ccl_jax.training import TrainState, evaluation
+from ccl_jax.training import TrainState, evaluated_weights, evaluation
 from ccl_jax.training.divergence import Diverged
 from experiments.site_report._images import Images
 
@@ -131,7 +131,7 @@ class SubsetTrainer:
         items = (item for epoch in range(1, config.epochs + 1) for item in feed.epoch(epoch))
         for item, lr in zip(items, _learning_rates(run), strict=True):
             state = program.step(state, feed.constants, item, lr, run.objective.class_weights)
-        params = run.algorithm.models(state.params, state.algorithm)
+        params = evaluated_weights.of(run.algorithm, state.params, state.algorithm)
         variables = jax.device_get({"params": params, **state.model_state})
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(variables)):
             raise Diverged(f"Training diverged with --lr={config.lr:g}. Pass a lower --lr.")

@@ -13,7 +13,9 @@ from scipy import special
 from sklearn import metrics as sklearn_metrics
 
 import ccl_jax
-from ccl_jax._library import class_metrics, evaluator, examples, step_parts
+from ccl_jax._library import examples, step_parts
+from ccl_jax.training import class_metrics, scorer
+from ccl_jax.training.scores import mean_of, pool
 
 RING = ccl_jax.graphs.make("ring", 2)
 CLASSES, TOKENS = 5, 4
@@ -53,10 +55,10 @@ def pooled(step, data, sizes):
     for rows in np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1]):
         part = examples.of("data", jax.tree.map(lambda x, rows=rows: x[rows], data))
         batch = part.batch(np.zeros((1, 4), int))
-        site = evaluator.Evaluator(step_parts.of(step), (ONE, {}), batch, class_metrics.NAMES)
+        site = scorer.Scorer(step_parts.of(step), (ONE, {}), batch, class_metrics.NAMES)
         totals.append(site.totals((ONE, {}), part))
-    sums, counts = map(evaluator.pool, zip(*totals, strict=True))
-    means = {name: evaluator.mean_of(x) for name, x in sums.items()}
+    sums, counts = pool([x.sums for x in totals]), pool([x.counts for x in totals])
+    means = {name: mean_of(x) for name, x in sums.items()}
     return means | class_metrics.compute(counts, class_metrics.NAMES)
 
 

@@ -17,6 +17,7 @@ import ccl_jax
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
+from ccl_jax.sites.arrays._task import ArrayTask
 from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols, reductions
 from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
@@ -61,28 +62,37 @@ def test_frozen_parameters_are_held_once_and_never_saved(folder):
         train(program, folder, "a", state=other)
 
 
-def test_a_step_reuses_the_memory_of_a_state_unless_the_callback_has_kept_it(folder, monkeypatch):
+def test_a_step_reuses_its_memory_and_the_arrays_of_a_callback_stay_valid(folder, monkeypatch):
     monkeypatch.setattr(stages, "_RECYCLED_VALUES", 1)
     monkeypatch.setattr(payloads, "_RECYCLED_BYTES", 1)
-    program, kept, views, addresses = classifier(), {}, {}, {}
+    program, kept, addresses, notify = classifier(), {}, {}, ArrayTask.notify
+    ways_to_keep = {
+        3: lambda x: x,
+        5: np.asarray,
+        7: lambda x: jax.device_put(x, jax.devices("cpu")[0]),
+        9: lambda x: x.addressable_data(0),
+    }
+
+    def record_address(task, state, metrics):
+        if task._options.on_step is not None:
+            addresses[int(state.step)] = state.params["head"].unsafe_buffer_pointer()
+        notify(task, state, metrics)
 
     def on_step(state, _):
-        step = int(state.step)
-        addresses[step] = state.params["head"].unsafe_buffer_pointer()
-        if step == 3:
-            kept[step] = state.params["head"]
-        if step == 6:
-            views[step] = np.asarray(state.params["head"])
+        if keep := ways_to_keep.get(int(state.step)):
+            kept[int(state.step)] = keep(state.params["head"])
 
     def run(site):
         return train(
             program, folder, site, state=mlp_params(), on_step=on_step if site == "a" else None
         )
 
+    monkeypatch.setattr(ArrayTask, "notify", record_address)
     kept[STEPS] = at_all_sites(run)[0].state.params["head"]
-    for step, head in (kept | views).items():
+    assert len(kept) == 5
+    for step, head in kept.items():
         assert_close(head[0], simulate(program, step).params["head"][0])
-    assert addresses[3] != addresses[4] == addresses[5] == addresses[6] != addresses[7]
+    assert len({addresses[step] for step in range(3, 10)}) == 1
 
 
 def test_the_memory_of_a_message_is_reused_only_when_nothing_refers_to_it():

@@ -120,7 +120,7 @@ def test_a_source_yields_the_subsets_of_the_simulation(source_has_weights):
 METHODS = {
     "exact": {},
     "ccl": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1},
-    "diloco": {"algorithm": "diloco", "local_steps": 2},
+    "diloco": {"algorithm": "diloco", "local_steps": 2, "hyperparameters": {"optimizer": "sgd"}},
 }
 
 
@@ -289,3 +289,40 @@ def test_a_root_that_repeats_steps_with_another_size_rejoins_the_others_at_once(
         array_sites.at_all_sites(run)
     assert ("a", 3) in models
     np.testing.assert_array_equal(models["a", 8], models["b", 8])
+
+
+def test_validation_uses_the_smaller_batch(folder):
+    lengths = set()
+
+    def model(params, x):
+        jax.debug.callback(lambda seen: lengths.add(len(seen)), x)
+        return array_sites.mlp(params, x)
+
+    _, step = ccl_jax.make_train_step(model, RING, optax.sgd(0.1))
+    program = (step, array_sites.mlp_params(), (X, Y))
+    at_all_sites(train, program, folder, steps=1, site_batch_size=2, validation=(X[:9], Y[:9]))
+    assert lengths == {1, 2}
+
+
+def test_sites_fit_the_same_constant_if_the_loss_is_multiplied_by_the_mask(folder):
+    _, step = ccl_jax.make_train_step(
+        lambda w, x: x @ w,
+        RING,
+        "tree-all-reduce",
+        hyperparameters={"optimizer": optax.sgd(0.5)},
+        loss_fn=lambda outputs, targets, mask: jax.numpy.float32(mask) * (outputs - targets) ** 2,
+    )
+    program = (step, np.zeros(1, np.float32), (X, Y))
+
+    def run(site):
+        data = (np.ones((16, 1), np.float32), np.full(16, site == "c", np.float32))
+        return train(program, folder, site, data=data, steps=2, site_batch_size={"c": 2}.get(site))
+
+    np.testing.assert_allclose(at_all_sites(run)[0].consensus[0], [1 / 3], rtol=1e-6)
+
+
+@pytest.mark.slow
+def test_the_command_warns_if_a_site_loses_weight(digits, tmp_path, capsys):
+    flags = ["--algorithm=adamw", "--batch_size=16", "--epochs=1", "--site_batch_size=b=3"]
+    assert digits_of_sites.simulate(digits("ab"), tmp_path, *flags) == 0
+    assert capsys.readouterr().err.count("lower that site's weight") == 1

@@ -31,6 +31,12 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
             "=8 at that site in a new",
         ),
         ({"computing": 2.0}, Remedies(), "computing", "cannot be reduced"),
+        (
+            {"computing": 2.0},
+            ALL._replace(keeps_objective=lambda: False),
+            "computing",
+            "would change the objective",
+        ),
         ({"computing": 2.0, "blocked": 0.1, "links": {"b": [3.0, 0.1]}}, ALL, "computing", "=16"),
         ({"reading": 1.0}, ALL, "reading", "read_threads"),
         ({"other": 1.0}, ALL, "other", "checkpoints"),

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from ccl_jax import graphs, trees
-from ccl_jax._library import arguments, class_metrics, evaluator
+from ccl_jax._library import arguments, evaluation
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
 from ccl_jax.privacy import Mechanism
@@ -24,6 +24,7 @@ from ccl_jax.sites.arrays._scores import Criterion
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.training import class_metrics
 from ccl_jax.training.step import TrainState
 
 _MAX_SHOWN_CHARACTERS = 200
@@ -182,7 +183,7 @@ def validation_options(
     parts: StepParts,
 ) -> ValidationOptions | None:
     """Returns the arguments on validation, or None if all have their defaults."""
-    metrics = evaluator.class_metric_names(metrics)
+    metrics = evaluation.metric_names(metrics, class_metrics.NAMES)
     is_unset = all(value is None for value in (data, every, early_stopping, is_shared))
     if is_unset and not metrics and best == Criterion():
         return None

@@ -128,12 +128,13 @@ class SiteData:
         """The subset depends on the weights, so a source that provides them is read for all rows."""
         data = self._examples
         if self._has_weights and data.weights is None:
-            whole = data.batch(rows, mask, epoch)
-            (inputs, targets), weights = subsample(whole[:2], whole.mask)
+            *whole, mask = data.batch(rows, mask, epoch)
+            (inputs, targets), weights, positions = subsample(whole, mask)
         else:
-            rows, weights = subsample(rows, batching.weighted_mask(rows, mask, data.weights))
+            mask = batching.weighted_mask(rows, mask, data.weights)
+            rows, weights, positions = subsample(rows, mask)
             inputs, targets = data.take(rows, epoch)
-        return batching.Batch(inputs, targets, weights)
+        return batching.SubsampledBatch.of((inputs, targets, weights), (mask, positions))
 
     def _private_batch_function(self, privacy: Mechanism) -> Callable[[int], Any]:
         numbers, lock = np.arange(self._size), threading.Lock()

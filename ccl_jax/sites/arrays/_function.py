@@ -106,9 +106,10 @@ def train_at_site(
       groups: The group of each example, as for `private_batches`.
       shared: Named values that must be exactly equal at all sites, such as a vocabulary. Neighbours
         receive them, or a checksum if they are long.
-      on_step: `on_step(state, metrics)` is called after each step, with leaves `[1, ...]`. After a
-        failure, steps may be repeated or skipped. It can raise `StopTraining`. Any other exception is
-        passed on after a checkpoint has been saved.
+      on_step: `on_step(state, metrics)` is called after each step, with leaves `[1, ...]`. It may
+        keep these arrays; the state is copied for it in every step. After a failure, steps may be
+        repeated or skipped. It can raise `StopTraining`. Any other exception is passed on after a
+        checkpoint has been saved.
       key: The path of this site's private key. The default is NAME.key, next to the site file or in
         the current directory.
       listen: The local "HOST:PORT", if it differs from the site's address.
@@ -139,10 +140,11 @@ def train_at_site(
       best_mode: "min" or "max". It is required for the metrics of a `loss_fn`.
       read_threads: The number of threads that read batches ahead, unless the data are arrays in memory.
         More than one requires a thread-safe source. With 0, the calling thread reads.
-      site_batch_size: The number of examples that this site computes per step, if it is slower than the
-        others. It uses a random subset of each batch with larger weights, so the expected gradient is
-        unchanged. It can change when the run resumes, if the method can continue without a lost site.
-        A private step does not support it.
+      site_batch_size: The number of examples that this site computes at once, in training and in
+        validation, if it is slower than the others. It trains on a random subset of each batch, with the
+        same expected gradient. A warning reports a loss or an algorithm for which that does not keep the
+        objective. The size can change when the run resumes, if the method can continue without a lost
+        site. A private step does not support it.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.

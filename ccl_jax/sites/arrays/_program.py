@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax._library import evaluation, step_parts
+from ccl_jax._library import step_parts
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.algorithms.diloco import DilocoState
@@ -18,6 +18,7 @@ from ccl_jax.sites.driver import recovery
 from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.site_step import Program
 from ccl_jax.sites.driver.task import PyTree
+from ccl_jax.training import evaluated_weights
 from ccl_jax.training.step import StepMetrics, TrainState
 
 
@@ -117,7 +118,8 @@ class UserProgram:
 
     def models(self, state: TrainState) -> tuple[PyTree, PyTree]:
         """Returns the trainable evaluation parameters and the model state, with leaves `[1, ...]`."""
-        return evaluation.trained_params(self.parts.algorithm, state), state.model_state
+        weights = evaluated_weights.of(self.parts.algorithm, state.params, state.algorithm)
+        return weights, state.model_state
 
     def complete(self, trained: PyTree, model_state: PyTree) -> Model:
         """Converts one agent's `models` to the user's parameters and model state."""
@@ -128,7 +130,8 @@ class UserProgram:
     def has_common_model(self) -> bool:
         """Like `has_common_state`, for `models`, which may depend on a site's own inner optimizer."""
         if isinstance(self.shapes.algorithm, DilocoState):
-            return self.has_common_state and not evaluation.schedule_free_states(self.shapes)
+            optimizer = evaluated_weights.named(self.shapes.algorithm)
+            return self.has_common_state and not evaluated_weights.is_schedule_free(optimizer)
         return self.has_common_state
 
     @functools.cached_property
@@ -143,6 +146,13 @@ class UserProgram:
         return optimizer is not None and _optimizers.skips_non_finite(
             optimizer, self.initial_state()
         )
+
+    @functools.cached_property
+    def allows_smaller_batches(self) -> bool:
+        """Whether a site with a smaller batch would keep its loss and its weight."""
+        variables = (self.layout.shapes, trees.shapes_of_one(self.model_state_shapes))
+        shapes = trees.shapes_of_one(tuple(self.batch[:3]))
+        return self.parts.keeps_weights and self.parts.subset_form(variables, *shapes).is_exact
 
     @functools.cached_property
     def _stacked_frozen(self) -> PyTree:

@@ -3,7 +3,7 @@
 A *row* describes one validation as JSON:
 
     step     the number of completed steps
-    sites    by the number of each site with data: its "sums" (`evaluator.Sums`) and "class_metrics"
+    sites    by the number of each site with data: its "sums" (`scores.Sums`) and "class_metrics"
     pooled   the class metrics of all these sites
 
 Before format 6, the entry of a site had one "weight" and the "means" of its metrics.
@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax._library import evaluator
 from ccl_jax.runs.directory import plain
 from ccl_jax.sites._transport import frames
+from ccl_jax.training import scores
 
 Row = dict[str, Any]
 
@@ -34,7 +34,7 @@ def pooled_mean(row: Row, sites: Iterable[str], name: str) -> float:
     sums = [row["sites"][site]["sums"].get(name) for site in sorted(sites)]
     if not sums or None in sums:
         return math.nan
-    return evaluator.mean_of(np.array(sums, float).sum(axis=0))
+    return scores.mean_of(np.array(sums, float).sum(axis=0))
 
 
 def valid_sites(row: Row, metric: str) -> set[str]:

@@ -76,16 +76,24 @@ class ArrayTask(Task):
         remedies = bottleneck.remedies_of(
             parts.method, parts.hyperparameters, network, parts.objective, parts.choices.compression
         )
-        self.remedies, self.shows_progress = remedies._replace(read_threads=True), options.progress
+        self.remedies = remedies._replace(
+            read_threads=True, keeps_objective=lambda: program.allows_smaller_batches
+        )
+        self.shows_progress = options.progress
         self.checkpoint_minutes = options.checkpoint_minutes
         self.scores, self.keeps_scores = {}, True
         self.ends_with_exchange = program.has_common_state
         self._validation = None
         if options.validation is not None:
             self._validation = Validation(
-                program, options.validation, names, exchange, directory, data.reader.lock
+                program,
+                options.validation,
+                names,
+                exchange,
+                directory,
+                data.reader.lock,
+                data.own_example.mask.shape[1],
             )
-        self._is_state_kept = False
         self.final_state: TrainState | None = None
 
     def for_sites(self, entries: Entries) -> "ArrayTask":
@@ -151,17 +159,16 @@ class ArrayTask(Task):
     def notify(self, state: TrainState, metrics: StepMetrics) -> None:
         if self._options.on_step is None:
             return
-        leaves = jax.tree.leaves(state)
-        references = list(map(sys.getrefcount, leaves))
+        # The next step overwrites the driver's state, and the callback may keep any array.
+        state = self.step.expendable(state)
         try:
             self._options.on_step(self._program.for_user(state), metrics)
         except _result.StopTraining as request:
             self._log.write(f"on_step has asked to stop the run. {request}".strip())
             self.wants_to_stop = True
-        self._is_state_kept = list(map(sys.getrefcount, leaves)) != references
 
     def needs_state(self, step: int) -> bool:
-        return self._is_state_kept or bool(self._validation and self._validation.is_due(step + 1))
+        return bool(self._validation and self._validation.is_due(step + 1))
 
     def skips_non_finite(self) -> bool:
         return self._program.skips_non_finite

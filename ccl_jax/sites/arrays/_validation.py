@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax._library import batching, class_metrics, evaluator
+from ccl_jax._library import batching
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.sites.arrays import _early_stopping, _result, _scores, _step_logs
 from ccl_jax.sites.arrays._data import HeldOutData
@@ -17,7 +17,10 @@ from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._scores import Criterion, Row
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree
+from ccl_jax.training import class_metrics
 from ccl_jax.training.recipe import RequiredDecay
+from ccl_jax.training.scorer import Scorer
+from ccl_jax.training.scores import pool
 
 VALIDATION_FILE = "validation.jsonl"
 
@@ -54,6 +57,7 @@ class Validation:
       exchange: Moves the messages.
       directory: The run directory.
       reading: A lock that is held while the data are read.
+      batch_size: The number of examples that this site computes per training step.
 
     Attributes:
       options: The options.
@@ -68,12 +72,13 @@ class Validation:
         exchange: Exchange,
         directory: RunDirectory,
         reading: contextlib.AbstractContextManager[Any],
+        batch_size: int,
     ) -> None:
         self._program, self.options = program, options
         self._exchange, self._directory, self._reading = exchange, directory, reading
         self._names = {str(number): name for number, name in enumerate(names)}
         (self._site,) = exchange.here
-        self._evaluator = _make_evaluator(program, options)
+        self._scorer = _make_scorer(program, options, batch_size)
         objective, schedule = program.parts.objective, program.parts.schedule
         # Before format 6, the validation loss ignored these.
         self._has_same_loss = not (objective.class_weights or objective.label_smoothing)
@@ -156,7 +161,7 @@ class Validation:
         if (examples := self.options.data.examples) is None:
             return report
         with self._reading:
-            sums, counts = self._evaluator.totals(model, examples)
+            sums, counts, _ = self._scorer.totals(model, examples)
         if sums["loss"].any():  # Otherwise all examples have the weight 0.
             local = class_metrics.compute(counts, self.options.metrics)
             report["scores"] = {"sums": sums, "class_metrics": local}
@@ -167,18 +172,18 @@ class Validation:
         sites = {str(site): report["scores"] for site, report in reports.items()}
         row = self._migrated({"step": step, "sites": sites})
         assert row is not None
-        counts = [self._evaluator.zeros().counts]
+        counts = [self._scorer.zeros().counts]
         for site in sorted(_scores.valid_sites(row, "loss")):
             if sent := reports[int(site)].get("counts"):
                 counts.append({name: np.array(values, float) for name, values in sent.items()})
-        pooled = class_metrics.compute(evaluator.pool(counts), self.options.metrics)
+        pooled = class_metrics.compute(pool(counts), self.options.metrics)
         return row | {"pooled": plain(pooled)}
 
     def _describe(self, row: Row) -> dict[str, Any]:
         """Returns a validation in the form in which users see it."""
 
         def means(sites: Any) -> dict[str, float]:
-            return {name: _scores.pooled_mean(row, sites, name) for name in self._evaluator.names}
+            return {name: _scores.pooled_mean(row, sites, name) for name in self._scorer.names}
 
         sites, here = row["sites"], str(self._site)
         local = means([here]) | sites[here]["class_metrics"] if here in sites else None
@@ -246,7 +251,7 @@ class Validation:
         )
 
     def _are_valid_counts(self, value: Any) -> bool:
-        expected = self._evaluator.zeros().counts
+        expected = self._scorer.zeros().counts
         return (
             isinstance(value, dict)
             and value.keys() == expected.keys()
@@ -254,8 +259,8 @@ class Validation:
         )
 
 
-def _make_evaluator(program: UserProgram, options: ValidationOptions) -> evaluator.Evaluator:
-    objective, size = program.parts.objective, program.batch.mask.shape[1]
+def _make_scorer(program: UserProgram, options: ValidationOptions, size: int) -> Scorer:
+    objective = program.parts.objective
     size = min(size, _MAX_PRIVATE_BATCH_SIZE) if objective.privacy else size
     size = min(size, objective.microbatch_size or size)
     if (examples := options.data.examples) is not None:
@@ -264,7 +269,7 @@ def _make_evaluator(program: UserProgram, options: ValidationOptions) -> evaluat
         batch = batching.Batch(*program.batch[:3])
     model = Model(program.layout.shapes, trees.shapes_of_one(program.model_state_shapes))
     divide = program.placement.divide if program.placement.mesh else None
-    result = evaluator.Evaluator(program.parts, model, batch, options.metrics, divide)
+    result = Scorer(program.parts, model, batch, options.metrics, divide)
     if (metric := options.criterion.metric) not in (names := [*result.names, *options.metrics]):
         fix = (
             "Add it to validation_metrics" if metric in class_metrics.NAMES else "Pass one of these"

@@ -2,7 +2,7 @@
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ccl_jax.algorithms import Method
@@ -30,6 +30,8 @@ class Remedies(NamedTuple):
       read_threads: Whether the program has that argument.
       smaller_batch: Whether a site can have its own batch size.
       on_resume: Whether that size can change during the run.
+      keeps_objective: Returns whether a smaller batch leaves the site's loss and weight unchanged. It
+        runs a trial, so it is called only when the advice depends on it.
     """
 
     compressions: Mapping[str, float] = {}
@@ -37,6 +39,7 @@ class Remedies(NamedTuple):
     read_threads: bool = False
     smaller_batch: bool = False
     on_resume: bool = False
+    keeps_objective: Callable[[], bool] = lambda: True
 
 
 class LinkTime(NamedTuple):
@@ -155,6 +158,10 @@ def duration(seconds: float) -> str:
 def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> str:
     if not remedies.smaller_batch or report.batch_size == 1:
         return "Its batch cannot be reduced, so it needs a faster machine."
+    if not remedies.keeps_objective():
+        return (
+            "A smaller batch would change the objective of this run, so it needs a faster machine."
+        )
     fraction = max(usual_seconds / report.computing, 1 / _LARGEST_REDUCTION)
     flag = f"--site_batch_size={max(1, int(fraction * report.batch_size))}"
     when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"

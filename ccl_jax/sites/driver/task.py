@@ -96,7 +96,7 @@ class Task(abc.ABC):
     def needs_state(self, step: int) -> bool:
         """Whether the state after `step` steps must outlast the next step.
 
-        That is so if the user has kept it, or if `after_step` will send messages, and may thus fail.
+        That is so if `after_step` will send messages, and may thus fail.
         """
         return False
 

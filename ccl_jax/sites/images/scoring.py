@@ -1,15 +1,14 @@
 """Evaluates each model at its own site, so that test images never leave a site."""
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 import jax
-import jax.numpy as jnp
 import networkx as nx
 import numpy as np
-import optax
 
-from ccl_jax.data.dataset import Dataset, DatasetInfo
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.runs.directory import plain
@@ -19,7 +18,7 @@ from ccl_jax.training import evaluation, metrics
 PyTree = Any
 
 Scores = list[list[float | None]]
-"""A row for each agent of a site: accuracy, loss, balanced accuracy and the registered metrics."""
+"""The `evaluation.table_row` of each agent of a site."""
 
 _ACCURACY, _LOSS, _BALANCED, _REGISTERED = 0, 1, 2, slice(3, None)
 
@@ -47,6 +46,9 @@ class _Sites(Protocol):
     @property
     def keeps_scores(self) -> bool: ...
 
+    @property
+    def batch_sizes(self) -> Mapping[int, int]: ...
+
     def by_site(self, tree: PyTree) -> dict[int, PyTree]: ...
 
 
@@ -64,12 +66,12 @@ class Evaluator:
     """
 
     def __init__(self, model: Model, dataset: Dataset, sites: _Sites, plan: Plan) -> None:
-        evaluation.forget_own(model)
-        self._model, self._dataset, self._sites = model, dataset, sites
+        self._evaluator, self._sites = evaluation.Evaluator(model, dataset), sites
         self.consensus: PyTree | None = None
         self._exchange = sites.exchange or InMemory(nx.path_graph(len(sites.all)))
-        ends = np.cumsum([sites.all[site].tests for site in sites.here])
-        self._tests = dict(zip(sites.here, np.split(np.arange(ends[-1]), ends[:-1]), strict=True))
+        ends = itertools.accumulate((sites.all[site].tests for site in sites.here), initial=0)
+        ranges = itertools.starmap(range, itertools.pairwise(ends))
+        self._tests = dict(zip(sites.here, ranges, strict=True))
 
     def __call__(self, params: PyTree, model_state: PyTree) -> evaluation.Evaluation:
         """Evaluates the own models and the mean of all models, together with all reachable sites."""
@@ -130,18 +132,10 @@ class Evaluator:
         return [self._score(site, jax.tree.map(lambda x, k=k: x[k], models)) for k in agents]
 
     def _score(self, site: int, variables: PyTree) -> list[float]:
-        info, chosen = DatasetInfo.of(self._dataset), self._tests[site]
-        images = jnp.asarray(self._dataset.test_images[chosen])
-        labels = self._dataset.test_labels[chosen]
-        found = evaluation.features_and_logits(self._model, info, variables, images)[1]
-        losses = optax.losses.softmax_cross_entropy_with_integer_labels(found, labels)
-        logits = np.asarray(found)
-        correct = logits.argmax(axis=-1) == labels
-        balanced = np.mean([correct[labels == label].mean() for label in np.unique(labels)])
-        loss = np.asarray(losses, np.float64).mean()
-        return [
-            float(x) for x in (correct.mean(), loss, balanced, *metrics.measure(logits, labels))
-        ]
+        model_state = dict(variables)
+        params, batch_size = model_state.pop("params"), self._sites.batch_sizes.get(site)
+        totals = self._evaluator.totals(params, model_state, self._tests[site], batch_size)
+        return evaluation.table_row(totals, metrics.REGISTRY)
 
 
 def evaluate_scores(scores: Mapping[int, Scores]) -> LocalEvaluation:
@@ -172,7 +166,7 @@ def plain_by_site(values: Mapping[int, Any]) -> dict[int, Any]:
 
 def is_valid_scores(value: Any) -> bool:
     """Whether a value from another site has the structure of `Scores`."""
-    return _is_table(value, columns=3 + len(metrics.REGISTRY))
+    return _is_table(value, columns=len(evaluation.COLUMNS) + len(metrics.REGISTRY))
 
 
 def _is_table(value: Any, columns: int) -> bool:

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from ccl_jax.data.feeds import Feed
+from ccl_jax.devices import hosts
 from ccl_jax.network import Network, Traffic
 from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
 from ccl_jax.runs import trainer
@@ -25,7 +26,7 @@ from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import Program, SiteStep
 from ccl_jax.sites.images import scoring, smaller_batches
 from ccl_jax.sites.images.description import Sites
-from ccl_jax.training import loop
+from ccl_jax.training import gradient_noise, loop, merge
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
 
@@ -81,6 +82,8 @@ class Training(Fitter):
         super().__init__(run)
         self.sites = dataclasses.replace(run.data.sites, exchange=exchange)
         self.exchange = exchange
+        if smaller_batches.sizes_of(run) and not smaller_batches.keeps_weights(run):
+            hosts.note(f"warning: {gradient_noise.WARNING}")
 
     @functools.cached_property
     def feed(self) -> Feed:
@@ -161,12 +164,14 @@ class Training(Fitter):
 
     def _merge(self, state: TrainState) -> tuple[TrainState, Traffic]:
         """Replaces every model by the mean of all models, like `training.merge`."""
+
+        def average(models: Any) -> Any:
+            mean = scoring.mean_model(self.exchange, "final merge", self.sites.by_site(models))
+            return jax.tree.map(lambda m, x: np.broadcast_to(m, x.shape), mean, models)
+
         models = (state.params, state.model_state)
-        by_site = self.sites.by_site(models)
-        mean = scoring.mean_model(self.exchange, "final merge", by_site)
-        params, model_state = jax.tree.map(lambda m, x: np.broadcast_to(m, x.shape), mean, models)
         size = all_reduce_bytes(message_bytes(models, lead=1), self.run.config.agents)
         each: Any = np.ones((len(self.sites.agents_here), 1), np.int64)
         rounds = all_reduce_rounds(self.run.config.agents) * each[:, 0]
         traffic = Traffic(size * each, each, rounds=rounds)
-        return state._replace(params=params, model_state=model_state), traffic
+        return merge.with_mean_model(state, average), traffic

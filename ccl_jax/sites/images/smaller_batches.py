@@ -10,12 +10,18 @@ from ccl_jax.data import site_batches
 from ccl_jax.data.feeds import Batches, Feed
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites.images.description import Sites
+from ccl_jax.training import gradient_noise
 
 
 def sizes_of(run: Run) -> dict[int, int]:
     """Returns the batch sizes of the sites that compute less than a whole batch, by their numbers."""
     sizes = run.data.sites.batch_sizes if isinstance(run.data.sites, Sites) else {}
     return {site: size for site, size in sizes.items() if size < run.data.padded_batch_size}
+
+
+def keeps_weights(run: Run) -> bool:
+    """Whether a site with a smaller batch keeps its weight among the sites."""
+    return gradient_noise.keeps_weights(run.algorithm, run.network, run.objective.clip_norm)
 
 
 class SubsampledFeed:
@@ -38,7 +44,7 @@ class SubsampledFeed:
     def epoch(self, epoch: int, start: int = 0) -> Iterator[Batches]:
         """Yields the images, labels and weights of each step; see `Feed.epoch`."""
         for position, (*examples, mask) in enumerate(self._feed.epoch(epoch, start), start):
-            (images, labels), weights = site_batches.subsample(
+            (images, labels), weights, _ = site_batches.subsample(
                 examples,
                 mask,
                 self._agents,

@@ -6,6 +6,7 @@ sites are exchanged once, after the last step.
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn
@@ -44,6 +45,8 @@ def _remedies(run: Run) -> bottleneck.Remedies:
     remedies = bottleneck.remedies_of(
         method, config.hyperparameters(), run.network, run.objective, config.compression
     )
+    keeps_objective = functools.cache(functools.partial(smaller_batches.keeps_weights, run))
+    remedies = remedies._replace(keeps_objective=keeps_objective)
     # Centring requires uncompressed messages.
     return remedies._replace(compressions={}) if config.dp_centring else remedies
 

@@ -1,46 +1,50 @@
-"""Evaluates the objective of a step as sums, which can be pooled over batches and sites."""
+"""Computes the `Totals` of one model, with any loss, one batch at a time."""
 
 import functools
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from ccl_jax import _messages, losses, trees
-from ccl_jax._library import arguments, class_metrics
-from ccl_jax._library.batching import Batch
-from ccl_jax._library.examples import Examples
-from ccl_jax._library.step_parts import StepParts
-from ccl_jax.names import look_up
-from ccl_jax.training import custom_loss, example_weights, gradient
+from ccl_jax.training import class_metrics, custom_loss, example_weights, gradient, scores
+from ccl_jax.training.objective import Objective
+from ccl_jax.training.scores import Totals
 
 PyTree = Any
 Variables = tuple[PyTree, PyTree]
 
-Sums = dict[str, np.ndarray]
-"""`[2, 3]` for each metric: a weighted sum, the total weight and a misfit, for two weightings.
-
-A scalar from a `loss_fn` does not tell whether it is a mean over the examples or over the weights of the
-mask. Both are summed, and the misfit is the relative error with which each reproduces the value of one
-batch from its halves. For any other metric, the two rows are equal.
-"""
-
 # A larger misfit is not explained by rounding, even in bfloat16.
 _MAX_MISFIT = 0.01
 
-# A smaller difference between two misfits can be due to rounding in float32.
-_EQUAL_MISFITS = 1e-5
+
+class Task(Protocol):
+    """A model with its loss. Compiled functions are cached by it, so it must be hashable."""
+
+    @property
+    def objective(self) -> Objective:
+        """The loss. Its feature losses are ignored."""
+
+    def checked_batch(self, batch: Any) -> losses.Batch:
+        """Converts a batch of `Examples` to JAX arrays `[1, batch, ...]`."""
+
+    def outputs(self, variables: Variables, inputs: PyTree) -> PyTree:
+        """Applies the model in evaluation mode."""
 
 
-class Totals(NamedTuple):
-    """The sums of the loss and the metrics, and the counts of the requested class metrics."""
+class Examples(Protocol):
+    """Held-out data."""
 
-    sums: Sums
-    counts: class_metrics.Counts
+    size: int
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether the mask of a batch holds weights."""
+
+    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None) -> Any:
+        """Returns the examples `rows [1, batch]`, of which `mask` marks the real ones."""
 
 
 class _BatchResult(NamedTuple):
@@ -51,60 +55,31 @@ class _BatchResult(NamedTuple):
     rows: Any
 
 
-def pool(parts: Sequence[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
-    """Adds the sums or the counts of several datasets."""
-    return {name: np.sum([part[name] for part in parts], axis=0) for name in parts[0]}
-
-
-def mean_of(sums: np.ndarray) -> float:
-    """Returns a metric from its entry of `Sums`; NaN without any example."""
-    means = [float(total / weight) if weight else math.nan for total, weight, _ in sums]
-    if not _is_undecided(sums):
-        return means[sums[:, 2].argmin()]
-    if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):
-        _messages.warn(
-            "The batches do not show whether a scalar metric of loss_fn uses the weights, so its "
-            "average may be wrong. Return one value per example or per token."
-        )
-    return means[0]
-
-
-def _is_undecided(sums: np.ndarray) -> bool:
-    return bool(abs(sums[0, 2] - sums[1, 2]) <= _EQUAL_MISFITS)
-
-
-def class_metric_names(names: str | Iterable[str]) -> tuple[str, ...]:
-    """Checks the names of requested class metrics."""
-    known = {name: name for name in class_metrics.NAMES}
-    requested = [names] if isinstance(names, str) else names
-    return tuple(sorted({look_up("metric", name, known) for name in requested}))
-
-
-class Evaluator:
+class Scorer:
     """Evaluates one model at a time. Creating it checks the shapes.
 
     Args:
-      parts: The parts of the step.
+      task: The model and its loss.
       variables: The shapes of `(params, model_state)`.
       batch: The shapes of a full batch `[1, batch, ...]`.
-      requested: Names from `class_metrics.NAMES`.
+      requested: Names of class metrics and of registered metrics.
       divide: Distributes a batch over devices, inside the compiled function.
 
     Attributes:
-      names: The names of the loss and of the step's own metrics.
+      names: The names of the loss and of the task's own metrics.
     """
 
     def __init__(
         self,
-        parts: StepParts,
+        task: Task,
         variables: Variables,
-        batch: Batch,
+        batch: Any,
         requested: tuple[str, ...],
         divide: Callable[[PyTree], PyTree] | None = None,
     ) -> None:
-        self._static = (parts, bool(requested), divide)
+        self._static = (task, bool(requested), divide)
         self._batch_size = batch.mask.shape[1]
-        self._requested = requested
+        self._class_metrics, self._registered = scores.split_names(requested)
         self._shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
         self.names = sorted(self._shapes.means | self._shapes.scalars)
         if taken := set(self.names).intersection(requested):
@@ -112,27 +87,29 @@ class Evaluator:
 
     def zeros(self) -> Totals:
         """Returns the totals of no examples."""
-        classes = self._shapes.rows[0].shape[1] if self._requested else 0
-        sums = {name: np.zeros((2, 3)) for name in self.names}
-        return Totals(sums, class_metrics.zeros(self._requested, classes))
+        classes = self._shapes.rows[0].shape[1] if self._class_metrics else 0
+        sums = {name: scores.as_sums(0, 0) for name in self.names}
+        return Totals(sums, class_metrics.zeros(self._class_metrics, classes))
 
     def totals(self, variables: Variables, examples: Examples) -> Totals:
         """Evaluates every example once."""
-        totals, has_weights = self.zeros(), examples.has_weights
+        totals, has_weights, predictions = self.zeros(), examples.has_weights, []
         for start in range(0, examples.size, self._batch_size):
             rows = np.arange(start, min(start + self._batch_size, examples.size))
             result = self._evaluate(variables, examples, rows)
             for name, pair in (result.means | result.scalars).items():
                 totals.sums[name] += _as_sums(*pair)
-            if self._requested:
+            if self._class_metrics:
                 class_metrics.add(totals.counts, *result.rows)
+            if self._registered:
+                predictions.append(class_metrics.counted(*result.rows)[:2])
             # Without weights, the two weightings are equal, and one comparison suffices.
-            undecided = [name for name in result.scalars if _is_undecided(totals.sums[name])]
+            undecided = [name for name in result.scalars if scores.is_undecided(totals.sums[name])]
             if undecided and len(rows) > 1 and (start == 0 or has_weights):
                 halves = [self._evaluate(variables, examples, x) for x in np.array_split(rows, 2)]
                 for name in undecided:
                     totals.sums[name][:, 2] = _misfits(name, result, halves)
-        return totals
+        return totals._replace(predictions=tuple(predictions))
 
     def _evaluate(self, variables: Variables, examples: Examples, rows: np.ndarray) -> _BatchResult:
         batch = examples.batch(rows[None])
@@ -144,9 +121,9 @@ class Evaluator:
         return jax.device_get(_evaluate_batch(*self._static, variables, batch))
 
 
-def _as_sums(value: np.ndarray, weights: np.ndarray) -> np.ndarray:
+def _as_sums(mean: np.ndarray, weights: np.ndarray) -> np.ndarray:
     pair = np.broadcast_to(weights, 2).tolist()
-    return np.array([[float(value) * weight if weight else 0.0, weight, 0.0] for weight in pair])
+    return scores.as_sums([float(mean) * weight if weight else 0.0 for weight in pair], pair)
 
 
 def _misfits(name: str, whole: _BatchResult, halves: Sequence[_BatchResult]) -> np.ndarray:
@@ -167,18 +144,16 @@ def _misfits(name: str, whole: _BatchResult, halves: Sequence[_BatchResult]) -> 
 
 @functools.partial(jax.jit, static_argnums=(0, 1, 2))
 def _evaluate_batch(
-    parts: StepParts,
+    task: Task,
     needs_rows: bool,
     divide: Callable[[PyTree], PyTree] | None,
     variables: Variables,
-    batch: Batch,
+    batch: Any,
 ) -> _BatchResult:
-    loss_fn = parts.objective.loss_fn
-    stack = arguments.stacked_batch if loss_fn is None else arguments.stacked_examples
-    stacked = stack(*batch, 1)
+    loss_fn, stacked = task.objective.loss_fn, task.checked_batch(batch)
     local = losses.Batch(*jax.tree.map(lambda x: x[0], divide(stacked) if divide else stacked))
-    outputs = parts.for_step(parts.model).forward(variables, local.images)
-    loss, metrics = _objective(parts, outputs, local)
+    outputs = task.outputs(variables, local.images)
+    loss, metrics = _loss_and_metrics(task.objective, outputs, local)
     weight = local.mask.sum(dtype=jnp.float32)
     weightings = jnp.array([len(local.mask), weight])
     if loss_fn is not None and custom_loss.takes_mask(loss_fn):
@@ -196,16 +171,17 @@ def _evaluate_batch(
     return _BatchResult(means, scalars, rows)
 
 
-def _objective(parts: StepParts, outputs: PyTree, batch: losses.Batch) -> tuple[jax.Array, PyTree]:
+def _loss_and_metrics(
+    objective: Objective, outputs: PyTree, batch: losses.Batch
+) -> tuple[jax.Array, PyTree]:
     """Returns the mean loss that the step minimizes, and the metrics before their reduction."""
-    if (loss_fn := parts.objective.loss_fn) is not None:
+    if (loss_fn := objective.loss_fn) is not None:
         loss, _ = custom_loss.mean_loss(loss_fn, outputs, batch)
         return loss, custom_loss.call(loss_fn, outputs, batch.labels, batch.mask)[1]
     features, logits = outputs
-    cross_entropies = optax.softmax_cross_entropy_with_integer_labels(logits, batch.labels)
+    metrics = scores.of_examples(logits, batch.labels)
     local = losses.Own(features, logits, batch.labels, batch.mask)
-    loss = gradient.classification_loss(parts.objective, local, cross_entropies, batch.mask)
-    return loss, {"accuracy": logits.argmax(axis=-1).astype(batch.labels.dtype) == batch.labels}
+    return gradient.classification_loss(objective, local, metrics.pop("loss"), batch.mask), metrics
 
 
 def _mean_and_weight(values: jax.Array, mask: jax.Array) -> tuple[jax.Array, jax.Array]:

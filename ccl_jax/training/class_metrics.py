@@ -57,21 +57,38 @@ def zeros(names: Collection[str], classes: int) -> Counts:
     return counts
 
 
-def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> None:
-    """Adds the result of `as_rows` in place. Rows with a negative label or no weight are ignored."""
+def count(logits: Any, labels: Any, weights: Any) -> Any:
+    """Returns the entry "classes" of `Counts`, as a NumPy or JAX array like the arguments."""
+    xp, predictions = logits.__array_namespace__(), logits.argmax(axis=1).astype(labels.dtype)
+    length = {"minlength" if xp is np else "length": logits.shape[1]}
+    correct = xp.where(predictions == labels, weights, 0)
+    pairs = ((labels, correct), (labels, weights), (predictions, weights))
+    return xp.stack([xp.bincount(*pair, **length) for pair in pairs])
+
+
+def counted(
+    logits: np.ndarray, labels: np.ndarray, weights: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Removes the rows with a negative label or no weight from the result of `as_rows`."""
     is_counted = (weights > 0) & ~(labels < 0)
-    logits, labels = logits[is_counted].astype(float), labels[is_counted]
-    weights, classes = weights[is_counted].astype(float), np.arange(logits.shape[1])
+    return logits[is_counted], labels[is_counted], weights[is_counted]
+
+
+def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> None:
+    """Adds the `counted` rows of the result of `as_rows` in place."""
+    logits, labels, weights = counted(logits, labels, weights)
+    logits, weights, classes = (
+        logits.astype(float),
+        weights.astype(float),
+        np.arange(logits.shape[1]),
+    )
     if not (np.isfinite(logits.max(axis=1)).all() and np.isin(labels, classes).all()):
         for array in counts.values():
             array.fill(math.nan)
         return
-    labels, predictions = labels.astype(int), logits.argmax(axis=1)
+    labels = labels.astype(int)
     if "classes" in counts:
-        correct, actual, predicted = counts["classes"]
-        np.add.at(correct, labels, weights * (predictions == labels))
-        np.add.at(actual, labels, weights)
-        np.add.at(predicted, predictions, weights)
+        counts["classes"] += count(logits, labels, weights)
     if "scores" in counts:
         is_positive = (labels[:, None] == classes).astype(int)
         bins = _bins(logits, counts["scores"].shape[-1])
@@ -82,8 +99,7 @@ def compute(counts: Mapping[str, np.ndarray], names: Collection[str]) -> dict[st
     """Returns the named metrics. "auc" comes with "auc_error", a bound on the effect of its bins."""
     metrics = {}
     if "balanced_accuracy" in names:
-        correct, actual, _ = counts["classes"]
-        metrics["balanced_accuracy"] = _mean_ratio(correct, actual)
+        metrics["balanced_accuracy"] = balanced_accuracy(accuracy_by_class(counts))
     if "macro_f1" in names:
         correct, actual, predicted = counts["classes"]
         metrics["macro_f1"] = _mean_ratio(2 * correct, actual + predicted)
@@ -96,6 +112,17 @@ def compute(counts: Mapping[str, np.ndarray], names: Collection[str]) -> dict[st
         metrics["auc"] = _mean_ratio(ordered, pairs)
         metrics["auc_error"] = _mean_ratio(half_of_ties, pairs)
     return metrics
+
+
+def accuracy_by_class(counts: Mapping[str, np.ndarray]) -> np.ndarray:
+    """Returns `[classes]`, the accuracy on the examples of each class; NaN for a class without any."""
+    correct, actual, _ = counts["classes"]
+    return correct / np.where(actual > 0, actual, np.nan)
+
+
+def balanced_accuracy(by_class: np.ndarray) -> float:
+    """Returns the mean of `accuracy_by_class` over the classes that have examples."""
+    return math.nan if np.isnan(by_class).all() else float(np.nanmean(by_class))
 
 
 def _bins(logits: np.ndarray, count: int) -> np.ndarray:

@@ -1,0 +1,102 @@
+"""How the scores of one model are pooled over batches, devices and sites.
+
+Every evaluation adds up `Totals`, and divides once in `compute`. Two functions produce them:
+`evaluation.Evaluator` for the image models of many agents, and `scorer.Scorer` for one model with any
+loss. The pooled score of several sites is that of the sum of their totals, so it weights all examples
+equally. The trainer's keys `local_NAME_mean`, and `consensus_NAME` at image sites, are instead means of
+the scores of agents or sites, which weight these equally.
+"""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+from ccl_jax import _messages
+from ccl_jax.training import class_metrics, metrics
+
+Sums = dict[str, np.ndarray]
+"""`[2, 3]` for each metric: a weighted sum, the total weight and a misfit, for two weightings.
+
+A scalar from a `loss_fn` does not tell whether it is a mean over the examples or over the weights of the
+mask. Both are summed, and the misfit is the relative error with which each reproduces the value of one
+batch from its halves. For any other metric, the two rows are equal.
+"""
+
+# A smaller difference between two misfits can be due to rounding in float32.
+_EQUAL_MISFITS = 1e-5
+
+
+class Totals(NamedTuple):
+    """The results of one model on some examples.
+
+    Attributes:
+      sums: The sums of the loss and of the metrics that are means.
+      counts: The counts of the class metrics.
+      predictions: Pairs of logits `[n, classes]` and labels `[n]`, for registered metrics. These need
+        all examples at once, so they cannot be pooled over sites.
+    """
+
+    sums: Sums
+    counts: class_metrics.Counts
+    predictions: tuple[tuple[np.ndarray, np.ndarray], ...] = ()
+
+
+def of_examples(logits: jax.Array, labels: jax.Array) -> dict[str, jax.Array]:
+    """Returns the cross-entropy as "loss" and the "accuracy" of a classifier, each `[batch]`."""
+    return {
+        "loss": optax.softmax_cross_entropy_with_integer_labels(logits, labels),
+        "accuracy": logits.argmax(axis=-1).astype(labels.dtype) == labels,
+    }
+
+
+def as_sums(totals: Any, weights: Any) -> np.ndarray:
+    """Returns an entry of `Sums`. Each argument is a number, or a pair for the two weightings."""
+    return np.stack(np.broadcast_arrays(totals, weights, np.zeros(2)), axis=1, dtype=float)
+
+
+def pool(parts: Sequence[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
+    """Adds the sums or the counts of several datasets."""
+    return {name: np.sum([part[name] for part in parts], axis=0) for name in parts[0]}
+
+
+def compute(totals: Totals, requested: Collection[str] = ()) -> dict[str, float]:
+    """Returns all means, and the `requested` class metrics and registered metrics."""
+    built_in, registered = split_names(requested)
+    means = {name: mean_of(sums) for name, sums in totals.sums.items()}
+    return means | class_metrics.compute(totals.counts, built_in) | measure(totals, registered)
+
+
+def measure(totals: Totals, names: Collection[str]) -> dict[str, float]:
+    """Returns the registered metrics with these names."""
+    if not names:
+        return {}
+    logits, labels = map(np.concatenate, zip(*totals.predictions, strict=True))
+    return dict(zip(names, metrics.measure(logits, labels, names).tolist(), strict=True))
+
+
+def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:
+    """Returns the names of the class metrics, and those of the registered metrics."""
+    built_in = [name for name in requested if name in class_metrics.NAMES]
+    return built_in, [name for name in requested if name not in built_in]
+
+
+def mean_of(sums: np.ndarray) -> float:
+    """Returns a metric from its entry of `Sums`; NaN without any example."""
+    means = [float(total / weight) if weight else math.nan for total, weight, _ in sums]
+    if not is_undecided(sums):
+        return means[sums[:, 2].argmin()]
+    if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):
+        _messages.warn(
+            "The batches do not show whether a scalar metric of loss_fn uses the weights, so its "
+            "average may be wrong. Return one value per example or per token."
+        )
+    return means[0]
+
+
+def is_undecided(sums: np.ndarray) -> bool:
+    """Whether both weightings of an entry of `Sums` fit equally well."""
+    return bool(abs(sums[0, 2] - sums[1, 2]) <= _EQUAL_MISFITS)
