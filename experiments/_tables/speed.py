@@ -35,3 +35,19 @@ def steps(path: str, dtype: str = "float32") -> Table:
                 }
             )
     return as_table(rows)
+
+
+def neighbors(path: str) -> Table:
+    """Returns the time per step of CCL and of its variant, relative to that of QG-DSGDm-N."""
+    headings = {"ccl": "CCL", "ccl-1": "one neighbour"}
+    rows: dict[str, dict[str, str]] = {}
+    for line in sources.read(path):
+        graph = f"{line['topology']}, {line['agents']} agents"
+        if line.get("method") == "qg-dsgdm-n":
+            rows[graph] = {
+                "graph": graph,
+                "QG-DSGDm-N (ms)": f"{1000 * line['seconds_median']:.0f}",
+            }
+        elif heading := headings.get(line.get("method")):
+            rows[graph][f"{heading} (ratio)"] = f"{line['ratio_to_qg']:.2f}"
+    return as_table(list(rows.values()))

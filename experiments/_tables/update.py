@@ -27,6 +27,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "compression": lambda path: compression.table(sources.read(path)),
     "differences": accuracy.differences,
     "first_look": accuracy.first_look,
+    "neighbors": speed.neighbors,
     "published": accuracy.published,
     "situations": accuracy.situations,
     "slow_links": lambda path: slow_links.table(sources.read(path)),

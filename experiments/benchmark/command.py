@@ -4,7 +4,8 @@
 
 The methods are timed in alternating rounds on random images. If PyTorch is installed, the fastest
 variant of a PyTorch loop over agents is checked for equal results and timed as well. Each measurement is
-appended to --output as a JSON line that includes versions, device and command.
+appended to --output as a JSON line that includes versions, device and command. --cross_neighbors=K adds
+the method "ccl-K", which computes only the model-variant loss, with K neighbours per step.
 
 In the table, "CPU ms" is the processor time of all threads, which is the least sensitive to other load.
 "GFLOP/s" counts convolutions and matrix products, and "of matmul" is that rate as a fraction of the
@@ -57,6 +58,14 @@ TABLES = {
         "--model=resnet20 --repeats=15 --steps=1",
         "--model=mobilenetv2 --agents=4 --repeats=7 --steps=1",
     ),
+    "neighbors": tuple(
+        f"--model=resnet8 --batch_size=8 {graph} --cross_neighbors=1 --devices=1 --notorch --steps=1"
+        for graph in (
+            "--topology=ring --agents=16",
+            "--topology=dyck --agents=32",
+            "--topology=circulant-torus --agents=32",
+        )
+    ),
     "scaling": (
         "--scaling --repeats=9",
         "--scaling --batch_size=8 --max_agents=1024 --repeats=3 --steps=1",
@@ -95,6 +104,8 @@ def define_flags() -> flags.FlagValues:
     cli.define_settings(values, STEP, _STEP)
     flags.DEFINE_integer("repeats", 7, "number of timing rounds per method", **count)
     flags.DEFINE_integer("steps", 2, "training steps per measurement", **count)
+    text = "also time the model-variant loss with this many neighbours per step"
+    flags.DEFINE_integer("cross_neighbors", None, text, **count)
     flags.DEFINE_bool("torch", True, "compare with PyTorch if it is installed", **here)
     flags.DEFINE_integer("torch_threads", os.cpu_count(), "number of PyTorch threads", **count)
     flags.DEFINE_bool("scaling", False, "measure increasing numbers of agents", **here)
@@ -146,7 +157,10 @@ def make_table(values: flags.FlagValues, _: Config) -> None:
 
 def compare(values: flags.FlagValues, config: Config) -> None:
     """The three methods, and PyTorch where it can be, in turns."""
-    runs = {name: workload.prepare(config.replace(**own)) for name, own in METHODS.items()}
+    methods = dict(METHODS)
+    if count := values.cross_neighbors:
+        methods[f"ccl-{count}"] = CCL | {"lambda_d": 0.0, "cross_neighbors": count}
+    runs = {name: workload.prepare(config.replace(**own)) for name, own in methods.items()}
     gflop = {method: workload.step_gflop(run) for method, run in runs.items()}
     log, rate = record.make_log(values), workload.matmul_gflops(config.dtype)
     log("matmul", runs["ccl"], gflops=rate)
@@ -324,5 +338,5 @@ _KINDS: dict[str, tuple[Callable[[flags.FlagValues, Config], None], tuple[str, .
         compare_scales,
         (*(set(_STEP) - {"agents"}), "max_agents", "repeats", "steps", "torch"),
     ),
-    "": (compare, (*_STEP, "repeats", "steps", "torch", "torch_threads")),
+    "": (compare, (*_STEP, "repeats", "steps", "torch", "torch_threads", "cross_neighbors")),
 }

@@ -204,7 +204,8 @@ def step_gflop(run: Run) -> float:
     config = run.config
     forward = flops.forward(config.model, CLASSES, image_shape(config.model))
     crossed = config.lambda_m > 0 or config.lambda_d > 0
-    neighbors = int(run.network.topology.mask[0].sum()) if crossed else 0
+    degrees = run.network.topology.mask[0].sum(axis=1)
+    neighbors = int(degrees.clip(0, config.cross_neighbors).sum()) if crossed else 0
     return 1e-9 * forward * config.batch_size * (3 * config.agents + neighbors)
 
 

@@ -206,3 +206,38 @@ def test_the_label_names_the_variant():
     config = ccl_jax.Config(lambda_m=0.1, cross_neighbors=1)
     assert config.label == "CCL (1 neighbour) + qg-dsgdm-n"
     assert config.replace(lambda_m=0.0).label == "qg-dsgdm-n"
+
+
+def test_several_devices_compute_the_same_steps():
+    params, batch = problem(6)
+    init, step = ccl_jax.make_train_step(
+        apply_fn,
+        unequal_degrees(),
+        learning_rate=0.1,
+        lambda_m=0.5,
+        lambda_d=0.5,
+        cross_neighbors=2,
+    )
+    results = []
+    for compiled in (jax.jit(step), ccl_jax.shard_step(step, 3)):
+        state = init(jax.tree.map(lambda x: x[0], params), batch[0][0])
+        for _ in range(4):
+            state, _ = compiled(state, batch)
+        results.append(jax.device_get(state.params))
+    chex.assert_trees_all_close(*results, atol=1e-6)
+
+
+def test_a_private_step_rescales_the_loss():
+    graph, (params, (x, y)) = unequal_degrees(), problem(6)
+    mechanism = ccl_jax.privacy.calibrate(3.0, steps=2, dataset_size=BATCH, sampling_rate=1.0)
+    init, step = ccl_jax.make_train_step(
+        apply_fn, graph, optax.sgd(1.0), lambda_m=0.1, cross_neighbors=1, privacy=mechanism
+    )
+    state = init(jax.tree.map(lambda x: x[0], params), x[0])
+    shards = np.arange(y.size).reshape(y.shape)
+    batch = next(ccl_jax.private_batches(x.reshape(-1, INPUTS), y.ravel(), shards, mechanism))
+    _, private = jax.jit(step)(state._replace(params=jax.device_put(params)), batch)
+    _, plain = with_fixed_models(graph, 1, lambda_m=0.1, cross_neighbors=1)
+    np.testing.assert_allclose(
+        private.losses["model_variant"], plain.losses["model_variant"][0], rtol=1e-5
+    )

@@ -92,6 +92,7 @@ def tokens_in_a_dictionary():
 PROGRAMS = {
     "ccl": lambda: classifier("qg-dsgdm-n", lambda_m=0.1, lambda_d=0.1),
     "compressed ccl": lambda: classifier("qg-dsgdm-n", lambda_m=0.1, compression="int8"),
+    "one neighbour": lambda: classifier("qg-dsgdm-n", lambda_m=1, lambda_d=1, cross_neighbors=1),
     "push-sum": lambda: classifier("sgp"),
     "diloco": lambda: classifier("diloco", local_steps=5),
     "int8 sums": lambda: classifier(compression="int8"),
