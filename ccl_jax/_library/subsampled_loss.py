@@ -88,14 +88,15 @@ def _error(form: str, loss_fn: LossFn, shapes: tuple[PyTree, PyTree], mask: Any)
     """Returns the relative error of the expected gradient with respect to the model's outputs."""
     outputs, targets = loss_checks.random_examples(shapes, _ROWS)
     whole_mask, subsets = _design(mask)
+    no_inputs: Any = None
 
     def of_whole(outputs: PyTree) -> jax.Array:
-        batch = Batch(whole_mask, targets, jnp.asarray(whole_mask))
+        batch = Batch(no_inputs, targets, jnp.asarray(whole_mask))
         return custom_loss.mean_loss(loss_fn, outputs, batch)[0]
 
     def of_subset(outputs: PyTree, positions: np.ndarray, weights: np.ndarray) -> jax.Array:
         outputs, labels = custom_loss.rows_of((outputs, targets), positions, _ROWS)
-        stacked = trees.stack(Batch(weights, labels, weights), 1)
+        stacked = trees.stack(Batch(no_inputs, labels, jnp.asarray(weights)), 1)
         batch = in_form(form, stacked, whole_mask[None], positions[None])
         return custom_loss.mean_loss(loss_fn, outputs, jax.tree.map(lambda x: x[0], batch))[0]
 

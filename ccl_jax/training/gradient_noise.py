@@ -50,12 +50,12 @@ def _trial(algorithm: Algorithm, network: Network) -> np.ndarray:
     noise[:, 0] = _NOISE * rng.normal(size=(_STEPS, 2, 2))
 
     def step(carry: Any, inputs: Any) -> tuple[Any, None]:
-        number, grads = inputs
+        (params, state), (number, grads) = carry, inputs
         cross_grads = jnp.repeat(grads[:, None], topology.degree, axis=1)
         comm, lr = Round(network, number), jnp.float32(0.01)
         comm.losses = jnp.ones(topology.agents)
         new = algorithms.advance(
-            algorithm, *carry, comm, lr, lambda *_: (grads, None), lambda _: cross_grads
+            algorithm, params, state, comm, lr, lambda *_: (grads, None), lambda _: cross_grads
         )
         return (new.params, new.state), None
 

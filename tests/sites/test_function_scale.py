@@ -17,7 +17,6 @@ import ccl_jax
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.arrays._task import ArrayTask
 from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols, reductions
 from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
@@ -65,7 +64,7 @@ def test_frozen_parameters_are_held_once_and_never_saved(folder):
 def test_a_step_reuses_its_memory_and_the_arrays_of_a_callback_stay_valid(folder, monkeypatch):
     monkeypatch.setattr(stages, "_RECYCLED_VALUES", 1)
     monkeypatch.setattr(payloads, "_RECYCLED_BYTES", 1)
-    program, kept, addresses, notify = classifier(), {}, {}, ArrayTask.notify
+    program, kept, addresses = classifier(), {}, {}
     ways_to_keep = {
         3: lambda x: x,
         5: np.asarray,
@@ -73,12 +72,8 @@ def test_a_step_reuses_its_memory_and_the_arrays_of_a_callback_stay_valid(folder
         9: lambda x: x.addressable_data(0),
     }
 
-    def record_address(task, state, metrics):
-        if task._options.on_step is not None:
-            addresses[int(state.step)] = state.params["head"].unsafe_buffer_pointer()
-        notify(task, state, metrics)
-
     def on_step(state, _):
+        addresses[int(state.step)] = state.params["head"].unsafe_buffer_pointer()
         if keep := ways_to_keep.get(int(state.step)):
             kept[int(state.step)] = keep(state.params["head"])
 
@@ -87,12 +82,11 @@ def test_a_step_reuses_its_memory_and_the_arrays_of_a_callback_stay_valid(folder
             program, folder, site, state=mlp_params(), on_step=on_step if site == "a" else None
         )
 
-    monkeypatch.setattr(ArrayTask, "notify", record_address)
     kept[STEPS] = at_all_sites(run)[0].state.params["head"]
     assert len(kept) == 5
     for step, head in kept.items():
         assert_close(head[0], simulate(program, step).params["head"][0])
-    assert len({addresses[step] for step in range(3, 10)}) == 1
+    assert addresses[3] != addresses[4] == addresses[5] != addresses[6] == addresses[7]
 
 
 def test_the_memory_of_a_message_is_reused_only_when_nothing_refers_to_it():

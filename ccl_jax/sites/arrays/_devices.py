@@ -90,14 +90,32 @@ def with_agents_axis(x: jax.Array) -> jax.Array | np.ndarray:
         return x[None]
     if any(device.platform != "cpu" for device in x.devices()):
         return np.asarray(x)[None]
-    views = [
-        jax.device_put(np.asarray(shard.data)[None], shard.device, may_alias=True)
-        for shard in x.addressable_shards
-    ]
     sharding = x.sharding
     if isinstance(sharding, NamedSharding):
         sharding = NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))
-    return jax.make_array_from_single_device_arrays((1, *x.shape), sharding, views)
+    return jax.make_array_from_single_device_arrays((1, *x.shape), sharding, _views(x, None))
+
+
+def surviving_donation(x: Any) -> Any:
+    """Returns an equal array that stays valid if `x` is donated to a compiled function.
+
+    On a CPU it is a view. XLA does not overwrite memory to which NumPy refers, so a copy is made only if
+    the view is still in use at that time. On an accelerator it is a copy.
+    """
+    if not isinstance(x, jax.Array):
+        return x
+    is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+    if is_key or not x.ndim or any(device.platform != "cpu" for device in x.devices()):
+        return x.copy()
+    return jax.make_array_from_single_device_arrays(x.shape, x.sharding, _views(x, ...))
+
+
+def _views(x: jax.Array, index: Any) -> list[jax.Array]:
+    """Returns `shard[index]` for each shard of an array on a CPU, in the memory of that shard."""
+    return [
+        jax.device_put(np.asarray(shard.data)[index], shard.device, may_alias=True)
+        for shard in x.addressable_shards
+    ]
 
 
 def _spec_of(x: Any) -> tuple[Any, ...]:

@@ -107,9 +107,9 @@ def train_at_site(
       shared: Named values that must be exactly equal at all sites, such as a vocabulary. Neighbours
         receive them, or a checksum if they are long.
       on_step: `on_step(state, metrics)` is called after each step, with leaves `[1, ...]`. It may
-        keep these arrays; the state is copied for it in every step. After a failure, steps may be
-        repeated or skipped. It can raise `StopTraining`. Any other exception is passed on after a
-        checkpoint has been saved.
+        keep these arrays; on an accelerator, the state is therefore copied in every step. After a
+        failure, steps may be repeated or skipped. It can raise `StopTraining`. Any other exception is
+        passed on after a checkpoint has been saved.
       key: The path of this site's private key. The default is NAME.key, next to the site file or in
         the current directory.
       listen: The local "HOST:PORT", if it differs from the site's address.

@@ -14,7 +14,7 @@ from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
-from ccl_jax.sites.arrays import _description, _optimizers, _result, _step_logs
+from ccl_jax.sites.arrays import _description, _devices, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
@@ -159,8 +159,8 @@ class ArrayTask(Task):
     def notify(self, state: TrainState, metrics: StepMetrics) -> None:
         if self._options.on_step is None:
             return
-        # The next step overwrites the driver's state, and the callback may keep any array.
-        state = self.step.expendable(state)
+        if self._program.program.donates:  # The callback may keep any array.
+            state = jax.tree.map(_devices.surviving_donation, state)
         try:
             self._options.on_step(self._program.for_user(state), metrics)
         except _result.StopTraining as request:

@@ -84,7 +84,7 @@ class SiteStep:
         return dict.fromkeys(self._exchange.here, zeros)
 
     def expendable(self, state: TrainState) -> TrainState:
-        """Returns a copy of a state if a step would overwrite it, and otherwise the state itself."""
+        """Returns a state for a step that must leave this one intact."""
         if not self._program.donates:
             return state
         return jax.tree.map(lambda x: jnp.copy(x) if np.ndim(x) else x, state)
