@@ -28,16 +28,20 @@ authors' code, as follows:
 
 import functools
 import math
-import os
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
-import threadpoolctl
 
 from ccl_jax import _messages, lowering, ranges, trees
-from ccl_jax.algorithms import _blocks, _decompositions, _matrix_axes, _relative_step
+from ccl_jax.algorithms import (
+    _blocks,
+    _decompositions,
+    _lapack_threads,
+    _matrix_axes,
+    _relative_step,
+)
 from ccl_jax.algorithms._matrix_axes import MatrixAxes, Role
 
 PyTree = Any
@@ -103,7 +107,8 @@ def soap(
 
     With `hyperparameters={"optimizer": "soap"}`, algorithms build it themselves and find its axes.
     Parameters without a preconditioner get Adam, with a warning if they have at least 100,000 entries.
-    On a CPU, SOAP limits OpenBLAS to one thread in this process, unless OPENBLAS_NUM_THREADS is set.
+    On a CPU, JAX calls SciPy's LAPACK. SOAP limits SciPy's own copy of OpenBLAS to one thread, unless
+    OPENBLAS_NUM_THREADS is set. It never changes the threads of NumPy.
 
     Args:
       learning_rate: A number or an Optax schedule.
@@ -281,7 +286,7 @@ def _renew_bases_if(is_due: jax.Array, moments: list[Moments]) -> list[Moments]:
     if not jax.tree.leaves(factors):
         return moments
     if lowering.platform() == "cpu":
-        _limit_lapack_threads()
+        _lapack_threads.limit()
 
     def renew(carry: PyTree) -> PyTree:
         is_due, seconds, bases = carry
@@ -298,15 +303,6 @@ def _renew_bases_if(is_due: jax.Array, moments: list[Moments]) -> list[Moments]:
         x._replace(second=second, bases=sides)
         for x, second, sides in zip(moments, seconds, bases, strict=True)
     ]
-
-
-@functools.cache
-def _limit_lapack_threads() -> None:
-    """OpenBLAS's threads spin while they wait, which makes `eigh` many times slower on busy cores."""
-    if "OPENBLAS_NUM_THREADS" not in os.environ:
-        import scipy.linalg  # noqa: F401 (loads the LAPACK that JAX uses)
-
-        threadpoolctl.ThreadpoolController().select(internal_api="openblas").limit(limits=1)
 
 
 def _regularize(factor: jax.Array) -> jax.Array:
