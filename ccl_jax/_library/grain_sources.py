@@ -14,6 +14,9 @@ _ELEMENTWISE = frozenset(
         "MapWithIndexMapDataset",
         "RandomMapMapDataset",
         "SliceMapDataset",
+        "ConcatenateMapDataset",
+        "ZipMapDataset",
+        "RepeatMapDataset",
         "_WithSeedMapDataset",
     }
 )
@@ -30,7 +33,11 @@ def is_grain(source: Any) -> bool:
 
 def may_reorder(source: Any) -> bool:
     """Whether a position can hold another example in a later epoch."""
-    return any(type(stage).__name__ not in _ELEMENTWISE for stage in _stages(source))
+    # An endless dataset has no epochs, so a slice of it starts at another example each time.
+    return any(
+        type(stage).__name__ not in _ELEMENTWISE or len(stage) == sys.maxsize
+        for stage in _stages(source)
+    )
 
 
 def has_moving_split(source: Any) -> bool:

@@ -41,6 +41,27 @@ def test_a_split_of_a_shuffled_dataset_never_yields_the_held_out_examples():
     assert {int(x) for batch in read for x in batch.inputs[0]} == set(split)
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        grain.MapDataset.concatenate([RANGE(10), RANGE(10, 20)]),
+        grain.experimental.ZipMapDataset([RANGE(20), RANGE(20)]).map(max),
+        RANGE(10).repeat(2),
+    ],
+    ids=["concatenate", "zip", "repeat"],
+)
+def test_a_slice_of_a_dataset_in_a_fixed_order_is_augmented_anew(source):
+    read = np.sort([batch.inputs[0] for batch in batches(with_noise(source[:16]), range(3))])
+    assert len(np.unique(read)) == 48
+    assert read.astype(int).tolist() == [sorted(source[:16])] * 3
+
+
+def test_a_slice_of_an_endless_dataset_keeps_its_examples():
+    with pytest.warns(UserWarning, match="Only the first epoch"):
+        read = batches(with_noise(RANGE(20).repeat()[:16]), range(3))
+    assert {int(x) for batch in read for x in batch.inputs[0]} == set(range(16))
+
+
 def test_weights_stay_with_their_examples():
     first, second = batches(with_noise(RANGE(20)[:16].seed(3)), range(2), weights=np.arange(16))
     assert not np.isin(first.inputs, second.inputs).any()

@@ -178,8 +178,8 @@ def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
     elif needs_fixed_order and grain_sources.may_reorder(data):
         reason = (
             "privacy and the argument weights need each example at a fixed position. Build it only "
-            "from source, slice, map and random_map; or, without privacy, return (inputs, targets, "
-            "weights) from the source."
+            "from source, slice, concatenate, map and random_map; or, without privacy, return "
+            "(inputs, targets, weights) from the source."
         )
     else:
         return False
