@@ -55,6 +55,7 @@ class Request:
     skip: str | None = None
     unchecked: bool = False
     offer_flags: bool = True
+    sites_as_classes: bool = False
 
 
 class TfdsName(NamedTuple):
@@ -187,6 +188,7 @@ def load(
     lenient: bool = False,
     unchecked: bool = False,
     offer_flags: bool = True,
+    sites_as_classes: bool = False,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -223,6 +225,8 @@ def load(
         contradict themselves or the folders.
       offer_flags: Whether messages about a folder may suggest other values for the arguments above.
         Each suggestion is first tried, which reads the folder's tables again.
+      sites_as_classes: Whether to read image files as for a stored run of format 6, which may use
+        folders such as client_1 as the classes instead of raising an error.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -276,6 +280,7 @@ def load(
         skip=skip,
         unchecked=unchecked,
         offer_flags=offer_flags,
+        sites_as_classes=sites_as_classes,
     )
     found: Any = None
     try:

@@ -155,6 +155,7 @@ def _list_folder(request: Request, place: pathlib.Path) -> folders.Found:
             skip=request.skip,
             unchecked=request.unchecked,
             offer_flags=request.offer_flags,
+            sites_as_classes=request.sites_as_classes,
         )
     except folders.NothingSaid as error:
         if not (request.offer_flags and _is_table_of_images(request, place)):

@@ -85,6 +85,7 @@ def read_source(
             folders_first=columns.folders_first,
             lenient=columns.lenient,
             unchecked=columns.unchecked,
+            sites_as_classes=columns.sites_as_classes,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,

@@ -16,6 +16,7 @@ _FORMAT_WITH_MATRIX_AXES = 4
 _FORMAT_WITH_MANIFEST = 4
 _FORMAT_WITH_STRICT_FOLDERS = 5
 _FORMAT_WITH_CHECKED_FOLDERS = 6
+_FORMAT_WITH_DISJOINT_SITES = 7
 
 
 def layout(config: Config) -> Layout:
@@ -41,6 +42,7 @@ def layout(config: Config) -> Layout:
         lenient,
         config.skip,
         unchecked=_format(config) < _FORMAT_WITH_CHECKED_FOLDERS,
+        sites_as_classes=_format(config) < _FORMAT_WITH_DISJOINT_SITES,
     )
 
 

@@ -116,6 +116,30 @@ def test_contradictions_stop_only_new_runs(message, reader, tmp_path):
     assert len(read(tmp_path, unchecked=True).images) == 12
 
 
+def disjoint_digits(site="client_", digit=""):
+    return [f"{site}{d // 2}/{digit}{d}/{d}{k}.png" for d in range(6) for k in range(5)]
+
+
+@READERS
+@pytest.mark.parametrize(("site", "digit"), [("client_", ""), ("node", "class_"), ("user-", "")])
+def test_sites_with_disjoint_numbered_classes_are_ambiguous(site, digit, reader, tmp_path):
+    write(tmp_path, disjoint_digits(site, digit))
+    with pytest.raises(ValueError, match=r"(?s)ambiguous.*--labels=site/class.*--labels=class\b"):
+        reader(tmp_path)
+    rows = read(tmp_path, labels="site/class").images
+    assert {(row.site.text, row.label.text) for row in rows} == {
+        (f"{site}{d // 2}", f"{digit}{d}") for d in range(6)
+    }
+
+
+def test_a_stored_run_keeps_clients_as_its_classes(tmp_path):
+    write(tmp_path / "data", disjoint_digits())
+    stored = {"dataset": "folder", "group_column": None, "made_with": {"format": 6}}
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    config = Config(dataset="folder-full", data_dir=str(tmp_path / "data"), workdir=str(tmp_path))
+    assert set(run_data.first_set(config).test.labels.tolist()) == {0, 1, 2}
+
+
 def test_a_stored_run_keeps_the_split_of_its_table(tmp_path):
     write(tmp_path / "data", *CONTRADICTIONS["a.csv contradicts the folder"])
     stored = {"dataset": "folder", "group_column": None, "made_with": {"format": 5}}

@@ -22,6 +22,15 @@ def explain(tree: Tree, problem: str, doubted: FolderReading | None = None) -> M
     return Message(f"{problem}. {show_levels(tree)}", *offers)
 
 
+def sites_or_classes(tree: Tree, problem: str) -> Message:
+    """Offers both readings of outer folders that may be the sites or the classes."""
+    return Message(
+        f"{problem}. {show_levels(tree)}",
+        offer("use the outer folders as sites", labels=SITES),
+        offer("use them as classes", labels="class"),
+    )
+
+
 def layout_offers(tree: Tree) -> list[Offer]:
     """Offers each layout that fits the names of the folders."""
     return [offer("select a layout", labels=each) for each in _fitting_layouts(tree)]

@@ -98,6 +98,21 @@ def about_sites(tree: Tree) -> Doubt:
     return Doubt(text, level > 1 or tree.depth > _MOST_LEVELS)
 
 
+def about_disjoint_sites(tree: Tree, reading: FolderReading) -> Doubt:
+    """Explains why the classes of a reading may be sites, each of which has classes of its own."""
+    if reading.flag != FOLDERS or tree.depth < 2 or not _roles.resemble_sites(reading.classes):
+        return Doubt()
+    inner = {path[1] for path in tree.usual_paths}
+    are_patients = tree.has_patients_at(1) or _roles.are_patients(inner)
+    if len(inner) < 2 or are_patients or _roles.are_containers(inner):
+        return Doubt()
+    text = (
+        f"the labels are ambiguous. The outer folders ({spelling.examples(sorted(reading.classes))}) "
+        "are named like sites, so the classes could be the outer or the inner folders"
+    )
+    return Doubt(text, True)
+
+
 def _about_inner_folders(tree: Tree, reading: FolderReading) -> Doubt:
     """Explains why folders further inside could be the classes instead of the outermost."""
     if reading.flag not in (FOLDERS, "class/part"):

@@ -92,6 +92,9 @@ def _check(facts: Facts, reading: FolderReading) -> None:
         raise WrongRole(_no_labels.with_unused_tables(facts, message), doubt.text)
     if (doubt := _doubts.about_reading(tree, reading)).is_decisive:
         raise Ambiguous(_advice.explain(tree, f"{root}: {doubt.text}"))
+    is_new = facts.layout.checked and not facts.layout.sites_as_classes
+    if is_new and (doubt := _doubts.about_disjoint_sites(tree, reading)).is_decisive:
+        raise Ambiguous(_advice.sites_or_classes(tree, f"{root}: {doubt.text}"))
 
 
 def _folders_instead(facts: Facts, readings: Sequence[FolderReading]) -> list[Offer]:

@@ -71,6 +71,7 @@ def find(
     skip: str | None = None,
     unchecked: bool = False,
     offer_flags: bool = True,
+    sites_as_classes: bool = False,
 ) -> Found:
     """Lists a folder as one dataset.
 
@@ -78,7 +79,9 @@ def find(
     """
     folders_first = folders_first or legacy
     layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient, skip)
-    layout = dataclasses.replace(layout, unchecked=unchecked, offer_flags=offer_flags)
+    layout = dataclasses.replace(
+        layout, unchecked=unchecked, offer_flags=offer_flags, sites_as_classes=sites_as_classes
+    )
     manifest = read_with_advice(functools.partial(_read_pooled, names=names), root, layout)
     found = _images.pooled(manifest, names)
     return found._replace(notes=(_images.summarize(manifest, found), *found.notes))

@@ -53,6 +53,8 @@ class Layout:
         images, and tables are parsed and chosen as they were then.
       unchecked: For runs of formats 1 to 5. Contradictions are settled by precedence, test folders are
         never shared by sites, and many numbered folders are not sites.
+      sites_as_classes: For runs of formats 1 to 6. Outer folders that are named like sites are the
+        classes if their inner folders are numbered and not shared.
       offer_flags: Whether messages may offer flags. False if the flags do not apply to this folder.
     """
 
@@ -66,6 +68,7 @@ class Layout:
     skip: str | None = None
     unchecked: bool = False
     offer_flags: bool = True
+    sites_as_classes: bool = False
 
     @property
     def strict(self) -> bool:
