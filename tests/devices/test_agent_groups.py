@@ -56,6 +56,23 @@ def test_the_largest_divisor_that_fits_is_chosen(device_bytes, expected):
     assert memory.agents_at_once(device_bytes) == expected
 
 
+def test_each_device_holds_only_its_own_agents():
+    run = workload.prepare(workload.STEP.replace(model="digits-cnn", agents=8, devices=1))
+
+    def estimate(blocks):
+        plan = types.SimpleNamespace(blocks=blocks, batch_devices=1)
+        return agent_groups.estimate(run.seen, run.algorithm, run.network, run.objective, plan, 32)
+
+    one, two, four = map(estimate, (1, 2, 4))
+    assert [x.agents for x in (one, two, four)] == [8, 4, 2]
+    # The bytes are a constant plus a multiple of the agents, and 8 - 4 is twice 4 - 2.
+    saved = one.fixed_bytes - two.fixed_bytes
+    assert saved == pytest.approx(2 * (two.fixed_bytes - four.fixed_bytes), abs=4)
+    parameters = jax.tree.leaves(ccl_jax.models.shapes(run.model, (8, 8, 1))[0])
+    # At least the parameters, momenta and gradients of four agents, in float32.
+    assert saved >= 4 * 3 * 4 * sum(x.size for x in parameters)
+
+
 def test_the_smallest_device_sets_the_limit(monkeypatch):
     devices = [types.SimpleNamespace(memory_stats={"bytes_limit": n}.copy) for n in (9, 7, 1)]
     monkeypatch.setattr(jax, "local_devices", lambda: devices)
