@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import trees
+from ccl_jax.network._layouts import Layout, Shape
 
 PyTree = Any
 
@@ -62,10 +63,17 @@ class Role(NamedTuple):
 
 
 class MatrixAxes(Mapping[str, Role]):
-    """The `Role` of every parameter, by its path. Printing it shows a table."""
+    """The `Role` of every parameter, by its path. Printing it shows a table.
 
-    def __init__(self, roles: Mapping[str, Role]) -> None:
+    Attributes:
+      layouts: How compression divides the parameters into pieces, by their paths and shapes.
+    """
+
+    def __init__(
+        self, roles: Mapping[str, Role], layouts: Mapping[tuple[str, Shape], Layout] | None = None
+    ) -> None:
         self._roles = dict(roles)
+        self.layouts = dict(layouts or {})
 
     def __getitem__(self, name: str) -> Role:
         return self._roles[name]
@@ -105,7 +113,7 @@ class MatrixAxes(Mapping[str, Role]):
             for name in names:
                 shape = roles[name].shape
                 roles[name] = Role(shape, "override", _as_axes(choice, name, shape))
-        return MatrixAxes(roles)
+        return MatrixAxes(roles, self.layouts)
 
 
 def parse(overrides: str | Mapping[str, Any] | None) -> Mapping[str, Any]:

@@ -7,9 +7,8 @@ import jax.numpy as jnp
 
 from ccl_jax import randomness
 from ccl_jax.graphs import SpanningTree
-from ccl_jax.network.compression import Compressor
+from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.faults import Faults
-from ccl_jax.network.low_bit import Codec
 
 PyTree = Any
 
@@ -45,7 +44,7 @@ def draw_delays(tree: SpanningTree, faults: Faults, step: jax.Array, name_hash: 
 
 
 def compressed_sum(
-    tree: SpanningTree, compressor: Compressor | Codec, values: PyTree, is_active: jax.Array
+    tree: SpanningTree, compressor: Piecewise, values: PyTree, is_active: jax.Array
 ) -> tuple[PyTree, PyTree]:
     """Sums leaves `[agents, ...]`, with every agent compressing the partial sum of its subtree.
 

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax.network import compression
+from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.traffic import message_bytes
 
@@ -183,7 +184,7 @@ class Compressed:
         what is then sent, where that is alike.
     """
 
-    compressor: Compressor
+    compressor: Compressor | Piecewise
     before: Channel = Exact()
     from_zero: bool = False
 
@@ -239,7 +240,7 @@ class Feedback(Exact):
       before: What the values go through first, which remembers nothing.
     """
 
-    compressor: Compressor
+    compressor: Compressor | Piecewise
     before: Channel = Exact()
 
     def start(self, values: PyTree) -> PyTree:

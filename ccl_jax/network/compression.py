@@ -13,6 +13,9 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax.names import look_up
+from ccl_jax.network import _layouts
+from ccl_jax.network._layouts import Layout, Shape
+from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.low_bit import Codec
 
 PyTree = Any
@@ -40,6 +43,8 @@ class Compressor(NamedTuple):
         """
 
         def each(x: jax.Array) -> jax.Array:
+            if x.size == 0:
+                return x
             return jax.vmap(self.compress)(x.reshape(math.prod(x.shape[:lead]), -1)).reshape(
                 x.shape
             )
@@ -48,11 +53,26 @@ class Compressor(NamedTuple):
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:
         """Bytes of one message of a tree (see `__call__`)."""
-        return sum(self.wire_bytes(math.prod(x.shape[lead:])) for x in jax.tree.leaves(tree))
+        sizes = [math.prod(x.shape[lead:]) for x in jax.tree.leaves(tree)]
+        return sum(self.wire_bytes(size) for size in sizes if size)
+
+    def default_layout(self, shape: Shape) -> Layout:
+        """An array that is not known to be a parameter is compressed as a whole."""
+        return _layouts.whole(shape)
+
+    def compress_pieces(self, x: jax.Array, layout: Layout, lead: int) -> jax.Array:
+        """Compresses each piece of an array separately, such as each layer of a stack."""
+        if layout.pieces == 1:
+            return self(x, lead)
+        return layout.join(self(layout.split(x, lead), lead + 1), x.shape, lead)
+
+    def piece_bytes(self, layout: Layout, dtype: Any) -> int:
+        """Returns the size of one compressed piece."""
+        return self.message_bytes(jax.ShapeDtypeStruct(layout.piece_shape, dtype), lead=0)
 
 
 def feedback(
-    compressor: Compressor, tree: PyTree, error: PyTree, lead: int
+    compressor: Compressor | Piecewise, tree: PyTree, error: PyTree, lead: int
 ) -> tuple[PyTree, PyTree]:
     """Compresses with error feedback: z = x + e; sends s = C(z); e <- z - s.
 

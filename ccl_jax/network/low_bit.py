@@ -1,34 +1,38 @@
 """The messages of --compression=int4 and int2, for sums along a tree.
 
 A gradient has a few strong directions and many weak ones, which an optimizer like SOAP magnifies. Plain
-quantization would bury the weak directions in noise. A tensor is therefore encoded in three steps:
+quantization would bury the weak directions in noise. Each piece of a tensor, such as one layer of a
+stack (see `_layouts`), is therefore encoded in three steps:
 
 1. A cosine transform decorrelates the taps of a convolution.
 2. The strongest rank-one components are subtracted one after another, and sent with 4-bit factors.
 3. The residual gets a scale for each index of each axis, and 4 or 2 bits for each entry.
 
 A message contains everything that is needed to decode it. It never refers to an optimizer's eigenbasis
-or to earlier messages, in which sites can differ. Vectors and small tensors are sent with 8 bits.
+or to earlier messages, in which sites can differ. Vectors and small pieces are sent with 8 bits.
 """
 
 import dataclasses
 import functools
 import itertools
 import math
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax.network import _layouts, _piecewise
+from ccl_jax.network._layouts import Layout, Shape
 from ccl_jax.trees import nonzero
 
 PyTree = Any
-Shape = tuple[int, ...]
 
 # Small tensors, such as a classifier, add few bytes and are the most sensitive to noise.
 _SMALL_SIZE = 1024
-_KERNEL_SIZES = (3, 5, 7)
+# The cost of the cosine transform per entry grows with the length of a convolution's window.
+_MAX_TAPS = 32
 
 # With these limits on the factors, int4 needs a seventh of float32's bytes even for ResNet-8.
 _MAX_RANK, _ENTRIES_PER_FACTOR_ENTRY = 4, 6
@@ -61,47 +65,84 @@ class Codec:
         return f"int{self.bits}"
 
     def __call__(self, tree: PyTree, lead: int) -> PyTree:
-        if lead:
-            return jax.vmap(functools.partial(self, lead=lead - 1))(tree)
-        return jax.tree.map(lambda x: decode(*encode(x, self.bits), x.shape, self.bits), tree)
+        return _piecewise.fit(self, tree, lead, {})(tree, lead)
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:
-        return sum(self._bytes(x.shape[lead:], x.dtype.itemsize) for x in jax.tree.leaves(tree))
+        return _piecewise.fit(self, tree, lead, {}).message_bytes(tree, lead)
 
-    def _bytes(self, shape: Shape, gain_bytes: int) -> int:
-        if _has_8_bits(shape):
+    def default_layout(self, shape: Shape) -> Layout:
+        return _layouts.guess(shape)
+
+    def compress_pieces(self, x: jax.Array, layout: Layout, lead: int) -> jax.Array:
+        if lead:
+            return jax.vmap(lambda message: self.compress_pieces(message, layout, lead - 1))(x)
+        return decode(*encode(x, self.bits, layout), x.shape, self.bits, layout)
+
+    def piece_bytes(self, layout: Layout, dtype: Any) -> int:
+        shape, taps, gain_bytes = layout.piece_shape, len(layout.taps), np.dtype(dtype).itemsize
+        if _has_8_bits(shape, taps):
             return gain_bytes + math.prod(shape)
-        return (1 + _rank(shape)) * gain_bytes + sum(_section_bytes(shape, self.bits))
+        return (1 + _rank(shape)) * gain_bytes + sum(_section_bytes(shape, taps, self.bits))
 
 
-@functools.partial(jax.jit, static_argnames="bits")
-def encode(x: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
-    """Returns a few floating-point gains, which are NaN unless `x` is finite, and the packed codes."""
+@functools.partial(jax.jit, static_argnames=("bits", "layout"))
+def encode(x: jax.Array, bits: int, layout: Layout | None = None) -> tuple[jax.Array, jax.Array]:
+    """Returns a few floating-point gains and the packed codes of each piece, as `[pieces, ...]`.
+
+    The gains of a piece are NaN unless it is finite.
+    """
+    layout = layout or _layouts.guess(x.shape)
+    encode_piece = functools.partial(_encode_piece, taps=len(layout.taps), bits=bits)
+    return _for_each_piece(encode_piece, layout.split(x))
+
+
+@functools.partial(jax.jit, static_argnames=("shape", "bits", "layout"))
+def decode(
+    gains: jax.Array, codes: jax.Array, shape: Shape, bits: int, layout: Layout | None = None
+) -> jax.Array:
+    """Returns the tensor that a result of `encode` describes."""
+    layout = layout or _layouts.guess(shape)
+    decode_piece = functools.partial(
+        _decode_piece, shape=layout.piece_shape, taps=len(layout.taps), bits=bits
+    )
+    return layout.join(_for_each_piece(decode_piece, gains, codes), shape)
+
+
+def _for_each_piece(fn: Callable[..., PyTree], *stacks: jax.Array) -> PyTree:
+    """Like `jax.vmap`, which would only slow down the tracing of a single piece."""
+    if len(stacks[0]) > 1:
+        return jax.vmap(fn)(*stacks)
+    return jax.tree.map(lambda x: x[None], fn(*(stack[0] for stack in stacks)))
+
+
+def _encode_piece(x: jax.Array, taps: int, bits: int) -> tuple[jax.Array, jax.Array]:
+    """Encodes a piece whose first `taps` axes are the taps of a convolution."""
     largest = jnp.where(jnp.isfinite(x).all(), jnp.abs(x).max(initial=0), jnp.nan)
     x = x / nonzero(largest)
-    if _has_8_bits(x.shape):
+    if _has_8_bits(x.shape, taps):
         return largest[None] / 127, (jnp.round(127 * x.ravel()) + 127).astype(jnp.uint8)
-    matrix = _cosine_transform(x).reshape(_sides(x.shape))
+    matrix = _cosine_transform(x, taps).reshape(_sides(x.shape))
     matrix, (gains, factors) = jax.lax.scan(_subtract_component, matrix, length=_rank(x.shape))
-    gain, scales, entries = _quantize_residual(matrix.reshape(_with_merged_taps(x.shape)), bits)
+    residual = matrix.reshape(_with_merged_taps(x.shape, taps))
+    gain, scales, entries = _quantize_residual(residual, bits)
     codes = jnp.concatenate([_pack(factors, _FACTOR_BITS), *scales, _pack(entries, bits)])
     return largest * jnp.append(gains, gain), codes
 
 
-@functools.partial(jax.jit, static_argnames=("shape", "bits"))
-def decode(gains: jax.Array, codes: jax.Array, shape: Shape, bits: int) -> jax.Array:
-    """Returns the tensor that a result of `encode` describes."""
-    if _has_8_bits(shape):
+def _decode_piece(
+    gains: jax.Array, codes: jax.Array, shape: Shape, taps: int, bits: int
+) -> jax.Array:
+    if _has_8_bits(shape, taps):
         return gains[0] * (codes.astype(gains.dtype) - 127).reshape(shape)
-    factors, *scales, entries = jnp.split(codes, np.cumsum(_section_bytes(shape, bits))[:-1])
+    ends = np.cumsum(_section_bytes(shape, taps, bits))
+    factors, *scales, entries = jnp.split(codes, ends[:-1])
     rows, columns = _sides(shape)
     factors = _unpack(factors, (_rank(shape), rows + columns), _FACTOR_BITS)
     left, right = jnp.split(_look_up(_FACTOR_LEVELS, factors, gains.dtype), [rows], axis=1)
     low_rank = _matmul(left.T, gains[:-1, None] * right).reshape(shape)
-    residual = _residual(
-        scales, _unpack(entries, _with_merged_taps(shape), bits), bits, gains.dtype
-    )
-    return _cosine_transform(low_rank + gains[-1] * residual.reshape(shape), inverse=True)
+    entries = _unpack(entries, _with_merged_taps(shape, taps), bits)
+    residual = _residual(scales, entries, bits, gains.dtype)
+    return _cosine_transform(low_rank + gains[-1] * residual.reshape(shape), taps, inverse=True)
 
 
 def _subtract_component(
@@ -153,10 +194,14 @@ def _best_gain(decoded: jax.Array, x: jax.Array) -> jax.Array:
     return (decoded * x).sum() / nonzero(jnp.square(decoded).sum())
 
 
-def _cosine_transform(x: jax.Array, inverse: bool = False) -> jax.Array:
-    """Applies the orthonormal DCT along the axes that have the usual lengths of a convolution."""
+def _is_transformed(shape: Shape, taps: int, axis: int) -> bool:
+    return axis < taps and 1 < shape[axis] <= _MAX_TAPS
+
+
+def _cosine_transform(x: jax.Array, taps: int, inverse: bool = False) -> jax.Array:
+    """Applies the orthonormal DCT along the first `taps` axes."""
     for axis, n in enumerate(x.shape):
-        if x.ndim > 2 and n in _KERNEL_SIZES:
+        if _is_transformed(x.shape, taps, axis):
             basis = np.cos(np.pi / n * np.outer(np.arange(n) + 0.5, np.arange(n)))
             basis /= np.linalg.norm(basis, axis=0)
             matrix = jnp.asarray(basis.T if inverse else basis, x.dtype)
@@ -164,18 +209,19 @@ def _cosine_transform(x: jax.Array, inverse: bool = False) -> jax.Array:
     return x
 
 
-def _with_merged_taps(shape: Shape) -> Shape:
+def _with_merged_taps(shape: Shape, taps: int) -> Shape:
     """Merges adjacent axes of a convolution's taps, so that each frequency gets its own scale."""
     merged: list[int] = []
-    for are_taps, group in itertools.groupby(shape, _KERNEL_SIZES.__contains__):
-        lengths = list(group)
+    is_transformed = functools.partial(_is_transformed, shape, taps)
+    for are_taps, axes in itertools.groupby(range(len(shape)), is_transformed):
+        lengths = [shape[axis] for axis in axes]
         merged += [math.prod(lengths)] if are_taps else lengths
     return tuple(merged)
 
 
-def _has_8_bits(shape: Shape) -> bool:
-    """Whether a tensor is small, or so thin that its scales would outweigh the saving."""
-    return math.prod(shape) <= max(_SMALL_SIZE, 2 * sum(_with_merged_taps(shape)))
+def _has_8_bits(shape: Shape, taps: int) -> bool:
+    """Whether a piece is small, or so thin that its scales would outweigh the saving."""
+    return math.prod(shape) <= max(_SMALL_SIZE, 2 * sum(_with_merged_taps(shape, taps)))
 
 
 def _sides(shape: Shape) -> tuple[int, int]:
@@ -189,12 +235,12 @@ def _rank(shape: Shape) -> int:
     return min(_MAX_RANK, rows * columns // (_ENTRIES_PER_FACTOR_ENTRY * (rows + columns)))
 
 
-def _section_bytes(shape: Shape, bits: int) -> list[int]:
+def _section_bytes(shape: Shape, taps: int, bits: int) -> list[int]:
     """Returns the sizes of the factors, of each axis's scales, and of the entries."""
     factor_bits = _FACTOR_BITS * _rank(shape) * sum(_sides(shape))
     return [
         math.ceil(factor_bits / 8),
-        *_with_merged_taps(shape),
+        *_with_merged_taps(shape, taps),
         math.ceil(bits * math.prod(shape) / 8),
     ]
 

@@ -23,6 +23,7 @@ All arrays are stacked: they lead with the agents axis. Values made for or recei
 """
 
 import copy
+import dataclasses
 import zlib
 from collections.abc import Callable
 from typing import Any, Self
@@ -35,10 +36,11 @@ import optax
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs import shallowest_tree
-from ccl_jax.network import _tree_sums, _turns
+from ccl_jax.network import _piecewise, _tree_sums, _turns
 from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows
-from ccl_jax.network.channels import Channel, Feedback, Moment
+from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
 from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
@@ -77,7 +79,7 @@ class Round:
       statistics: The running statistics that the forward pass has updated, as a dictionary of arrays
         `[agents, ...]`. An algorithm's update may replace them by their mean.
       matrix_axes: A function that returns the result of `ccl_jax.matrix_axes` for the model; None
-        outside a training step.
+        outside a training step. Compression also uses it, to find stacked and fused weights.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -198,10 +200,11 @@ class Round:
         channels = self._network.channels
         channel = channels.usual if compress else channels.exact if noise else channels.untouched
         memory = self._memory_of(channel, name, tree)
-        known, memory = self._broadcast(channel, name, tree, memory, alike, hop=0)
+        fitted = self._fit_channel(channel, tree, lead=1)
+        known, memory = self._broadcast(fitted, name, tree, memory, alike, hop=0)
         if not self._measuring:
             self._new[name] = memory
-        size = channel.message_bytes(tree)
+        size = fitted.message_bytes(tree)
         sent, lost = self._delivery.messages()
         if self.exact is not None and not self._measuring:
             # An all-reduce sends neighbours nothing; a loss that uses this message pays for it then.
@@ -347,6 +350,7 @@ class Round:
         channels = self._network.channels
         compress = compress and message_bytes is None
         channel = channels.replies if compress else channels.exact_replies
+        channel = self._fit_channel(channel, tree, lead=2)
         if not self._measuring:
             memory = self._memory_of(channel, name, tree)
             tree, self._new[name] = channel.send(tree, memory, self._moment_of(name), True)
@@ -358,7 +362,7 @@ class Round:
         self._pay(size, sent, sent - reached)
         self._counter.reply()
         is_compressed = isinstance(channel, Feedback) or message_bytes is not None
-        tree = self._return(name, tree, is_compressed and not self._measuring)
+        tree = self._return(channel, name, tree, is_compressed and not self._measuring)
         return self._links.reply(tree, self._delivery.replies_arrive)
 
     def average(
@@ -418,12 +422,15 @@ class Round:
         if faults.offline or faults.straggle or network.message_noise:
             _warn_that_exact("tree_sum", "offline agents, stragglers and noise")
 
-        size = message_bytes(exact, lead=1)
-        size += network.compressor.message_bytes(lossy, lead=1) if lossy else 0
+        size, compressor = message_bytes(exact, lead=1), None
+        if lossy:
+            selected = structure.unflatten([lossy.get(k) for k in range(len(leaves))])
+            compressor = self._fit_compressor(selected, lead=1)
+            size += compressor.message_bytes(lossy, lead=1)
         self._pay_along_tree(name, size)
 
         errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
-        totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors))
+        totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors), compressor)
         if lossy and not self._measuring:
             # An optimizer may skip a non-finite sum, whose errors must not enter later ones.
             is_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy]).all()
@@ -466,11 +473,12 @@ class Round:
             )
         if message.name in self._mixed:
             return self._mixed[message.name]
+        channel = self._fit_channel(message.channel, mixed, lead=1)
 
         def hop(k, carry):
             tree, memory, messages, lost = carry
             links, delivery = self._graph(k)
-            known, memory = self._broadcast(message.channel, message.name, tree, memory, False, k)
+            known, memory = self._broadcast(channel, message.name, tree, memory, False, k)
             sent, gone = delivery.messages()
             mixed = _channel_average(links, tree, known, message.channel)
             return mixed, memory, messages + sent, lost + gone
@@ -483,8 +491,18 @@ class Round:
         self._mixed[message.name] = mixed
         if self.exact is not None:
             messages = jnp.where(self.exact, 0, messages)
-        self._pay(message.channel.message_bytes(mixed), messages, lost)
+        self._pay(channel.message_bytes(mixed), messages, lost)
         return mixed
+
+    def _fit_compressor(self, tree: PyTree, lead: int) -> Piecewise:
+        """Returns the network's compressor for a message, with the layouts of the parameters in it."""
+        layouts = self.matrix_axes().layouts if self.matrix_axes else {}
+        return _piecewise.fit(self._network.compressor, tree, lead, layouts)
+
+    def _fit_channel(self, channel: Channel, tree: PyTree, lead: int) -> Channel:
+        if not isinstance(channel, Compressed | Feedback):
+            return channel
+        return dataclasses.replace(channel, compressor=self._fit_compressor(tree, lead))
 
     def _graph(self, hop: jax.Array | int) -> tuple[Links, Delivery]:
         """The links of the hop-th mix of this step, without those that are idle or have failed."""
@@ -520,7 +538,7 @@ class Round:
             return tree, memory
         return channel.send(tree, memory, self._moment_of(name, hop), alike)
 
-    def _return(self, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+    def _return(self, channel: Channel, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
         """Makes replies available to `Links.reply`."""
         return tree
 
@@ -528,14 +546,15 @@ class Round:
         """Returns the mean over all agents. The result is not used unless `when` is True."""
         return self._links.mean(tree)
 
-    def _sum(self, name: str, exact: Leaves, lossy: Leaves) -> tuple[Leaves, Leaves]:
+    def _sum(
+        self, name: str, exact: Leaves, lossy: Leaves, compressor: Piecewise | None
+    ) -> tuple[Leaves, Leaves]:
         """Returns the sums of all leaves and the errors of the `lossy` ones; unused in a local step."""
-        if not lossy:
+        if compressor is None:
             return self._links.sum(exact), {}
-        network = self._network
         totals, errors = _tree_sums.compressed_sum(
-            shallowest_tree(network.topology),
-            network.compressor,
+            shallowest_tree(self._network.topology),
+            compressor,
             self._block.all_gather(lossy),
             self.active,
         )

@@ -9,6 +9,7 @@ import pytest
 import ccl_jax
 from ccl_jax import graphs
 from ccl_jax.network import Memory, Network, low_bit
+from ccl_jax.network._layouts import Layout
 from ccl_jax.network.low_bit import Codec
 
 SHAPE = (67, 101)  # Its codes do not fill a whole number of bytes.
@@ -48,11 +49,20 @@ def test_the_error_follows_the_size_of_each_row_and_zeros_stay_zeros():
     assert np.mean(((received(x) - x) / sizes) ** 2, axis=1).max() < 2 * ERRORS[2]
 
 
+def test_the_unused_rows_of_a_table_do_not_raise_the_error_of_the_others():
+    x = normal(*SHAPE)
+    x[12:] = 0
+    assert np.mean((received(x) - x)[:12] ** 2) < ERRORS[2]
+    assert np.mean((received(x, 4) - x)[:12] ** 2) < ERRORS[4]
+
+
 @pytest.mark.parametrize("axes", [(0, 1, 2, 3), (3, 2, 0, 1)], ids=["flax", "equinox"])
 @pytest.mark.slow_except("flax")
 def test_the_differences_between_similar_taps_of_a_convolution_survive(axes):
     x = 30 * normal(1, 1, 16, 16, seed=1) + normal(3, 3, 16, 16)
-    error = received(x.transpose(axes)).transpose(np.argsort(axes)) - x
+    stored, (height, width, inputs, outputs) = x.transpose(axes), np.argsort(axes).tolist()
+    layout = Layout(stored.shape, (inputs,), (outputs,), taps=(height, width))
+    error = Codec(2).compress_pieces(stored, layout, lead=0).transpose(np.argsort(axes)) - x
     assert error.var(axis=(0, 1)).mean() < 10 * ERRORS[2]
 
 

@@ -62,6 +62,8 @@ class Arrays:
       is_optional: Whether the value may be None, which is sent as an empty message.
       allows_non_finite: Whether to accept infinities and NaNs. A function is called only if needed.
       prefix: An uncompressed message may also consist of only this many leading arrays.
+      pieces: The number of equal, consecutive pieces in which each compressed array is packed. By
+        default, arrays are packed whole.
     """
 
     specs: tuple[Spec, ...]
@@ -69,24 +71,42 @@ class Arrays:
     is_optional: bool = False
     allows_non_finite: bool | Callable[[], bool] = False
     prefix: int | None = None
+    pieces: tuple[int, ...] = ()
+
+    @functools.cached_property
+    def _counts(self) -> tuple[int, ...]:
+        return self.pieces or (1,) * len(self.specs)
+
+    @functools.cached_property
+    def _parts(self) -> list[Spec]:
+        """The arrays or their pieces, in the order in which they are sent."""
+        return [
+            spec if count == 1 else Spec((math.prod(spec.shape) // count,), spec.dtype)
+            for spec, count in zip(self.specs, self._counts, strict=True)
+            for _ in range(count)
+        ]
 
     @functools.cached_property
     def layout(self) -> str:
-        arrays = " ".join(f"{spec.dtype.name}{list(spec.shape)}" for spec in self.specs)
+        arrays = " ".join(f"{spec.dtype.name}{list(spec.shape)}" for spec in self._parts)
         return f"packed {arrays}" if self.is_compressed else arrays
 
     def accepts_length(self, length: int) -> bool:
         if length == 0 and self.is_optional:
             return True
         if self.is_compressed:
-            return length <= sum(packing.max_bytes(spec.nbytes) for spec in self.specs)
+            return length <= sum(packing.max_bytes(spec.nbytes) for spec in self._parts)
         return length in (_size_of(self.specs), _size_of(self.specs[: self.prefix]))
 
     def encode(self, value: Sequence[np.ndarray] | None) -> payloads.Payload:
         if value is None:
             return b""
         if self.is_compressed:
-            return b"".join(packing.pack(np.ravel(array)) for array in value)
+            return b"".join(
+                packing.pack(piece)
+                for array, count in zip(value, self._counts, strict=True)
+                for piece in np.split(np.ravel(array), count)
+            )
         parts = payloads.Parts(np.ravel(array).view(np.uint8).data for array in value)
         # A short message takes less memory as one object than as many views.
         return parts if len(parts) > frames.CHUNK_BYTES else bytes(parts)
@@ -97,7 +117,10 @@ class Arrays:
         reader = packing.Reader(payload)
         read = reader.unpack if self.is_compressed else reader.array
         specs = self.specs if len(payload) == _size_of(self.specs) else self.specs[: self.prefix]
-        arrays = [read(math.prod(shape), dtype).reshape(shape) for shape, dtype in specs]
+        arrays = []
+        for (shape, dtype), count in zip(specs, self._counts, strict=False):
+            pieces = [read(math.prod(shape) // count, dtype) for _ in range(count)]
+            arrays.append((pieces[0] if count == 1 else np.concatenate(pieces)).reshape(shape))
         reader.check_end()
         allows = self.allows_non_finite
         if allows is True or all(np.isfinite(x).all() for x in arrays) or (allows and allows()):

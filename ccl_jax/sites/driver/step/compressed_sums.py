@@ -7,7 +7,8 @@ import jax
 import numpy as np
 
 from ccl_jax.network import low_bit
-from ccl_jax.network.compression import Compressor
+from ccl_jax.network._layouts import Layout
+from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.exchange import Coding, Exchange
@@ -16,7 +17,7 @@ from ccl_jax.sites.driver.step.exchange import Coding, Exchange
 def compressed_sum(
     exchange: Exchange,
     name: str,
-    compressor: Compressor | Codec,
+    compressor: Piecewise,
     lossy: int,
     values: Mapping[int, Sequence[np.ndarray]],
 ) -> dict[int, list[np.ndarray]]:
@@ -30,8 +31,8 @@ def compressed_sum(
       values: The arrays `[agents, ...]` of each site in this process.
     """
     specs = tuple(Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]])
-    if isinstance(compressor, Codec):
-        coding = _as_bytes(compressor, specs, lossy)
+    if isinstance(compressor.compressor, Codec):
+        coding = _as_bytes(compressor.compressor, compressor.layouts, specs)
     else:
         coding = _as_values(compressor, specs, lossy)
     errors = {}
@@ -45,27 +46,36 @@ def compressed_sum(
     return {site: totals + errors[site] for site in values}
 
 
-def _as_values(compressor: Compressor, specs: tuple[Spec, ...], lossy: int) -> Coding:
+def _as_values(compressor: Piecewise, specs: tuple[Spec, ...], lossy: int) -> Coding:
     """Sends the compressor's results, whose structure `packing` recognises."""
 
     def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
         # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
         return [np.asarray(x) + 0 for x in _compress(compressor, sums[:lossy])] + sums[lossy:]
 
-    return Coding(Arrays(specs, is_compressed=True), encode)
+    def decode(message: list[np.ndarray]) -> list[np.ndarray]:
+        joined = compressor.join(message[:lossy], shapes, lead=0)
+        return jax.device_get(joined) + message[lossy:]
+
+    shapes = [jax.ShapeDtypeStruct(*spec) for spec in specs[:lossy]]
+    pieces = compressor.pieces + (1,) * (len(specs) - lossy)
+    return Coding(Arrays(specs, is_compressed=True, pieces=pieces), encode, decode)
 
 
 @functools.lru_cache(maxsize=16)
-def _as_bytes(codec: Codec, specs: tuple[Spec, ...], lossy: int) -> Coding:
+def _as_bytes(codec: Codec, layouts: tuple[Layout, ...], specs: tuple[Spec, ...]) -> Coding:
     """Sends two arrays for each compressed tensor: its gains and its packed codes."""
+    lossy = len(layouts)
 
     def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
-        encoded = [low_bit.encode(x, codec.bits) for x in sums[:lossy]]
+        encoded = [low_bit.encode(sums[k], codec.bits, layouts[k]) for k in range(lossy)]
         return jax.device_get(jax.tree.leaves(encoded)) + sums[lossy:]
 
     def decode(message: list[np.ndarray]) -> list[np.ndarray]:
         decoded = [
-            low_bit.decode(message[2 * k], message[2 * k + 1], specs[k].shape, codec.bits)
+            low_bit.decode(
+                message[2 * k], message[2 * k + 1], specs[k].shape, codec.bits, layouts[k]
+            )
             for k in range(lossy)
         ]
         return jax.device_get(decoded) + message[2 * lossy :]
@@ -77,5 +87,5 @@ def _as_bytes(codec: Codec, specs: tuple[Spec, ...], lossy: int) -> Coding:
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _compress(compressor: Compressor, arrays: list[np.ndarray]) -> list[jax.Array]:
-    return compressor(arrays, lead=0)
+def _compress(compressor: Piecewise, arrays: list[np.ndarray]) -> list[jax.Array]:
+    return compressor.split(compressor(arrays, lead=0), lead=0)

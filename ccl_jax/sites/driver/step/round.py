@@ -6,13 +6,14 @@ agents, followed by those of their neighbours (see `routing`).
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 
 from ccl_jax.network import Memory, Network, Round
-from ccl_jax.network.channels import Channel, Compressed
+from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network.channels import Channel, Compressed, Feedback
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions, Perfect
 from ccl_jax.network.round import Leaves
@@ -107,21 +108,25 @@ class SiteRound(Round):
         own = channel.reference(tree, memory[0], moment, alike)
         foreign = channel.reference(like_own, copies, moment, alike)
         difference, before = channel.difference(tree, own, memory[1], moment, alike)
-        differences = self._exchange(Request(name, "send", is_compressed=True), difference, hop)
+        differences = self._exchange_pieces(name, "send", channel.compressor, difference, hop)
         known, copies = channel.receive(_concatenate(own, foreign), differences, moment)
         self._network.copies[name] = jax.tree.map(lambda x: x[len(self.ids) :], copies)
         return known, (self._block.own(copies), before)
 
-    def _return(self, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+    def _return(self, channel: Channel, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+        if is_compressed and isinstance(channel, Feedback):
+            return self._exchange_pieces(name, "reply", channel.compressor, tree, hop=0)
         return self._exchange(Request(name, "reply", is_compressed), tree, hop=0)
 
     def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
         return _reduce(Request("mean of all agents", "mean"), tree, when)
 
-    def _sum(self, name: str, exact: Leaves, lossy: Leaves) -> tuple[Leaves, Leaves]:
-        if not lossy:
+    def _sum(
+        self, name: str, exact: Leaves, lossy: Leaves, compressor: Piecewise | None
+    ) -> tuple[Leaves, Leaves]:
+        if compressor is None:
             return _reduce(Request(name, "sum"), exact, self.active), {}
-        request = Request(name, "sum", compressor=self._network.compressor, lossy=len(lossy))
+        request = Request(name, "sum", compressor=compressor, lossy=len(lossy))
         totals, errors = _reduce(request, (lossy, exact), self.active, like=((lossy, exact), lossy))
         # The site compresses one sum for all of its agents, so only the first one keeps the error.
         errors = jax.tree.map(lambda x: x.at[1:].set(0), errors)
@@ -132,6 +137,15 @@ class SiteRound(Round):
         for hop in range(start, stop):
             carry = body(hop, carry)
         return carry
+
+    def _exchange_pieces(
+        self, name: str, kind: Literal["send", "reply"], compressor: Any, tree: PyTree, hop: int
+    ) -> PyTree:
+        """Exchanges the results of a `Piecewise` compressor, each piece of which has its own scale."""
+        lead = 1 if kind == "send" else 2
+        request = Request(name, kind, is_compressed=True, pieces=compressor.pieces)
+        received = self._exchange(request, compressor.split(tree, lead), hop)
+        return compressor.join(received, tree, lead)
 
     def _exchange(self, request: Request, tree: PyTree, hop: int) -> PyTree:
         graph_round = (self._first_hop + hop) % self._network.topology.rounds

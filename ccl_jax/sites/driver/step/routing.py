@@ -13,8 +13,7 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network.compression import Compressor
-from ccl_jax.network.low_bit import Codec
+from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.compressed_sums import compressed_sum
@@ -39,13 +38,15 @@ class Request:
       is_compressed: Whether the arrays are outputs of a compressor.
       compressor: Compresses the partial sums of a "sum".
       lossy: The number of leading arrays that it compresses. Their errors follow the sums in the result.
+      pieces: The number of separately compressed pieces in each entry of each array; by default, one.
     """
 
     name: str
     kind: Literal["send", "reply", "mean", "sum"]
     is_compressed: bool = False
-    compressor: Compressor | Codec | None = None
+    compressor: Piecewise | None = None
     lossy: int = 0
+    pieces: tuple[int, ...] = ()
 
     @property
     def needs_all_sites(self) -> bool:
@@ -241,4 +242,5 @@ def _with_entries(default: np.ndarray, entries: Entries) -> np.ndarray:
 def _format(request: Request, arrays: Sequence[np.ndarray], entries: Index) -> Arrays:
     """Each entry is an array of its own, because compressors treat the entries separately."""
     specs = [Spec(x.shape[len(entries) :], x.dtype) for x in arrays for _ in entries[0]]
-    return Arrays(tuple(specs), request.is_compressed)
+    pieces = [count for count in request.pieces for _ in entries[0]]
+    return Arrays(tuple(specs), request.is_compressed, pieces=tuple(pieces))
