@@ -21,6 +21,7 @@
                           contradictions in image folders are refused; earlier runs keep their reading
     7                     the setting `cross_neighbors`, whose default is the behaviour of earlier runs
                           folders such as client_1/7/ are ambiguous; earlier runs keep their reading
+                          stacked weights are compressed piece by piece, with the same stored state
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
