@@ -26,6 +26,7 @@ BETA, GAMMA, WEIGHT_DECAY = 0.9, 1.0, 1e-4  # BETA is the momentum, and GAMMA th
 STEPS, BATCH_SIZE = 300, 32
 
 # A ring. In the mixing matrix W, each agent gives the weight 1/3 to itself and to each neighbour.
+# On another graph, such as a torus, this momentum can diverge. In that case, set GAMMA = 0.5.
 NEIGHBORS = np.array([[(i - 1) % N, (i + 1) % N] for i in range(N)])
 W = (np.eye(N) + np.eye(N)[NEIGHBORS].sum(axis=1)) / 3
 

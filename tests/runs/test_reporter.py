@@ -80,6 +80,21 @@ def test_a_run_of_hours_is_told_of_a_quick_one_in_its_first_epoch(tmp_path, caps
     assert re.fullmatch(said, estimate)
 
 
+def test_the_log_of_a_long_run_gets_a_line_every_five_minutes(tmp_path, capsys, monkeypatch):
+    clock = types.SimpleNamespace(seconds=0)
+    step = console.Reporter.step
+
+    def step_of_100_seconds(reporter, number):
+        clock.seconds = 100 * number
+        step(reporter, number)
+
+    monkeypatch.setattr(console, "time", types.SimpleNamespace(monotonic=lambda: clock.seconds))
+    monkeypatch.setattr(console.Reporter, "step", step_of_100_seconds)
+    assert run(tmp_path, "--progress") == 0
+    steps = re.findall(r"^step (\d+) of 45", capsys.readouterr().err, re.MULTILINE)
+    assert list(map(int, steps)) == list(range(1, 46, 3))
+
+
 class Terminal(io.StringIO):
     def isatty(self):
         return True

@@ -1,7 +1,7 @@
 """What a run shows of its work on the terminal, and that it works where nobody looks.
 
 All of it goes to stderr: a line at the start, what is compiled and for how long, and on a terminal a
-bar; where nobody looks, as in a file, a few lines in its place.
+bar; where nobody looks, as in a file, a line every few minutes in its place.
 """
 
 import argparse
@@ -134,8 +134,10 @@ def waiting(text: str, every_seconds: float = 1.0) -> Iterator[None]:
 _NARROW = 120
 _NARROW_BAR = "{percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt} [{elapsed}<{left}{postfix}]"
 _WIDE_BAR = "{l_bar}{bar}| {n_fmt}/{total_fmt} [{elapsed}<{left}, {rate_fmt}{postfix}]"
-# Where there is no bar, a line comes after so many seconds, then so many apart, and so many at most.
-_FIRST_SECONDS, _LINE_SECONDS, _MOST_LINES = 10, 60, 5
+# Without a bar, the first line comes after 10 seconds, and later ones are at least a minute apart.
+_FIRST_SECONDS, _LINE_SECONDS = 10, 60
+# A short run prints only a few lines, but the log of a long run is never silent for long.
+_MOST_LINES, _MAX_SILENT_SECONDS = 5, 300
 # A run that takes longer is told of the preset quick, which the mains of these datasets have.
 _LONG_SECONDS = 3600
 HAVE_QUICK = ("fmnist", "cifar10", "cifar100", "imagenette")
@@ -195,7 +197,8 @@ class Reporter:
         long = left > _LONG_SECONDS and self._run.config.dataset in HAVE_QUICK
         hint = "; for first results within minutes, replace your training flags with --preset=quick"
         hint *= long and self._next_line == _FIRST_SECONDS
-        self._next_line = seconds + max(_LINE_SECONDS, (seconds + left) / _MOST_LINES)
+        interval = max(_LINE_SECONDS, (seconds + left) / _MOST_LINES)
+        self._next_line = seconds + min(interval, _MAX_SILENT_SECONDS)
         if hint or self._bar.disable:  # A bar has the time itself.
             times = f"{tqdm.format_interval(seconds)}, {tqdm.format_interval(left)} left"
             steps = f"step {step:,} of {self._run.steps:,}"
