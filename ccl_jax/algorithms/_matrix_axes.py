@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import trees
-from ccl_jax.network._layouts import Layout, Shape
+from ccl_jax.network import Layout
 
 PyTree = Any
 
@@ -70,7 +70,9 @@ class MatrixAxes(Mapping[str, Role]):
     """
 
     def __init__(
-        self, roles: Mapping[str, Role], layouts: Mapping[tuple[str, Shape], Layout] | None = None
+        self,
+        roles: Mapping[str, Role],
+        layouts: Mapping[tuple[str, tuple[int, ...]], Layout] | None = None,
     ) -> None:
         self._roles = dict(roles)
         self.layouts = dict(layouts or {})

@@ -20,7 +20,7 @@ from ccl_jax import _plain_layers, jaxprs, trees
 from ccl_jax.algorithms import _cut_tracing, _parameter_layouts
 from ccl_jax.algorithms._cut_tracing import ParameterAxis, Place, Places
 from ccl_jax.algorithms._matrix_axes import Axes, MatrixAxes, Role
-from ccl_jax.network._layouts import Layout
+from ccl_jax.network import Layout
 
 PyTree = Any
 

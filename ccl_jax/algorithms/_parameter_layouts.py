@@ -3,8 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 
 from ccl_jax.algorithms._matrix_axes import Axes, Role
-from ccl_jax.network import _layouts
-from ccl_jax.network._layouts import Layout
+from ccl_jax.network import Layout, guess_layout
 
 # Up to this many rows of a parameter that is not used as a matrix may be the biases of several heads.
 _MAX_HEADS = 32
@@ -23,13 +22,13 @@ def layout_of(
     """
     shape = role.shape
     if 0 in shape:
-        return _layouts.whole(shape)
+        return guess_layout(shape)
     if role.axes is None:
-        layout = _layouts.guess(shape, stack=set(indexed) - {len(shape) - 1})
+        layout = guess_layout(shape, stack=set(indexed) - {len(shape) - 1})
         heads = tuple(axis for axis in layout.inputs if shape[axis] <= _MAX_HEADS)
         layout = layout._replace(optional=heads)
     elif role.kind == "embedding" and _holds_matrices(shape, role.axes):
-        layout = _layouts.guess(shape, stack=role.axes.inputs)
+        layout = guess_layout(shape, stack=role.axes.inputs)
     else:
         layout = _of_matrix(shape, role.axes, tuple(taps))
     sides = {*layout.inputs, *layout.outputs} - {*layout.optional}

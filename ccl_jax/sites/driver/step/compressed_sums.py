@@ -6,9 +6,7 @@ from collections.abc import Mapping, Sequence
 import jax
 import numpy as np
 
-from ccl_jax.network import low_bit
-from ccl_jax.network._layouts import Layout
-from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network import Layout, Piecewise, low_bit
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.exchange import Coding, Exchange

@@ -11,8 +11,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.network import Memory, Network, Round
-from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network import Memory, Network, Piecewise, Round
 from ccl_jax.network.channels import Channel, Compressed, Feedback
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions, Perfect

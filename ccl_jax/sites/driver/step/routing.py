@@ -13,7 +13,7 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network import Piecewise
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.compressed_sums import compressed_sum
