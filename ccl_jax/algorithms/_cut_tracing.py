@@ -5,7 +5,7 @@ example, the queries, keys and values of attention.
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 # The name of a parameter, and one of its axes.
@@ -39,25 +39,28 @@ class Cuts:
         self.lengths: dict[ParameterAxis, int] = {}
         self.indexed: set[ParameterAxis] = set()
 
-    def cut(self, places: Places, axis: int, bounds: Iterable[int], is_weight: bool) -> Places:
-        """Records that an array is cut at the `bounds` of an axis, and returns its other places."""
-        length = math.gcd(*bounds)
+    def cut(self, places: Places, axis: int, parts: Sequence[int], is_weight: bool) -> Places:
+        """Records a cut along an axis, and returns the array's other places.
+
+        `parts` holds the lengths of the parts, starting with one that the model uses.
+        """
+        length = math.gcd(*parts)
         for key, place in places.items():
             if place.axis == axis:
                 self.lengths[key] = math.gcd(self.lengths.get(key, 0), length * place.step)
-                if is_weight and length * place.step == 1:
+                if is_weight and parts[0] * place.step == 1:
                     self.indexed.add(key)
         return {key: place for key, place in places.items() if place.axis != axis}
 
     def apply(self, equation: Any, operands: Sequence[Places], is_weight: bool) -> Places:
         """Returns the places in the results of an operation that is not a layer."""
-        result = {}
+        result: dict[ParameterAxis, Place] = {}
         for variable, places in zip(equation.invars, operands, strict=True):
             if not places or not equation.outvars:
                 continue
             old, new = variable.aval.shape, getattr(equation.outvars[0].aval, "shape", ())
-            for axis, bounds in _bounds(equation, old).items():
-                places = self.cut(places, axis, bounds, is_weight)
+            for axis, parts in _parts(equation, old).items():
+                places = self.cut(places, axis, parts, is_weight)
             result |= _moved(places, equation, old, new)
         return result
 
@@ -94,8 +97,8 @@ def _spans(shape: tuple[int, ...]) -> list[tuple[int, int]]:
     return [(math.prod(shape[axis + 1 :]), math.prod(shape[axis:])) for axis in range(len(shape))]
 
 
-def _bounds(equation: Any, shape: tuple[int, ...]) -> dict[int, Sequence[int]]:
-    """Returns the positions or distances of the cuts that an operation makes, by axis."""
+def _parts(equation: Any, shape: tuple[int, ...]) -> dict[int, Sequence[int]]:
+    """Returns the lengths of the parts into which an operation cuts each axis."""
     name, options = equation.primitive.name, equation.params
     if name == "split":
         return {options["axis"]: options["sizes"]}
@@ -108,7 +111,7 @@ def _bounds(equation: Any, shape: tuple[int, ...]) -> dict[int, Sequence[int]]:
     else:
         return {}
     return {
-        axis: (start, stop, length)
+        axis: (stop - start, start, length - stop)
         for axis, (start, stop, length) in enumerate(ranges)
         if stop - start < length
     }

@@ -1,5 +1,6 @@
 """Derives from the traced use of a parameter how compression divides it into pieces."""
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 
 from ccl_jax.algorithms._matrix_axes import Axes, Role
@@ -34,8 +35,9 @@ def layout_of(
     sides = {*layout.inputs, *layout.outputs} - {*layout.optional}
     # Dividing an axis renumbers the later ones.
     for axis in sorted(sides & part_lengths.keys(), reverse=True):
-        if part_lengths[axis] < shape[axis]:
-            layout = layout.divided(axis, part_lengths[axis])
+        length = math.gcd(part_lengths[axis], shape[axis])
+        if length < shape[axis]:
+            layout = layout.divided(axis, length)
     return layout
 
 

@@ -150,7 +150,10 @@ def soap(
     ranges.check_range("block_size", block_size, _BLOCK_SIZES)
 
     def axes_of(tree: PyTree) -> MatrixAxes:
-        return axes or _matrix_axes.flattened(tree)
+        roles = axes or _matrix_axes.flattened(tree)
+        # An empty matrix has no eigenbasis.
+        empty = {name: role._replace(axes=None) for name, role in roles.items() if 0 in role.shape}
+        return MatrixAxes({**roles, **empty})
 
     def with_roles(tree: PyTree) -> list[tuple[Role, jax.Array]]:
         roles = axes_of(tree)

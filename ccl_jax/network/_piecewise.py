@@ -40,10 +40,11 @@ class Piecewise:
 
     def __call__(self, tree: PyTree, lead: int) -> PyTree:
         leaves, structure = jax.tree.flatten(tree)
-        return structure.unflatten(
+        compressed = (
             self.compressor.compress_pieces(x, layout, lead)
             for x, layout in zip(leaves, self.layouts, strict=True)
         )
+        return jax.tree.unflatten(structure, compressed)
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:
         return sum(
@@ -64,10 +65,11 @@ class Piecewise:
     def join(self, leaves: list[Any], like: PyTree, lead: int) -> PyTree:
         """The inverse of `split`. The leading axes may have other lengths than those of `like`."""
         originals, structure = jax.tree.flatten(like)
-        return structure.unflatten(
+        joined = (
             x if layout.pieces == 1 else layout.join(x, x.shape[:lead] + old.shape[lead:], lead)
             for x, old, layout in zip(leaves, originals, self.layouts, strict=True)
         )
+        return jax.tree.unflatten(structure, joined)
 
 
 def fit(

@@ -245,3 +245,16 @@ def test_a_cpu_decomposes_one_matrix_at_a_time():
     program = jax.make_jaxpr(update)(params, jax.eval_shape(init, params), params)
     solves = [x for x in jaxprs.walk(program) if x.primitive.name == "eigh"]
     assert [x.invars[0].aval.shape for x in solves] == [(4, 4), (4, 4)]
+
+
+def test_an_empty_matrix_does_not_change_the_update_of_the_others():
+    optimizer = soap(1.0, relative_step=True)
+
+    @jax.jit
+    def update_of(params):
+        return optimizer.update(params, optimizer.init(params), params)[0]
+
+    params = {"w": jnp.diag(jnp.array([1.0, 3.0]))}
+    found = update_of(params | {"empty": jnp.zeros((0, 4))})
+    assert found["empty"].shape == (0, 4)
+    np.testing.assert_array_equal(found["w"], update_of(params)["w"])

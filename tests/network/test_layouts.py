@@ -131,6 +131,11 @@ def test_the_biases_of_stacked_and_fused_layers_keep_8_bits_and_their_own_scales
     assert (kernel.pieces, kernel.piece_shape) == (40, (SIDE, SIDE))
 
 
+def test_a_partly_used_table_of_positions_stays_a_matrix():
+    (layout,) = fitted("int2", lambda w, x: x[:7] + w[:7], np.ones((128, SIDE), "float32")).layouts
+    assert layout.piece_shape == (128, SIDE)
+
+
 def test_narrow_heads_stay_one_matrix_instead_of_taking_8_bits():
     w = np.ones((SIDE, 12, 4), np.float32)
     piecewise = fitted("int2", lambda w, x: jnp.einsum("bi,ihd->bhd", x, w), w)
