@@ -16,7 +16,7 @@ from ccl_jax.runs import pool
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import run_data
 from experiments import digits
-from experiments.study import catalogue, claims, command, records, run_identity
+from experiments.study import _scheduling, catalogue, claims, command, records, run_identity
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.studies import SMALL, fake_record
 
@@ -301,7 +301,7 @@ def test_runs_of_other_processes_are_listed_and_waited_for(
     threading.Thread(target=other, daemon=True).start()
     begun.wait()
     made.record = record
-    monkeypatch.setattr(command, "_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(_scheduling, "_RETRY_SECONDS", 0.05)
     argv = ["study", f"--study={write(SMALL)}", f"--results={tmp_path}"]
     assert command.main([*argv, "--list"]) == 0
     states = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
@@ -351,7 +351,7 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
 ):
     file, seen = tmp_path / "mine-digits" / "runs.jsonl", []
     timer = mock.Mock()  # The time runs out in the third run, however slow the machine is.
-    monkeypatch.setattr(command, "threading", mock.Mock(Timer=timer))
+    monkeypatch.setattr(_scheduling, "threading", mock.Mock(Timer=timer))
 
     def slow(config):
         seen.append(len(records.read(file)) if file.exists() else 0)

@@ -1,0 +1,225 @@
+"""Trains the missing runs of a study, alone or together with other processes."""
+
+import contextlib
+import functools
+import math
+import multiprocessing
+import os
+import shlex
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from ccl_jax import launcher
+from ccl_jax.runs import pool
+from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.signals import stop_signals
+from experiments import extensions
+from experiments._support import commands
+from experiments.study import (
+    claims,
+    findings,
+    inputs,
+    records,
+    reuse,
+    search,
+    stored_plan,
+    tuning,
+)
+from experiments.study._flags import results_flag
+from experiments.study._jobs import all_jobs, called_for, collect, folder, lean
+from experiments.study.plan import Job, Study
+from experiments.study.records import Record
+
+# How often to look whether other processes have ended their runs.
+_RETRY_SECONDS = 3
+
+TUNING_ADVICE = "Add lower rates to [tune] in the plan."
+
+
+class TuningError(ValueError):
+    """Tuning rejected all candidates of a method."""
+
+
+def run(
+    study: Study,
+    results: Path,
+    workers: int = 1,
+    tune_only: bool = False,
+    pack_seeds: bool = False,
+) -> None:
+    """Runs what is missing of a study: tuning, what it chose, and runners-up that are as good.
+
+    Every record is added to the study's runs.jsonl when it is there, also if a signal ends this by
+    `checkpoints.Stopped`. `pack_seeds` is deprecated and has no effect.
+    """
+    pool.check_workers(workers)
+    if study.tune is not None and study.tune.trials:
+        search.check_installed()
+    _begin(study, results)
+    try:
+        while any(missing := _missing(study, results, tune_only)):
+            free, others = missing
+            if free:
+                _run_all(study, free, results, workers)
+            else:
+                _wait(others, results)
+        if failures := tuning.failures(study, reuse.current(study, results)):
+            raise TuningError(f"{' '.join(failures)} {TUNING_ADVICE}")
+    except Stopped as stopped:
+        stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
+        raise
+    finally:
+        found = collect(study, results)
+        tell(f"{len(found)} of {study.total} runs are in {folder(study, results) / 'runs.jsonl'}")
+        if found:
+            flags = f"{study.options}{results_flag(results)}"
+            tell(f"To write the report: {shlex.join(launcher.words('report'))} {flags}")
+
+
+def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], list[Job]]:
+    """Missing runs of one kind that can be made now; without any, those that others are at work on."""
+    known, others = reuse.current(study, results), []
+    for part in study.stages():
+        tuning.propose(part, known, folder(study, results))
+        # First what needs no tuning, or no more.
+        for kind, jobs in reversed(called_for(part, results, known).items()):
+            if tune_only and kind != "tuning":
+                continue
+            missing = {job.identity: job for job in jobs if job.identity not in known}
+            taken = {x for x in missing if claims.is_taken(records.folder(x, results))}
+            if free := [job for name, job in missing.items() if name not in taken]:
+                return free, []
+            others += missing.values()
+    return [], others
+
+
+def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> None:
+    began, count = time.monotonic(), 0
+    make = functools.partial(_make, results=results)
+    load = functools.partial(_load, tuple(extensions.LOADED))
+    for job, record in pool.run_all(jobs, make, workers, load):
+        if record is None:  # Another process was quicker.
+            continue
+        records.append(folder(study, results) / "runs.jsonl", lean(study, record))
+        records.replaced(job.identity, results)
+        _check_inputs(study, results, record)
+        count += 1
+        left = duration((time.monotonic() - began) / count * (len(jobs) - count))
+        number = record["summary"].get(study.metrics[0], math.nan)
+        status = f"{record['status']}, {study.metrics[0]} {number:.4g}"
+        tell(f"{count}/{len(jobs)} {job}: {status}; {left} left")
+
+
+def _wait(jobs: Sequence[Job], results: Path) -> None:
+    """Waits until another process has ended one of these runs, or has left it."""
+    tell(f"Waiting for other processes to finish their runs ({len(jobs)} left)")
+    folders = [records.folder(job.identity, results) for job in jobs]
+    with stop_signals() as stop:
+        while all(map(claims.is_taken, folders)) and not stop():
+            time.sleep(_RETRY_SECONDS)
+        if number := stop():
+            raise Stopped(number)
+
+
+def _make(job: Job, results: Path) -> Record | None:
+    """The record of a run; None if another process is at work on it. An error names the run."""
+    try:
+        with claims.take(records.folder(job.identity, results)) as mine:
+            if not mine:
+                return None
+            records.set_aside_unverified(job.config, results)
+            return records.run(job.config, results)
+    except Stopped:
+        raise
+    except Exception as error:
+        line = extensions.blame(error) or commands.lacking(error)
+        if line is None and not isinstance(error, (OSError, ValueError)):
+            raise
+        if multiprocessing.parent_process() and commands.lacking(error) and "memory" in str(line):
+            line = f"{str(line).rstrip('.')}. Reduce --workers to leave more memory for each run."
+        kind = OSError if isinstance(error, OSError) else ValueError
+        raise kind(f"{job}: {line or error}") from error
+
+
+def _load(files: Iterable[str]) -> None:
+    """Runs the user's own files in a worker."""
+    for file in files:
+        extensions.load(file)
+
+
+def rerun(study: Study, results: Path, methods: Sequence[str]) -> None:
+    """Has `run` make the runs of some methods again; their records stay until new ones are there.
+
+    After an interruption only those are left that have not been made since.
+    """
+    mark_for_rerun([study], results, methods)
+
+
+def mark_for_rerun(studies: Sequence[Study], results: Path, methods: Sequence[str]) -> None:
+    """Marks the runs of all studies at once, so that a run that they share is repeated only once."""
+    # Of several processes that begin with it, the first one names the runs.
+    with records.changing(folder(studies[0], results) / "runs.jsonl"):
+        finished = set()
+        for study in studies:
+            known = reuse.check(study, results).known
+            jobs = all_jobs(study, results, known)
+            finished |= {job.identity for job in jobs if job.method in methods} & known.keys()
+        if not finished & records.to_replace(results):
+            records.make_again(finished, results)
+
+
+def _begin(study: Study, results: Path) -> None:
+    """Stores the plan with its current inputs, and reports which runs can be reused."""
+    where = folder(study, results)
+    measured, unreadable = stored_plan.measure(study)
+    findings.bind(study, stored_plan.read(study, where), where)
+    stored_plan.update(study, where, measured)
+    known = reuse.current(study, results)
+    jobs = all_jobs(study, results, known)
+    notes = reuse.check(study, results).notes(jobs)
+    if used := [known[job.identity] for job in jobs if job.identity in known]:
+        tell(f"{len(used)} of {len(jobs)} runs are already finished")
+        notes += reuse.notes_on_age(used)
+        notes += [f"The {name} cannot be read, so changes are not detected." for name in unreadable]
+    for note in notes:
+        tell(f"note: {note}")
+
+
+def _check_inputs(study: Study, results: Path, record: Record) -> None:
+    """Stops if a new record does not belong to the stored plan, which would repeat it forever."""
+    where, recorded = folder(study, results), record.get("inputs", {})
+    expected = stored_plan.read(study, where).expected(study)
+    if changed := inputs.differences(recorded, expected):
+        raise ValueError(
+            f"These inputs changed while the study was running: {'; '.join(changed)}. Run the same "
+            "command again to continue with the current inputs."
+        )
+    if recorded.keys() - expected.keys():  # For example, the run has downloaded its dataset.
+        stored_plan.update(study, where, recorded)
+
+
+@contextlib.contextmanager
+def time_limit(hours: float | None) -> Iterator[None]:
+    """Sends this process SIGTERM after some hours, so that it saves what it is at and leaves."""
+    timer = threading.Timer(3600 * (hours or 0), os.kill, (os.getpid(), signal.SIGTERM))
+    if hours is not None:
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def duration(seconds: float) -> str:
+    """A time for people: `40 s`, `12 min`, `3.5 h`."""
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
+
+
+def tell(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
