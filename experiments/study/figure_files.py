@@ -3,7 +3,6 @@
 import io
 import math
 import re
-import textwrap
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -67,13 +66,15 @@ class Drawing(NamedTuple):
 
 
 def label(text: str, width: int = 48) -> str:
-    """Wraps a text to `width` characters, typesets its symbols and escapes all other mathematics."""
+    """Wraps a text to `width` characters, and typesets its symbols and formulas."""
     # A number stays with its word. `plots.text` turns the non-breaking spaces back into plain ones.
     text = re.sub(r"(?<=\w) (?=\d)|(?<=\d) (?=div)", "\N{NO-BREAK SPACE}", text)
     lines = []
     for line in text.splitlines():
-        lines += textwrap.wrap(line, width, break_on_hyphens=False, max_lines=5, placeholder=" …")
-    return "\n".join(symbols.typeset(plots.text(line, width)) for line in lines)
+        lines += symbols.wrap(line, width, break_on_hyphens=False, max_lines=5, placeholder=" …")
+    # `plots.text` escapes all dollars, including those of formulas.
+    lines = [plots.text(line, len(line)).replace(r"\$", "$") for line in lines]
+    return "\n".join(symbols.typeset(line, lambda text: text.replace("$", r"\$")) for line in lines)
 
 
 @plots.plain_text()

@@ -2,7 +2,6 @@
 
 import itertools
 import re
-import textwrap
 from collections.abc import Sequence
 
 from ccl_jax.runs.reporting import statistics
@@ -139,7 +138,7 @@ def _difference_tabulars(table: Table) -> list[str]:
         lines = []
         for _, _, first, *others in group:
             wrapped = (
-                textwrap.wrap(first, _GRID_POINT_CHARACTERS) if "grid point" in header else [first]
+                symbols.wrap(first, _GRID_POINT_CHARACTERS) if "grid point" in header else [first]
             )
             lines.append(_line([wrapped[0], *(entry.removeprefix("about ") for entry in others)]))
             lines += [rf"\quad {_line([rest])}" for rest in wrapped[1:]]

@@ -231,7 +231,7 @@ class Outcome:
                 if {one == other for one, other in self._compared(cell, method)} == {True}:
                     row |= {"verdict": "identical runs", statistics.SEEDS_NEEDED: ""}
             sent = self.spread(cell, method, "bytes_sent_per_agent")
-            row["MB sent"] = sent._replace(std=math.nan).text(1e-6)
+            row["MB sent"] = show_amount(sent.mean / 1e6, decimals=2)
             rounds = [self.along(run, "rounds")[-1] for run in runs if run["status"] == "done"]
             rows.append(row | {"rounds": f"{np.mean(rounds):,.0f}" if rounds else "–"})
         return as_table(rows)
@@ -322,6 +322,15 @@ def verdict(found: Difference, name: str) -> str:
 def show_spread(spread: Spread, name: str) -> str:
     """`93.21 ± 0.45`; a dash without any value."""
     return spread.text(scale(name), _form(name))
+
+
+def show_amount(value: float, decimals: int = 0, separator: str = "") -> str:
+    """Formats a cost with more than `decimals` decimals if two significant digits require them."""
+    if math.isnan(value):
+        return "–"
+    if value > 0:
+        decimals = max(decimals, 1 - math.floor(math.log10(value)))
+    return f"{value:{separator}.{decimals}f}"
 
 
 def show_difference(found: Difference, name: str) -> str:

@@ -5,7 +5,15 @@ from collections.abc import Sequence
 
 from ccl_jax.runs.reporting import statistics
 from experiments.study import grid
-from experiments.study.outcome import Outcome, Table, as_table, heading, lost, show_spread
+from experiments.study.outcome import (
+    Outcome,
+    Table,
+    as_table,
+    heading,
+    lost,
+    show_amount,
+    show_spread,
+)
 from experiments.study.plan import Cell
 
 
@@ -28,7 +36,8 @@ def table(outcome: Outcome) -> Table:
             row["learning rate"] = grid.learning_rate(outcome, cell, method)
             row["steps"] = _mean_text(list(outcome.values(cell, method, "steps").values()))
             row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
-            row["MB sent"] = _mean_text(final_costs(outcome, cell, method, "megabytes"))
+            megabytes = statistics.spread(final_costs(outcome, cell, method, "megabytes")).mean
+            row["MB sent"] = show_amount(megabytes, separator=",")
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
                 row["runs"] += " (at chance; not in costs)"

@@ -10,7 +10,7 @@ from pathlib import Path
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
 from experiments._support import csv_files
-from experiments.study import grid, latex, scores
+from experiments.study import grid, latex, scores, symbols
 from experiments.study.grid import Grid
 from experiments.study.outcome import Outcome, Table, heading, is_share, scale, verdict
 from experiments.study.plan import Cell
@@ -45,8 +45,13 @@ def _markdown_page(outcome: Outcome) -> str:
 
 
 def escape_markdown(text: str) -> str:
-    """Escapes the characters that would start a tag, a column or a formula."""
-    return re.sub(r"([\\<|$])", r"\\\1", " ".join(text.split()))
+    """Escapes the characters that would start a tag or a column, and dollars outside of formulas."""
+    macros = str.maketrans({"<": r"\lt ", "|": r"\vert "})
+    return symbols.replace_formulas(
+        " ".join(text.split()),
+        lambda formula: formula.replace(r"\|", r"{\Vert}").translate(macros),
+        lambda other: re.sub(r"([\\<|$])", r"\\\1", other),
+    )
 
 
 def markdown(table: Table, note: str = "") -> str:

@@ -181,7 +181,7 @@ def test_heat_map_shows_differences_with_a_star_where_seen(found, study):
 
 @pytest.mark.slow
 def test_names_are_text_and_the_ending_chooses_the_format(tmp_path):
-    name = "$x_1$ of $y"
+    name = "$x_$ of $y"
     path = tmp_path / "mine.toml"
     path.write_text(STUDY.replace("plain", name).replace("alpha 1", "$5 or $6"))
     found = outcome_of(catalogue.load(str(path)))
