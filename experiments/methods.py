@@ -80,6 +80,17 @@ def measure(method: Method, topology: Topology) -> Cost:
     return Cost(rounds, float(sizes.max()), any(received), gradients)
 
 
+def _measure_if_possible(method: Method) -> Cost | None:
+    """Returns None for a user's method that requires its own graph, real layers or real losses."""
+    topology = fitting_graph(method)
+    try:
+        return None if topology is None else measure(method, topology)
+    except ValueError:  # The package reports a mistake in the method.
+        raise
+    except Exception:
+        return None
+
+
 def what_they_are(entries: Sequence[Method | FeatureLoss], kind: str) -> str:
     """Formats names and what they stand for as lines of text."""
     rows = [(each.name, each.summary) for each in entries]
@@ -110,11 +121,10 @@ def _table(kind: str, rows: Mapping[str, Mapping[str, str]]) -> str:
 
 def _facts(method: Method) -> dict[str, str]:
     """What a method costs and needs, in words."""
-    topology = fitting_graph(method)
-    if topology is None:  # A method of a user's own, for graphs of its own.
+    cost = _measure_if_possible(method)
+    if cost is None:
         costs = dict.fromkeys(("rounds", "sends", "gradients", "CCL adds"), "not measured")
     else:
-        cost = measure(method, topology)
         sends = f"{cost.model_sizes:.2f}".rstrip("0").rstrip(".") + " P d"
         rounds = str(cost.exchanges)
         if method.ignores_graph and cost.exchanges:

@@ -36,14 +36,14 @@ RELATIVE: dict[str, Any] = ABSOLUTE | {
 def suited_to(given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings of the preset for a run that also has the given settings."""
     chosen = _with_hyperparameters(given)
-    is_relative = _keeps_method(chosen) and chosen.get("relative_step", not _sets_scale(chosen))
-    return dict(RELATIVE if is_relative else ABSOLUTE)
+    keeps_scale = _keeps_method(chosen) and chosen.get("relative_step", not _sets_scale(chosen))
+    return dict(RELATIVE if keeps_scale else ABSOLUTE)
 
 
 def for_command(given: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
     """Like `suited_to`, but a run with `saved` settings keeps its kind of step. May print a note."""
     if saved:
-        return dict(RELATIVE if _with_hyperparameters(saved).get("relative_step") else ABSOLUTE)
+        return dict(RELATIVE if is_relative(saved) else ABSOLUTE)
     chosen = _with_hyperparameters(given)
     if _keeps_method(chosen) and _sets_scale(chosen) and "relative_step" not in chosen:
         hosts.note(
@@ -52,6 +52,11 @@ def for_command(given: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str,
             f"{RELATIVE['lr']}), add --hparam=relative_step=true."
         )
     return suited_to(given)
+
+
+def is_relative(settings: Mapping[str, Any]) -> bool:
+    """Whether the learning rate of a run is relative to the size of the weights."""
+    return bool(_with_hyperparameters(settings).get("relative_step"))
 
 
 def _with_hyperparameters(settings: Mapping[str, Any]) -> dict[str, Any]:

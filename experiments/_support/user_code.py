@@ -1,28 +1,35 @@
-"""Checksums of the user's code behind each registered component, including the modules it imports.
+"""Checksums of the code behind each registered component, including the modules that it imports.
 
 Imports are found by parsing, so that those inside functions count before they have run. The standard
-library, installed packages and ccl_jax are not the user's code, but an editable installation is.
+library and installed packages are not the user's code, but an editable installation is. `package_code`
+adds the modules of ccl_jax.
 """
 
 import ast
 import contextlib
 import functools
 import importlib.util
+import json
 import sys
 import sysconfig
+import textwrap
 from collections.abc import Iterator, Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from ccl_jax.data import fetch
+from ccl_jax import algorithms
 from ccl_jax.names import shortest_ends
 from ccl_jax.runs.preparation import provenance
+from experiments._support import package_code, syntax
 
 _OUR_PACKAGES = ("ccl_jax", "experiments")
 
 # A process keeps running the code that it has loaded, so later edits must not change these checksums.
 _loaded: dict[str, tuple[Any, dict[str, str]]] = {}
+
+EQUIVALENTS: dict[str, str] = {}
+"""The checksums of the loaded user code, by the checksums of its bytes, which earlier records have."""
 
 
 @contextlib.contextmanager
@@ -44,25 +51,49 @@ def registering(extension: Path) -> Iterator[None]:
 
 
 def checksums(component: str) -> dict[str, str]:
-    """Returns checksums by file name for a component such as "model mine"; {} for a built-in one."""
+    """Returns checksums by file name for a component such as "model mine"; {} for an unknown one."""
     builder = provenance.components().get(component)
     if builder is None:
         return {}
     if component not in _loaded or _loaded[component][0] is not builder:
-        _loaded[component] = builder, _of_builder(builder)
+        _loaded[component] = builder, _of_builder(component, builder)
     return _loaded[component][1]
 
 
-def _of_builder(builder: Any) -> dict[str, str]:
+def _of_builder(component: str, builder: Any) -> dict[str, str]:
+    kind, _, name = component.partition(" ")
+    arguments: list[Any] = [algorithms.get(name).fixed] if kind == "algorithm" else []
     if isinstance(builder, functools.partial):
+        arguments += [builder.args, builder.keywords]
         builder = builder.func
     module = getattr(builder, "__module__", None) or ""
+    if module.partition(".")[0] == package_code.NAME:
+        if kind == "dataset":  # A study compares the content of the data.
+            return {}
+        return package_code.of_module(module) | _of_arguments(arguments)
     file = getattr(sys.modules.get(module), "__file__", None)
-    if module.partition(".")[0] in _OUR_PACKAGES:
+    if file is not None and Path(file).is_file():
+        return _with_imports(Path(file))
+    if not (text := provenance.source_of(builder)):
         return {}
-    if file is None or not Path(file).is_file():
-        return provenance.source_checksum(builder)
-    return _with_imports(Path(file))
+    return {f"code of {builder.__name__}": _checksum(text.encode(), textwrap.dedent(text).encode())}
+
+
+def _of_arguments(arguments: list[Any]) -> dict[str, str]:
+    """A built-in builder may be registered with arguments in another module, such as `MODELS`."""
+    text = json.dumps(_describe(arguments))
+    return {f"{package_code.NAME} registration": syntax.checksum_of_bytes(text.encode())}
+
+
+def _describe(value: Any) -> Any:
+    """Returns a JSON value that is equal in every process, unlike the `repr` of a function."""
+    if isinstance(value, dict):
+        return {str(key): _describe(value[key]) for key in sorted(value, key=str)}
+    if isinstance(value, list | tuple):
+        return [_describe(item) for item in value]
+    if isinstance(value, str | int | float | None):
+        return value
+    return getattr(value, "__name__", type(value).__name__)
 
 
 def _with_imports(*entries: Path) -> dict[str, str]:
@@ -74,14 +105,24 @@ def _with_imports(*entries: Path) -> dict[str, str]:
                 files.add(file.resolve())
                 pending.append(file)
     ordered = sorted(files)
-    digests = [fetch.sha256(file)[:12] for file in ordered]
-    return dict(zip(shortest_ends(ordered), digests, strict=True))
+    by_name = {}
+    for name, file in zip(shortest_ends(ordered), ordered, strict=True):
+        source = file.read_bytes()
+        by_name[name] = _checksum(source, source)
+        by_name |= package_code.used_by(source)
+    return by_name
+
+
+def _checksum(original: bytes, code: bytes) -> str:
+    """Returns the checksum of `code`, and notes that it replaces the checksum of the original bytes."""
+    checksum = syntax.checksum(code)
+    EQUIVALENTS[syntax.checksum_of_bytes(original)] = checksum
+    return checksum
 
 
 def _imported_files(file: Path) -> Iterator[Path]:
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError):  # A compiled module, or a broken one that is never imported.
+    tree = syntax.parse(file.read_bytes())
+    if tree is None:
         return
     for node in ast.walk(tree):
         match node:

@@ -55,6 +55,7 @@ def define() -> flags.FlagValues:
     for name, text in {
         "tables": "print the tables of the finished runs, and train nothing",
         "estimate": "print the estimated time, and train nothing",
+        "keep_runs": command.KEEP_RUNS_HELP,
         "recompute": "print the tables, then repeat one finished run and compare it with its record",
     }.items():
         flags.DEFINE_bool(name, False, text, flag_values=values)
@@ -83,6 +84,7 @@ def requested(values: flags.FlagValues) -> list[Study]:
     for row in rows:
         look_up("row", row, dict.fromkeys(catalogue.datasets(plan)))
         study = catalogue.load(plan, row, tuple(map(literal, values.seeds)), **changes)
+        study = dataclasses.replace(study, keep_runs=values.keep_runs)
         try:
             studies.append(_with_data_dir(study, values.data_dir).part(values.only))
         except ValueError as error:
@@ -226,6 +228,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         if figure and figure.suffix.lower() not in (".png", ".pdf", ".svg"):
             raise ValueError(
                 f"--figure is {figure}. Pass a file that ends with .png, .pdf or .svg."
+            )
+        if values.keep_runs and (values.tables or values.recompute):
+            raise ValueError(
+                "--keep_runs has no effect with --tables or --recompute, which show the runs of the "
+                "last training command. Remove --keep_runs."
             )
         if values.estimate:
             estimate(studies, results, values.workers)

@@ -60,7 +60,7 @@ def costs(point: effects.Point) -> Costs | None:
     runs, baselines = point
     for seed in sorted(runs.keys() & baselines.keys()):
         pair = (runs[seed], baselines[seed])
-        if all(run["status"] == "done" and run.get("cost") for run in pair):
+        if all(run["status"] == "done" and run.get("cost", {}).get("flops") for run in pair):
             operations = [run["cost"]["flops"] for run in pair]
             sent = [run["summary"]["bytes_sent_per_agent"] for run in pair]
             return Costs(operations[0] / operations[1], sent[0] / sent[1])

@@ -17,6 +17,11 @@ from experiments.study import (
 )
 from experiments.study.plan import Study
 
+KEEP_RUNS_HELP = (
+    "keep the finished runs although the code of their method, model or other component was edited; "
+    "applies until the next edit"
+)
+
 
 def default_results() -> str:
     """The results of the checkout in whose root we are, or else `results` in the present folder."""
@@ -65,12 +70,12 @@ def add_flags(values: flags.FlagValues, *defined: tuple[Any, ...]) -> flags.Flag
 
 def requested(values: flags.FlagValues, **changes: object) -> Study:
     """The study that the flags ask for, if `--data` names one dataset."""
-    return _requested(values, values["data"].value, changes)
+    return _requested(values, values.data, changes)
 
 
 def requested_studies(values: flags.FlagValues, **changes: object) -> list[Study]:
     """The study that the flags ask for, once for each dataset in `--data`, in that order."""
-    text = values["data"].value
+    text = values.data
     tables = catalogue.read(_study_name(values)).get("data")
     # The name of a table in a user's plan may itself contain a comma.
     is_one_name = isinstance(tables, dict) and text in tables
@@ -80,7 +85,7 @@ def requested_studies(values: flags.FlagValues, **changes: object) -> list[Study
 
 
 def _study_name(values: flags.FlagValues) -> str:
-    name = values["study"].value
+    name = values.study
     if name is None:
         raise ValueError(
             f"--study is required. Pass a .toml plan or one of: {', '.join(catalogue.names())}."
@@ -89,14 +94,12 @@ def _study_name(values: flags.FlagValues) -> str:
 
 
 def _requested(values: flags.FlagValues, data: str, changes: Mapping[str, Any]) -> Study:
-    seeds = tuple(map(literal, values["seeds"].value))
-    if (data_dir := values["data_dir"].value) is not None:
+    seeds = tuple(map(literal, values.seeds))
+    if (data_dir := values.data_dir) is not None:
         changes = {"data_dir": data_dir, **changes}
     study = catalogue.load(_study_name(values), data, seeds, **changes)
-    study = catalogue.add_methods(study, values["add"].value)
-    epochs = values["epochs"].value
+    study = catalogue.add_methods(study, values.add)
+    epochs = values.epochs
     study = study if epochs is None else study.of_length(epochs)
-    study = dataclasses.replace(
-        study, extensions=tuple(values["extension"].value), data_dir=data_dir
-    )
-    return study.part(values["only"].value)
+    study = dataclasses.replace(study, extensions=tuple(values.extension), data_dir=data_dir)
+    return study.part(values.only)

@@ -54,8 +54,8 @@ def collect(study: Study, results: Path) -> list[tuple[Job, Record]]:
     if found or file.exists():
         with records.changing(file):
             unique = {records.version_key(record): lean(study, record) for record in found}
-            stored = {records.version_key(record): record for record in records.read(file)}
-            others = [record for key, record in stored.items() if key not in unique]
+            stored = records.latest(records.read(file))
+            others = [record for record in stored if records.version_key(record) not in unique]
             records.write(file, [*unique.values(), *others])
     return [(job, known[job.identity]) for job in asked[""] if job.identity in known]
 

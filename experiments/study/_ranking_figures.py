@@ -35,7 +35,8 @@ def of_page(outcome: Outcome) -> list[Drawing]:
     """Returns the ranking, the costs, and the usual figures that stay readable with many methods."""
     omitted = {"differences"} if figures.has_curves(outcome) else {"differences", "curves"}
     usual = [drawing for drawing in figures.of_page(outcome) if drawing.name not in omitted]
-    return [_ranked(outcome), _costs(outcome), *usual]
+    ranked = figures.attempt(_ranked, outcome, "ranking")
+    return [*ranked, *figures.attempt(_costs, outcome, "costs"), *usual]
 
 
 def _ranked(outcome: Outcome) -> Drawing:

@@ -73,6 +73,7 @@ def run(
         stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
         raise
     finally:
+        _store_kept_runs(study, results)
         found = collect(study, results)
         tell(f"{len(found)} of {study.total} runs are in {folder(study, results) / 'runs.jsonl'}")
         if found:
@@ -82,7 +83,8 @@ def run(
 
 def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], list[Job]]:
     """Missing runs of one kind that can be made now; without any, those that others are at work on."""
-    known, others = reuse.current(study, results), []
+    known = reuse.current(study, results)
+    others: list[Job] = []
     for part in study.stages():
         tuning.propose(part, known, folder(study, results))
         # First what needs no tuning, or no more.
@@ -105,6 +107,8 @@ def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> 
         if record is None:  # Another process was quicker.
             continue
         records.append(folder(study, results) / "runs.jsonl", lean(study, record))
+        if record.get("is_rerun"):
+            records.share(record, results)
         records.replaced(job.identity, results)
         _check_inputs(study, results, record)
         count += 1
@@ -177,16 +181,30 @@ def _begin(study: Study, results: Path) -> None:
     where = folder(study, results)
     measured, unreadable = stored_plan.measure(study)
     findings.bind(study, stored_plan.read(study, where), where)
+    searches = tuning.spaces(study, where)
     stored_plan.update(study, where, measured)
+    check = reuse.check(study, results)
+    tuning.carry_over(study, where, searches, check)
+    _store_kept_runs(study, results)
     known = reuse.current(study, results)
     jobs = all_jobs(study, results, known)
-    notes = reuse.check(study, results).notes(jobs)
+    notes = check.notes(jobs) + check.notes_on_upgrade([x for x in jobs if x.identity in known])
     if used := [known[job.identity] for job in jobs if job.identity in known]:
         tell(f"{len(used)} of {len(jobs)} runs are already finished")
         notes += reuse.notes_on_age(used)
         notes += [f"The {name} cannot be read, so changes are not detected." for name in unreadable]
     for note in notes:
         tell(f"note: {note}")
+
+
+def _store_kept_runs(study: Study, results: Path) -> None:
+    """Stores the effect of `--keep_runs`, so that later commands and reports do not need the flag."""
+    if study.keep_runs:
+        check = reuse.check(study, results)
+        kept = check.differing(all_jobs(study, results, check.known), reuse.Fit.KEPT)
+        stored_plan.update(
+            study, folder(study, results), {}, [match.key for match in kept.values()]
+        )
 
 
 def _check_inputs(study: Study, results: Path, record: Record) -> None:

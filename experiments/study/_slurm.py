@@ -14,7 +14,7 @@ def submit(study: Study, results: Path, values: flags.FlagValues) -> None:
     """Submits the command to Slurm, and says where to look."""
     # Runs are marked for --rerun now, and not again by every job.
     given = slurm.given_flags(values, without=("slurm", "jobs", "rerun"))
-    logs, jobs, name = results / "runs" / "slurm", values["jobs"].value, folder(study, results).name
+    logs, jobs, name = results / "runs" / "slurm", values.jobs, folder(study, results).name
     arguments = [*launcher.words("study")[1:], *given]
-    number = slurm.submit(arguments, name, values["slurm"].value, jobs, logs)
+    number = slurm.submit(arguments, name, values.slurm, jobs, logs)
     print(f"Submitted job array {number} of size {jobs}. Logs are in {logs}")

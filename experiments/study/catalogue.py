@@ -20,7 +20,7 @@ from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support.resolver import Layer, resolve
-from experiments.study import figures
+from experiments.study import _paths, figures
 from experiments.study.plan import METRICS, Job, Settings, Study, Tune, comparable
 from experiments.study.run_identity import default_of
 
@@ -50,7 +50,7 @@ _TUNE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["options", "same_lr", "ranges"], dict),
     **dict.fromkeys(["epochs", "eval_every", "trials", "extend"], int),
     **{"validation": float | int, "keep": float | int, "sampler": str},
-    **{"margin": float | int, "check_same_lr": bool},
+    **{"margin": float | int, "check_same_lr": bool, "margin_counts_collapse": bool},
 }
 _FIGURE_KEYS: dict[str, Any] = {
     **dict.fromkeys(["kind", "title", "x", "y", "metric"], str),
@@ -80,18 +80,25 @@ def load(
     It is on the dataset `data`, with its own seeds unless others are given. `changes` are settings of
     all runs, stronger than the study's own.
     """
-    table, short = read(name, folder), Path(name).name.removesuffix(".toml")
+    table, short = read(name, folder), name
+    if _is_file(name):
+        table, short = _paths.locate(table, Path(name).parent), Path(name).stem
     try:
         study = _study(short, data, table, tuple(seeds), changes)
     except ValueError as error:
         raise ValueError(f"study {short}: {error}") from error
-    return dataclasses.replace(study, file=name if Path(name).suffix == ".toml" else "")
+    return dataclasses.replace(study, file=name if _is_file(name) else "")
+
+
+def _is_file(name: str) -> bool:
+    """Whether a study is given by the path of its plan."""
+    return Path(name).suffix.lower() == ".toml"
 
 
 def read(name: str, folder: Path = FOLDER) -> dict[str, Any]:
     """What stands in a study's file; ValueError as of `load`."""
     path = Path(name)
-    if path.suffix != ".toml":
+    if not _is_file(name):
         path = look_up("study", name, {each: folder / f"{each}.toml" for each in names(folder)})
     try:
         return tomllib.loads(path.read_text(encoding="utf-8-sig"))
@@ -298,6 +305,7 @@ def _tune(table: dict[str, Any], axes: Mapping[str, Any], methods: Mapping[str, 
         at=at,
         margin=table.get("margin"),
         check_same_lr=table.get("check_same_lr", False),
+        margin_counts_collapse="margin" in table and table.get("margin_counts_collapse", True),
     )
 
 
@@ -313,6 +321,11 @@ def _check_stability_rules(tune: dict[str, Any]) -> None:
                 "tune.margin cannot be combined with a search over other settings than lr, because "
                 "they may have caused a divergence. Remove margin or [tune.ranges]."
             )
+    elif "margin_counts_collapse" in tune:
+        raise ValueError(
+            "tune.margin_counts_collapse requires tune.margin. Add a margin such as margin = 4, or "
+            "remove margin_counts_collapse."
+        )
     if tune.get("check_same_lr") and not tune.get("same_lr"):
         raise ValueError(
             "tune.check_same_lr requires tune.same_lr. Add same_lr = { METHOD = BASELINE }, or "

@@ -15,6 +15,7 @@ study. Several processes, on one host or many, can run the same study at once an
 `python -m experiments.report` writes the report.
 """
 
+import dataclasses
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -35,6 +36,7 @@ from experiments.study import (
     tuning,
 )
 from experiments.study._flags import (  # noqa: F401 (released names of this module)
+    KEEP_RUNS_HELP,
     add_flags,
     default_results,
     define,
@@ -73,6 +75,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         (flags.DEFINE_bool, "pack_seeds", False, "deprecated; has no effect"),
         (flags.DEFINE_bool, "tune_only", False, "stop after hyperparameter tuning"),
         (flags.DEFINE_multi_string, "rerun", [], again),
+        (flags.DEFINE_bool, "keep_runs", False, KEEP_RUNS_HELP),
         (flags.DEFINE_integer, "devices", None, "devices per run; default: as in the plan"),
         (flags.DEFINE_multi_string, "track", [], track),
         (flags.DEFINE_string, "slurm", None, options),
@@ -90,6 +93,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         progress = workers == 1 and sys.stderr.isatty()
         track = tuple(given["track"])
         studies = requested_studies(values, progress=progress, track=track, **changes)
+        studies = [dataclasses.replace(study, keep_runs=given["keep_runs"]) for study in studies]
         # A mistake in the last dataset must not surface only after the others have run.
         for study in studies:
             catalogue.check(study)

@@ -1,7 +1,8 @@
 """Shows where the settings of a study come from, and finds stated values that have no effect."""
 
+from experiments._support import recommended_preset
 from experiments._support.resolver import Resolved, resolve
-from experiments.study.plan import Choices, Study
+from experiments.study.plan import Choices, Study, Tune
 
 
 def explain(study: Study, choices: Choices | None) -> str:
@@ -46,7 +47,33 @@ def notes(study: Study) -> list[str]:
             for method in (*study.tune.options, *study.tune.ranges)
             if not study.tuned(method)
         ]
+        sentences += _notes_on_relative_rates(study, study.tune)
     return list(dict.fromkeys(sentences))
+
+
+def _notes_on_relative_rates(study: Study, tune: Tune) -> list[str]:
+    """The preset `recommended` has relative or absolute rates, which differ by a factor of ten."""
+    sentences = []
+    for method, cell in study.planned_pairs():
+        source, tuned_at = tune.same_lr.get(method, method), study.tuning_cell(cell, method)
+        presets = (study.preset(method, cell), study.preset(source, tuned_at))
+        if not study.tuned(source) or recommended_preset.NAME not in presets:
+            continue
+        is_relative = recommended_preset.is_relative(study.resolve(source, tuned_at, {}).settings)
+        if is_relative and not tune.multiples:
+            sentences.append(
+                f"For {source}, the rates in tune.lr are relative to the weights (the preset's rate is "
+                f"{recommended_preset.RELATIVE['lr']}). For absolute rates, set lr in the method."
+            )
+        for option in tune.options.get(method, [""]):
+            used = study.resolve(method, cell, {"option": option}).settings
+            if recommended_preset.is_relative(used) != is_relative:
+                sentences.append(
+                    f"{', '.join(filter(None, [method, *cell, option]))} uses the learning rates of "
+                    f"{', '.join([source, *tuned_at])}, but only one of the two is relative to the "
+                    "weights. Set the hparam relative_step for both, or tune them separately."
+                )
+    return sentences
 
 
 def _resolve_all(study: Study) -> list[Resolved]:

@@ -44,14 +44,27 @@ def of_page(outcome: Outcome) -> list[Drawing]:
     own: list[Drawing] = []
     for spec in outcome.study.figures:
         options = {k: v for k, v in spec.items() if k not in ("kind", "title")}
-        drawing = KINDS[spec["kind"]](outcome, **options)
-        number = sum(other.name.startswith(drawing.name) for other in own) + 1
-        name = f"{drawing.name}-{number}" if number > 1 else drawing.name
-        own.append(drawing._replace(name=name, title=spec.get("title", drawing.title)))
-    found = [differences(outcome), *own, curves(outcome), partitions(outcome)]
+        for drawing in attempt(partial(KINDS[spec["kind"]], **options), outcome, spec["kind"]):
+            number = sum(other.name.startswith(drawing.name) for other in own) + 1
+            name = f"{drawing.name}-{number}" if number > 1 else drawing.name
+            own.append(drawing._replace(name=name, title=spec.get("title", drawing.title)))
+    found = [
+        *attempt(differences, outcome, "differences"),
+        *own,
+        *attempt(curves, outcome, "curves"),
+        *attempt(partitions, outcome, "partition"),
+    ]
     if own and own[0].name != "dots":
         found[:2] = found[1::-1]
     return [drawing for drawing in found if drawing.panels]
+
+
+def attempt(build: Callable[[Outcome], Drawing], outcome: Outcome, name: str) -> list[Drawing]:
+    """Returns a list with one figure, or an empty one if it fails, so that the report is written."""
+    drawings = []
+    with plots.attempt(name):
+        drawings.append(build(outcome))
+    return drawings
 
 
 def differences(outcome: Outcome) -> Drawing:

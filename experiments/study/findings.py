@@ -8,7 +8,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from experiments.study import inputs, records, stored_plan
+from experiments.study import inputs, records, reuse, stored_plan
+from experiments.study._jobs import all_jobs
 from experiments.study.plan import Study
 from experiments.study.stored_plan import StoredPlan
 
@@ -47,13 +48,23 @@ def objection(study: Study, results: Path, folder: Path) -> str:
     # The stored plan also has the inputs of added and of removed methods.
     used = {name for settings in resolved["settings"].values() for name in inputs.readers(settings)}
     first = {name: parts for name, parts in stored.first_inputs.items() if name in used}
-    changed += inputs.differences(first | binding["inputs"], stored.expected(study))
+    if changes := stored.changes(first | binding["inputs"], stored.expected(study)):
+        kept = _inputs_with_kept_runs(study, results)
+        changed += [str(change) for change in changes if change.name not in kept]
     if not changed:
         return ""
     return (
         f"{FILE} is omitted, because it was written before these changed: {'; '.join(changed)}. "
         f"Run the study, then edit the finding, or delete {_BINDING} if the finding still holds."
     )
+
+
+def _inputs_with_kept_runs(study: Study, results: Path) -> set[str]:
+    """Returns the code that has changed without outdating the runs that a finding describes."""
+    check = reuse.check(study, results)
+    jobs = all_jobs(study.whole, results, check.known)
+    matches = check.differing(jobs, reuse.Fit.ASSUMED, reuse.Fit.KEPT)
+    return {change.name for match in matches.values() for change in match.changes}
 
 
 def _digests(resolved: dict[str, Any]) -> dict[str, str]:

@@ -11,7 +11,7 @@ import json
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from tqdm import tqdm
@@ -23,7 +23,7 @@ from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import provenance, run_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
-from experiments._support import user_code
+from experiments._support import package_code, user_code
 from experiments.study import plan, run_identity
 
 Parts = dict[str, str]
@@ -39,6 +39,16 @@ _first_set = functools.lru_cache(maxsize=2)(run_data.first_set)
 _parts_by_dataset: weakref.WeakKeyDictionary[run_data.AnyDataset, Parts] = (
     weakref.WeakKeyDictionary()
 )
+
+
+class Change(NamedTuple):
+    """A part of an input whose checksum differs."""
+
+    name: str
+    part: str
+
+    def __str__(self) -> str:
+        return f"{self.part} of {self.name}"
 
 
 def dataset(config: Config) -> run_data.AnyDataset:
@@ -70,7 +80,7 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     """
     complete = run_identity.with_defaults(settings)
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
-    for name in provenance.component_names(complete):
+    for name in code_names(settings):
         functions[name] = functools.partial(_code, name)
     if "file:" in complete["topology"]:
         qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
@@ -82,15 +92,50 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     return functions
 
 
-def differences(recorded: Mapping[str, Parts], expected: Mapping[str, Parts]) -> list[str]:
-    """Names the recorded parts that differ. Renamed files and unknown inputs do not count."""
-    names = []
+def changes(
+    recorded: Mapping[str, Parts],
+    expected: Mapping[str, Parts],
+    equivalents: Mapping[str, str] = user_code.EQUIVALENTS,
+) -> list[Change]:
+    """Returns the recorded parts that differ. Renamed files and unknown inputs do not count.
+
+    Args:
+      recorded: The checksums of a record.
+      expected: The checksums that it should have.
+      equivalents: Translates checksums of the bytes of code to checksums of its syntax.
+    """
+    changed = []
     for name in sorted(recorded.keys() & expected.keys()):
-        parts = expected[name]
-        for part, checksum in recorded[name].items():
+        parts = translate(expected[name], equivalents)
+        for part, checksum in translate(recorded[name], equivalents).items():
             if checksum not in ([parts[part]] if part in parts else parts.values()):
-                names.append(f"{part} of {name}")
-    return names
+                changed.append(Change(name, part))
+    return changed
+
+
+def differences(recorded: Mapping[str, Parts], expected: Mapping[str, Parts]) -> list[str]:
+    """Names the `changes`."""
+    return list(map(str, changes(recorded, expected)))
+
+
+def translate(parts: Parts, equivalents: Mapping[str, str]) -> Parts:
+    """Replaces checksums of the bytes of code by those of its syntax, if they are known."""
+    return {part: equivalents.get(checksum, checksum) for part, checksum in parts.items()}
+
+
+def package_parts(parts: Parts) -> Parts:
+    """Returns the checksums of the package's code among those of one input."""
+    return {part: parts[part] for part in parts if package_code.is_package_part(part)}
+
+
+def covers_package(checksums: Mapping[str, Parts]) -> bool:
+    """Whether the inputs include the package's code, which those of earlier records do not."""
+    return any(map(package_parts, checksums.values()))
+
+
+def code_names(settings: plan.Settings) -> list[str]:
+    """Returns the names of the inputs that are code, for settings as in a record."""
+    return provenance.component_names(run_identity.with_defaults(settings))
 
 
 def digest(value: Any) -> str:

@@ -74,6 +74,7 @@ class Tune:
       at: Axis labels at which to tune, instead of the first label of their axis.
       margin: The factor by which the chosen learning rate must be below every diverged rate.
       check_same_lr: Whether the methods in `same_lr` must also train at the rate that they inherit.
+      margin_counts_collapse: Whether there is a margin, and it also applies to rates that collapsed.
     """
 
     lr: tuple[float, ...]
@@ -95,6 +96,7 @@ class Tune:
     at: tuple[str, ...] = ()
     margin: float | None = None
     check_same_lr: bool = False
+    margin_counts_collapse: bool = False
 
 
 @compat.accepts_old_form("one_target", targets=tuple)
@@ -117,6 +119,7 @@ class Study:
       layers: The tables and flags that were merged into `defaults`.
       data_dir: The value of `--data_dir`.
       parent: The study of which this one is a `part`.
+      keep_runs: The value of `--keep_runs`.
     """
 
     name: str
@@ -148,13 +151,14 @@ class Study:
     layers: tuple[Layer, ...] = ()
     data_dir: str | None = None
     parent: "Study | None" = dataclasses.field(default=None, repr=False, compare=False)
+    keep_runs: bool = False
 
     @property
     def whole(self) -> "Study":
         """The study with all methods and grid points, regardless of `--only`."""
         if self.parent is None:
             return self
-        return dataclasses.replace(self.parent, defaults=self.defaults)
+        return dataclasses.replace(self.parent, defaults=self.defaults, keep_runs=self.keep_runs)
 
     @property
     def target(self) -> float | None:
@@ -298,15 +302,15 @@ class Study:
         for key in [key for key in tuned if key.startswith(HPARAM)]:
             entry = f"{key.removeprefix(HPARAM)}={tuned.pop(key)}"
             tuned["hparam"] = (*tuned.get("hparam", ()), entry)
-        layers.append(Layer("tuning", tuned))
         if name := self.preset(method, cell):
             preset = presets.load(name, self.defaults.dataset)
             if name == recommended_preset.NAME:
+                # A tuned value must not change the preset's kind of step, as a stated one does.
                 preset = recommended_preset.suited_to(resolver.resolve(layers).settings)
             if self.epochs is not None:
                 preset.pop("epochs", None)
             layers.insert(0, Layer(f"preset {name}", preset, is_preset=True))
-        return resolver.resolve([*self._default_layers(), *layers])
+        return resolver.resolve([*self._default_layers(), *layers, Layer("tuning", tuned)])
 
     def _default_layers(self) -> list[Layer]:
         """Returns `layers`, followed by those of their values that were replaced in `defaults`."""

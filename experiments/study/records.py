@@ -3,17 +3,21 @@
     id         of its settings, `run_identity.identity`
     settings   those that differ from a plain Config, where a missing `model` is lenet5 and a missing
                `eval_every` is 1 (see `value`); tuning runs have a `validation`
-    inputs     checksums of the data and the user's code, see `inputs`; since format 6
+    inputs     checksums of the data and the code, see `inputs`; since format 6
     seed       of all that is random
     classes    how many there are, which makes chance; older records have none
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence
     rows       name -> list over the evaluated epochs
     cost       floating-point operations and communication rounds (`exchanges`) of a step, for
-               `wall_clock`; records of format 1 and 2 have an estimate of the rounds
+               `wall_clock`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
+               null if they could not be counted
     samples_by_agent_and_class
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"
-               had changed Python or TOML files, in the oldest records any file
+               had changed Python or TOML files, in the oldest records any file; `shared_code` has
+               checksums of the code that all methods share; `finished` is the Unix time of the run's
+               end, and later than that of every record that it replaces
+    is_rerun   true if `--rerun` has requested the run
 
 A results directory has runs/ID/ (working files of runs, not kept for good) and STUDY-DATA/runs.jsonl
 (the records of a study). A run that is in any of them is not run again, unless there is runs/ID.old/.
@@ -31,8 +35,10 @@ import os
 import platform
 import re
 import shutil
+import sys
+import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +52,7 @@ from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
 from ccl_jax.training.loop import Diverged
+from experiments._support import package_code
 from experiments.study import claims, inputs, plan, run_identity, wall_clock
 
 Record = dict[str, Any]
@@ -69,7 +76,8 @@ def run(config: Config, results: Path) -> Record:
     A run that diverges has a record like any other. Where files go is decided here.
     """
     global _runs_done
-    directory = RunDirectory(folder(run_identity.identity(config), results))
+    identity = run_identity.identity(config)
+    directory = RunDirectory(folder(identity, results))
     checksums = inputs.of(config)
     has_inputs = (directory.path / _INPUTS).exists()
     if has_inputs and inputs.differences(directory.read_json(_INPUTS), checksums):
@@ -87,7 +95,13 @@ def run(config: Config, results: Path) -> Record:
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
-    directory.write_json("record.json", record := of(directory, config))
+    record = of(directory, config)
+    if identity in to_replace(results):
+        # The clock of the host that made an earlier record may have been ahead of this one.
+        earlier = [_finished(other) + 1 for other in versions(results) if other["id"] == identity]
+        record["made_with"]["finished"] = max([_finished(record), *earlier])
+        record["is_rerun"] = True
+    directory.write_json("record.json", record)
     shutil.rmtree(directory.checkpoints, ignore_errors=True)
     _runs_done += 1
     if _runs_done % _RUNS_BETWEEN_CLEARING == 0:
@@ -96,9 +110,14 @@ def run(config: Config, results: Path) -> Record:
 
 
 def set_aside_unverified(config: Config, results: Path) -> None:
-    """Moves a run of a format before 6 out of the way, unless it can safely be resumed."""
+    """Moves a run that lacks some checksums out of the way, unless it can safely be resumed."""
     directory = RunDirectory(folder(run_identity.identity(config), results))
-    if (directory.path / _INPUTS).exists() or not (directory.path / "config.json").exists():
+    if not (directory.path / "config.json").exists():
+        return
+    if (directory.path / _INPUTS).exists():
+        record = made(config, results)
+        if record is not None and not inputs.covers_package(record.get("inputs", {})):
+            _set_aside(directory.path)
         return
     code = provenance.extension_checksums(config)
     has_other_code = directory.made_with().get("own_code", code) != code
@@ -135,11 +154,7 @@ def of(directory: RunDirectory, config: Config) -> Record:
     evaluated = [row for row in rows if row.get("local_accuracy_mean") is not None]
     curves = {name: [row.get(name) for row in evaluated] for name in (*plan.CURVES, *names)}
     info = DatasetInfo.from_json(directory.read_json("dataset.json"))
-    cost = wall_clock.cost(
-        config.replace(batch_size=directory.settings()["batch_size"]),
-        info.num_classes,
-        *backbones.computed(config, info),
-    )
+    cost = _cost(config.replace(batch_size=directory.settings()["batch_size"]), info)
     if summary.get("communication_rounds") is not None and rows[-1]["step"]:
         cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
     split = directory.read_json("partition.json")
@@ -159,9 +174,24 @@ def of(directory: RunDirectory, config: Config) -> Record:
             "cost": cost._asdict(),
             "samples_by_agent_and_class": split["samples_by_agent_and_class"],
             "made_with": made_with
-            | {"cpu": _processor(), "date": datetime.date.today().isoformat()},
+            | {"cpu": _processor(), "date": datetime.date.today().isoformat()}
+            | {"shared_code": package_code.shared(), "finished": round(time.time(), 3)},
         }
     )
+
+
+def _cost(config: Config, info: DatasetInfo) -> wall_clock.Cost:
+    """Counts the cost of a step. A failure must not lose the finished run."""
+    try:
+        return wall_clock.cost(config, info.num_classes, *backbones.computed(config, info))
+    except Exception as error:  # Counting calls the user's model with other inputs than training.
+        reason = " ".join(f"{type(error).__name__}: {error}".split())
+        print(
+            f"warning: The operations of {config.label} could not be counted, so the report has no "
+            f"modelled time for this run ({reason}).",
+            file=sys.stderr,
+        )
+        return wall_clock.Cost(flops=None, exchanges=1 / config.local_steps)
 
 
 def communication_rounds(record: Record) -> list[int]:
@@ -217,14 +247,38 @@ def version_key(record: Record) -> tuple[str, str]:
     return record["id"], inputs.digest(record.get("inputs"))
 
 
-def versions(results: Path) -> list[Record]:
-    """Returns all records of a results directory. A later one takes precedence over an earlier one."""
-    found = [record for file in sorted(results.glob("*/runs.jsonl")) for record in read(file)]
+def versions(results: Path, preferred: Path | None = None) -> list[Record]:
+    """Returns all records of a results directory, with the latest last.
+
+    Earlier records state only the day on which they were made. Among those of one day, the run's own
+    directory takes precedence, followed by the runs.jsonl that is `preferred`.
+    """
+    files = sorted(results.glob("*/runs.jsonl"), key=lambda file: (file == preferred, file))
+    found = [record for file in files for record in read(file)]
     # Backwards, so that a new record comes after the one that it replaces.
     for file in sorted(results.glob("runs/*/record.json"), reverse=True):
         with contextlib.suppress(FileNotFoundError):  # Another process has let go of an old one.
             found.append(_read(file))
-    return sorted(found, key=lambda record: ("inputs" in record, formats.of(record) > 1))
+    return sorted(found, key=recency)
+
+
+def recency(record: Record) -> tuple[bool, bool, float]:
+    """Orders the records of one run by their content, because copying changes the times of files."""
+    return "inputs" in record, formats.of(record) > 1, _finished(record)
+
+
+def _finished(record: Record) -> float:
+    """Returns the time of a record. For an earlier one, it is the first moment of its date anywhere."""
+    made_with = record.get("made_with", {})
+    if "finished" in made_with:
+        return made_with["finished"]
+    date = made_with.get("date", "1970-01-01")
+    return datetime.datetime.fromisoformat(f"{date}T00:00+14:00").timestamp()
+
+
+def trained_here(results: Path) -> set[str]:
+    """Returns the ids of the finished runs that have a directory, which a clone does not include."""
+    return {file.parent.name.partition(".")[0] for file in results.glob("runs/*/record.json")}
 
 
 def known(results: Path) -> dict[str, Record]:
@@ -289,6 +343,23 @@ def make_again(identities: Iterable[str], results: Path) -> None:
 def replaced(identity: str, results: Path) -> None:
     """Lets go of the old files of a run that has a new record."""
     shutil.rmtree(folder(identity + _OLD, results), ignore_errors=True)
+
+
+def share(record: Record, results: Path) -> None:
+    """Puts a repeated run into every study that has a copy, because each may be published alone."""
+    for file in results.glob("*/runs.jsonl"):
+        # A folder may be read-only. The later record still takes precedence over its copy.
+        with contextlib.suppress(OSError):
+            if any(other["id"] == record["id"] for other in read(file)):
+                with changing(file):
+                    write(file, latest([*read(file), record]))
+
+
+def latest(found: Sequence[Record]) -> list[Record]:
+    """Returns the latest record for each run and its inputs, in the order of their first records."""
+    by_key = {version_key(record): record for record in found}
+    by_key |= {version_key(record): record for record in sorted(found, key=recency)}
+    return list(by_key.values())
 
 
 def read(file: Path) -> list[Record]:

@@ -15,6 +15,7 @@ With --only or fewer --seeds, an existing report is kept, and the new one is wri
 
 import html
 import itertools
+import math
 import re
 import shlex
 import sys
@@ -264,10 +265,16 @@ def _to_target(outcome: Outcome) -> Table:
         for axis, name in ({"steps": "steps"} | AXES).items():
             seeds, runs, mean = outcome.reached(*pair, axis, target)
             row["runs reaching the target"] = f"{seeds} of {runs}"
-            # Three digits, or all before the point: 1888 rather than 1.89e+03.
-            row[name] = "never" if not seeds else f"{mean:.0f}" if mean >= 100 else f"{mean:.3g}"
+            row[name] = _cost_text(mean) if seeds else "never"
         rows.append(row | {"diverged": str(outcome.diverged(*pair) or "")})
     return as_table(rows)
+
+
+def _cost_text(value: float) -> str:
+    """Three digits, or all before the point: 1888 rather than 1.89e+03."""
+    if math.isnan(value):
+        return "unknown"
+    return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def _how_tuned(tune: Tune) -> str:
@@ -286,9 +293,15 @@ def _how_tuned(tune: Tune) -> str:
             "beyond that end."
         )
     sentences.append("A diverged run counts as chance accuracy, and its candidate is not eligible.")
-    if tune.margin:
+    if tune.margin_counts_collapse:
         sentences.append(
-            f"An eligible rate is a factor of {tune.margin:g} below every diverged one."
+            f"An eligible rate is a factor of {tune.margin:g} below every one that diverged, or that "
+            "collapsed to a fraction of the accuracy of a lower rate."
+        )
+    elif tune.margin:
+        sentences.append(
+            f"An eligible rate is a factor of {tune.margin:g} below every diverged one. Rates that "
+            "collapsed without diverging are ignored (`margin_counts_collapse = false` in the plan)."
         )
     if tune.check_same_lr:
         sentences.append(

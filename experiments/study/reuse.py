@@ -1,21 +1,63 @@
 """Decides which records belong to a study. The study and its report both use this check.
 
 A record belongs to a planned run if it has the same settings, and the inputs of the stored plan. Other
-records stay on disk, and are used again if their inputs are restored.
+records stay on disk, and are used again if their inputs are restored. Among the records that fit
+equally well, the latest is used.
+
+A record of other code is used in two cases, and the study says so:
+
+- The user has kept it with `--keep_runs`.
+- Only code inside ccl_jax differs, and the difference is probably an upgrade rather than the user's
+  edit: the record came with the checkout, is of another release, or has no checksums of that code.
 """
 
 import dataclasses
-from collections.abc import Sequence
+import enum
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from ccl_jax.runs.config import OWN
 from ccl_jax.version import __version__
-from experiments._support import user_code
+from experiments._support import package_code, user_code
 from experiments.study import inputs, records, run_identity, stored_plan
-from experiments.study.inputs import Inputs
+from experiments.study.inputs import Change, Inputs
 from experiments.study.plan import Job, Settings, Study
 from experiments.study.records import Record
 from experiments.study.stored_plan import StoredPlan
+
+_COMMITTED_RESULTS = Path(__file__).resolve().parents[1] / "results"
+
+_RERUN_ADVICE = "To repeat a method's runs, pass --rerun=METHOD."
+
+
+class Fit(enum.IntEnum):
+    """How well a record fits the stored plan. A better fit takes precedence over a later record."""
+
+    OTHER_DATA = enum.auto()
+    OTHER_CODE = enum.auto()
+    ASSUMED = enum.auto()
+    KEPT = enum.auto()
+    EXACT = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True)
+class Match:
+    """The comparison of one record with the stored plan.
+
+    Attributes:
+      fit: How well the record fits.
+      changes: The parts of its inputs that differ.
+      key: Identifies the record and the plan's code in `StoredPlan.kept_runs`, if the record is kept.
+    """
+
+    fit: Fit
+    changes: Sequence[Change] = ()
+    key: str = ""
+
+    @property
+    def differs_only_in_package(self) -> bool:
+        """Whether all changes are in the code of ccl_jax."""
+        return all(package_code.is_package_part(change.part) for change in self.changes)
 
 
 @dataclasses.dataclass
@@ -24,56 +66,132 @@ class Check:
 
     Attributes:
       known: The usable records, by the identity of a run.
-      changed: The names of the inputs that differ, for each run with an unusable record.
+      matches: The comparison of the usable record of each run, or else of its best other record.
+      equivalents: As in `StoredPlan`.
     """
 
     known: dict[str, Record] = dataclasses.field(default_factory=dict)
-    changed: dict[str, list[str]] = dataclasses.field(default_factory=dict)
+    matches: dict[str, Match] = dataclasses.field(default_factory=dict)
+    equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    def add(self, identity: str, record: Record, match: Match) -> None:
+        """Considers a record that is later than all records so far."""
+        best = self.matches.get(identity, match)
+        # An edit that outdates a repeated run must not bring back the run that it has replaced.
+        is_edited = match.fit is Fit.OTHER_CODE and match.differs_only_in_package
+        outdates = is_edited and best.fit is Fit.ASSUMED
+        if match.fit < best.fit and not outdates:
+            return
+        self.matches[identity] = match
+        if match.fit >= Fit.ASSUMED:
+            self.known[identity] = record
+        else:
+            self.known.pop(identity, None)
+
+    def differing(self, jobs: Iterable[Job], *fits: Fit) -> dict[str, Match]:
+        """Returns the matches of the runs whose inputs differ and that have one of these fits."""
+        matches = {x.identity: self.matches[x.identity] for x in jobs if x.identity in self.matches}
+        return {
+            name: match for name, match in matches.items() if match.changes and match.fit in fits
+        }
 
     def notes(self, jobs: Sequence[Job]) -> list[str]:
-        """Returns sentences about the runs that are outdated, or have inconsistent inputs."""
-        by_identity = {job.identity: job for job in jobs}
-        outdated = [x for x in by_identity if x in self.changed and x not in self.known]
+        """Returns sentences about the runs that are outdated, kept, or have inconsistent inputs."""
         sentences = []
-        if outdated:
-            names = dict.fromkeys(name for x in outdated for name in self.changed[x])
-            methods = dict.fromkeys(by_identity[x].method for x in outdated)
-            sentences.append(
-                f"These inputs have changed: {'; '.join(names)}. The earlier runs of "
-                f"{', '.join(methods)} ({len(outdated)}) are not used, but their records are kept."
-            )
-        used = [self.known[x] for x in by_identity if x in self.known]
-        if mixed := [name for name, versions in checksums_of(used).items() if len(versions) > 1]:
+        if subject := self._describe(jobs, Fit.OTHER_DATA, Fit.OTHER_CODE):
+            sentences.append(f"{subject} are not used, but their records are kept.")
+            if self.differing(jobs, Fit.OTHER_CODE):
+                sentences[-1] += (
+                    " If the edit of the code does not affect results, run the study with "
+                    "--keep_runs to use them."
+                )
+        if subject := self._describe(jobs, Fit.KEPT):
+            sentences.append(f"{subject} are still used, because --keep_runs was passed.")
+        identities = {job.identity for job in jobs} & self.known.keys()
+        used = [self.known[x] for x in identities if not self.matches[x].changes]
+        checksums = checksums_of(used, self.equivalents)
+        if mixed := [name for name, versions in checksums.items() if len(versions) > 1]:
             sentences.append(
                 f"The runs used different versions of these inputs: {'; '.join(mixed)}. Run the "
                 "study with the current inputs to repeat the outdated runs."
             )
         return sentences
 
+    def notes_on_upgrade(self, jobs: Sequence[Job]) -> list[str]:
+        """Returns a sentence about the runs that are used although the package's code has changed."""
+        if not (subject := self._describe(jobs, Fit.ASSUMED)):
+            return []
+        return [
+            f"{subject} are still used, because they came with the checkout or are of an earlier "
+            f"version. {_RERUN_ADVICE}"
+        ]
+
+    def _describe(self, jobs: Sequence[Job], *fits: Fit) -> str:
+        """Names the changed inputs, and begins a sentence about the runs that have these fits."""
+        if not (matches := self.differing(jobs, *fits)):
+            return ""
+        names = dict.fromkeys(str(change) for match in matches.values() for change in match.changes)
+        methods = dict.fromkeys(job.method for job in jobs if job.identity in matches)
+        return (
+            f"These inputs have changed: {'; '.join(names)}. The earlier runs of "
+            f"{', '.join(methods)} ({len(matches)})"
+        )
+
 
 def check(study: Study, results: Path, stored: StoredPlan | None = None) -> Check:
     """Compares all records with a study's stored plan, which is read from `results` by default."""
     folder = records.study_folder(study, results)
     stored = stored or stored_plan.read(study, folder)
-    expected = stored.expected(study)
+    matcher = _Matcher(study, results, stored)
     file = folder / "runs.jsonl"
     own_records = records.read(file) if file.exists() else []
     own_ids = {record["id"] for record in own_records}
     implied_data_dir = _implied_data_dir(study, own_records)
-    result = Check()
-    for record in records.versions(results):
+    result = Check(equivalents=stored.equivalents | user_code.EQUIVALENTS)
+    for record in records.versions(results, preferred=file):
         assumed_labels = stored.first_labels if record["id"] in own_ids else {}
         for identity, settings in records.filed_under(record, results, assumed_labels).items():
-            changed = inputs.differences(_inputs_of(record, settings, stored), expected)
-            identities = [identity]
+            match = matcher.compare(record, settings)
+            result.add(identity, record, match)
             if implied_data_dir and settings.get("data_dir") == implied_data_dir:
                 unnamed = {name: value for name, value in settings.items() if name != "data_dir"}
-                identities.append(run_identity.identity_of(unnamed))
-            if changed:
-                result.changed |= dict.fromkeys(identities, changed)
-            else:
-                result.known |= dict.fromkeys(identities, record)
+                result.add(run_identity.identity_of(unnamed), record, match)
     return result
+
+
+class _Matcher:
+    """Compares records with a stored plan."""
+
+    def __init__(self, study: Study, results: Path, stored: StoredPlan) -> None:
+        self.stored = stored
+        self.expected = stored.expected(study)
+        self.keep_runs = study.keep_runs
+        self.is_checkout = results.resolve() == _COMMITTED_RESULTS
+        self.trained_here = records.trained_here(results) if self.is_checkout else set()
+
+    def compare(self, record: Record, settings: Settings) -> Match:
+        recorded = _inputs_of(record, settings, self.stored)
+        is_verified = inputs.covers_package(record.get("inputs", {}))
+        changes = self.stored.changes(recorded, self.expected)
+        if not changes:
+            return Match(Fit.EXACT if is_verified else Fit.ASSUMED)
+        code = inputs.code_names(settings)
+        if any(change.name not in code for change in changes):
+            return Match(Fit.OTHER_DATA, changes)
+        # Another study may have repeated the run with code that this study has not run with yet.
+        if record.get("is_rerun") and not self.stored.changes(
+            recorded, self.expected | _loaded(code)
+        ):
+            return Match(Fit.EXACT)
+        key = inputs.digest([record["id"], recorded, {x: self.expected.get(x) for x in code}])
+        if self.keep_runs or key in self.stored.kept_runs:
+            return Match(Fit.KEPT, changes, key)
+        is_committed = self.is_checkout and record["id"] not in self.trained_here
+        is_upgrade = is_committed or not is_verified or _version(record) != __version__
+        assumed = Match(Fit.ASSUMED, changes)
+        if is_upgrade and assumed.differs_only_in_package:
+            return assumed
+        return Match(Fit.OTHER_CODE, changes)
 
 
 def current(study: Study, results: Path, stored: StoredPlan | None = None) -> dict[str, Record]:
@@ -94,8 +212,10 @@ def changes_since_run(study: Study, results: Path) -> list[str]:
     """Returns sentences about edits to the plan or the loaded code since the study last ran."""
     stored = stored_plan.read(study, records.study_folder(study, results))
     sentences = []
-    loaded = {name: parts for name in stored.inputs if (parts := user_code.checksums(name))}
-    if names := inputs.differences(stored.inputs, loaded):
+    loaded = _loaded(stored.inputs)
+    changes = stored.changes(stored.inputs, loaded)
+    if changes and _selects_other_records(study, results, stored, loaded):
+        names = map(str, changes)
         sentences.append(
             f"This code has changed since the study ran: {'; '.join(names)}. The report shows the "
             "runs of the earlier code; run the study again to update them."
@@ -110,20 +230,54 @@ def changes_since_run(study: Study, results: Path) -> list[str]:
     return sentences
 
 
+def _loaded(names: Iterable[str]) -> Inputs:
+    """Returns the checksums of the loaded code, for the inputs that are registered components."""
+    return {name: parts for name in names if (parts := user_code.checksums(name))}
+
+
+def _selects_other_records(study: Study, results: Path, stored: StoredPlan, code: Inputs) -> bool:
+    """Whether running the study with other code would replace any of its records."""
+    file = records.study_folder(study, results) / "runs.jsonl"
+    own_ids = {record["id"] for record in records.read(file)} if file.exists() else set()
+    before = check(study, results, stored).known
+    after = check(study, results, dataclasses.replace(stored, inputs=stored.inputs | code)).known
+    return any(after.get(x) != record for x, record in before.items() if record["id"] in own_ids)
+
+
 def notes_on_age(used: Sequence[Record]) -> list[str]:
-    """Returns sentences about reused records of other releases."""
-    versions = {record.get("made_with", {}).get("ccl_jax", __version__) for record in used}
+    """Returns sentences about reused records of other releases, or of other shared code."""
     sentences = []
-    if others := sorted(versions - {__version__}):
+    if others := sorted({_version(record) for record in used} - {__version__}):
         sentences.append(
-            f"Runs of ccl_jax {', '.join(others)} are reused with version {__version__}. To repeat "
-            "a method's runs, pass --rerun=METHOD."
+            f"Runs of ccl_jax {', '.join(others)} are reused with version {__version__}. "
+            f"{_RERUN_ADVICE}"
+        )
+    of_this_version = [record for record in used if _version(record) == __version__]
+    edited = {
+        path
+        for record in of_this_version
+        for path, checksum in record.get("made_with", {}).get("shared_code", {}).items()
+        if package_code.shared().get(path, checksum) != checksum
+    }
+    if edited:
+        sentences.append(
+            f"Code that all methods share has changed: {', '.join(sorted(edited))}. The earlier runs "
+            f"are still used. {_RERUN_ADVICE}"
         )
     if count := count_unverified(used):
         sentences.append(
             f"Runs without checksums of their data ({count}) are assumed to match the current data."
         )
+    if count := len({x["id"] for x in used if not inputs.covers_package(x.get("inputs", {}))}):
+        sentences.append(
+            f"Runs without checksums of the built-in methods ({count}) are reused even if you have "
+            f"edited these. {_RERUN_ADVICE}"
+        )
     return sentences
+
+
+def _version(record: Record) -> str:
+    return record.get("made_with", {}).get("ccl_jax", __version__)
 
 
 def count_unverified(used: Sequence[Record]) -> int:
@@ -131,27 +285,48 @@ def count_unverified(used: Sequence[Record]) -> int:
     return len({record["id"] for record in used if "inputs" not in record})
 
 
-def checksums_of(used: Sequence[Record]) -> dict[str, list[str]]:
-    """Returns the distinct checksums that records state for each part of each input."""
+def checksums_of(
+    used: Sequence[Record], equivalents: Mapping[str, str] = user_code.EQUIVALENTS
+) -> dict[str, list[str]]:
+    """Returns the distinct checksums that records state for each part of each input.
+
+    The modules of the package count as one part of an input, because each input has many.
+    """
     checksums: dict[str, set[str]] = {}
     for record in used:
         for name, parts in record.get("inputs", {"the extensions": _own_code(record)}).items():
-            for part, checksum in parts.items():
+            in_package = inputs.package_parts(parts)
+            shown = {part: parts[part] for part in parts.keys() - in_package.keys()}
+            if in_package:
+                shown[f"{package_code.NAME} code"] = inputs.digest(in_package)
+            for part, checksum in inputs.translate(shown, equivalents).items():
                 checksums.setdefault(f"{part} of {name}", set()).add(checksum)
     return {name: sorted(versions) for name, versions in sorted(checksums.items())}
 
 
 def _inputs_of(record: Record, settings: Settings, stored: StoredPlan) -> Inputs:
-    """Before format 6, a record has checksums only for the files that define its components."""
-    if "inputs" in record:
-        return record["inputs"]
-    own_code = _own_code(record)
-    return {
-        name: {
-            part: own_code.get(part, own_code.get(Path(part).name, checksum))
-            for part, checksum in stored.first_inputs[name].items()
+    """Completes the checksums of an earlier record with the first ones that the study has measured.
+
+    Before format 6, a record has checksums only for the user's files that define its components.
+    """
+    first = stored.first_inputs
+    recorded = record.get("inputs")
+    if recorded is None:
+        own_code = _own_code(record)
+        recorded = {
+            name: {
+                part: own_code.get(part, own_code.get(Path(part).name, checksum))
+                for part, checksum in first[name].items()
+                if not package_code.is_package_part(part)
+            }
+            for name in inputs.readers(settings).keys() & first.keys()
         }
-        for name in inputs.readers(settings).keys() & stored.first_inputs.keys()
+    if inputs.covers_package(recorded):
+        return recorded
+    return recorded | {
+        name: recorded.get(name, {}) | inputs.package_parts(first[name])
+        for name in inputs.code_names(settings)
+        if name in first
     }
 
 

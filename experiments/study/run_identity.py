@@ -12,6 +12,7 @@ from typing import Any
 
 from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
+from experiments.study import _paths
 
 Settings = dict[str, Any]
 
@@ -51,7 +52,7 @@ def settings_of(config: Config) -> Settings:
     """
     return (
         {
-            field.name: plain(getattr(config, field.name))
+            field.name: _paths.as_written(plain(getattr(config, field.name)))
             for field in dataclasses.fields(config)
             if field.name not in NO_EFFECT and getattr(config, field.name) != default_of(field.name)
         }

@@ -3,7 +3,7 @@
 1. All candidates run with the first seed. The best fraction `keep` of them, and at least two, advance
    to each further seed (successive halving).
 2. A candidate that diverged with any seed is rejected. With a `margin`, so is every learning rate that
-   is not at least this factor below all diverged rates.
+   is not at least this factor below all rates that diverged or collapsed.
 3. With `extend`, the grid grows by one rate while its best rate is at an end, or all are rejected.
 4. With `check_same_lr`, the methods that inherit the best rate also run with it. If one of them diverges
    or collapses, the rate is rejected and the selection is repeated.
@@ -13,13 +13,23 @@ import dataclasses
 import math
 from collections.abc import Mapping
 
+from ccl_jax.runs.reporting import chance
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
-from experiments.study.scores import score
+from experiments.study.scores import classes, score
 
 # An unstable run often ends near chance accuracy with finite losses. A method has collapsed if it has
 # less than this fraction of the accuracy of the method whose rate it inherits.
 COLLAPSE_FRACTION = 0.5
+
+# With few classes, chance accuracy is above that fraction. A rate has therefore also collapsed if it
+# keeps less than this fraction of a lower rate's lead over chance.
+_COLLAPSE_FRACTION_OF_LEAD = 0.25
+
+# Accuracies near chance differ by noise. A run has learned if it is this many points above chance, or,
+# with many classes, has this multiple of chance accuracy.
+_LEARNED_LEAD = 0.1
+_LEARNED_MULTIPLE = 3
 
 
 @dataclasses.dataclass
@@ -47,6 +57,14 @@ def select(study: Study, known: Mapping[str, Record], method: str, cell: Cell) -
     return _Selector(study, known, method, cell).select()
 
 
+def _has_collapsed(accuracy: float, reference: float, chance_level: float) -> bool:
+    """Whether a run has lost most of the accuracy of a reference run that has learned."""
+    if reference < min(chance_level + _LEARNED_LEAD, _LEARNED_MULTIPLE * chance_level):
+        return False
+    near_chance = chance_level + _COLLAPSE_FRACTION_OF_LEAD * (reference - chance_level)
+    return accuracy < max(COLLAPSE_FRACTION * reference, near_chance)
+
+
 class _MissingRunsError(Exception):
     """The selection cannot continue until more runs have finished."""
 
@@ -63,6 +81,7 @@ class _Selector:
         self.jobs: dict[tuple[str, str, int], Job] = {}
         self.rejected: dict[str, str] = {}
         self.total_scores: dict[str, float] = {}
+        self.finished_runs: dict[tuple[str, int], Record] = {}
 
     def select(self) -> Selection:
         try:
@@ -92,7 +111,11 @@ class _Selector:
             for label, record in zip(labels, self._records(self.method, labels, seed), strict=True):
                 totals[label] += score(record, self.study.metrics[0])
                 if record["status"] == "diverged":
-                    self._reject_diverged(label, "diverged")
+                    self._reject_unstable(label, "diverged")
+                else:
+                    self.finished_runs[label, seed] = record
+            if self.tune.margin_counts_collapse:
+                self._reject_collapsed()
             # A tie goes to the smaller learning rate.
             labels.sort(key=lambda x: (x in self.rejected, -totals[x], self.candidates[x]["lr"]))
         return labels
@@ -105,21 +128,38 @@ class _Selector:
             records = [self._records(control, [label], seed)[0] for seed in self.tune.seeds]
             total = sum(score(record, self.study.metrics[0]) for record in records)
             if any(record["status"] == "diverged" for record in records):
-                self._reject_diverged(label, f"{control} diverged")
+                self._reject_unstable(label, "diverged", control)
             elif total < COLLAPSE_FRACTION * self.total_scores[label]:
-                self.rejected[label] = f"{control} collapsed"
+                self._reject_unstable(label, "collapsed", control)
         return label not in self.rejected
 
-    def _reject_diverged(self, label: str, reason: str) -> None:
-        self.rejected[label] = reason
-        if self.tune.margin is None:
+    def _reject_collapsed(self) -> None:
+        """Compares each run with the best one of at most its rate, because a low rate is only slow."""
+        metric = self.study.metrics[0]
+        for (label, _), record in self.finished_runs.items():
+            trial = self.candidates[label]
+            reference = max(
+                score(other_record, metric)
+                for (other, _), other_record in self.finished_runs.items()
+                if self.candidates[other].get("option") == trial.get("option")
+                and self.candidates[other]["lr"] <= trial["lr"]
+            )
+            if _has_collapsed(score(record, metric), reference, chance.accuracy(classes(record))):
+                self._reject_unstable(label, "collapsed")
+
+    def _reject_unstable(self, label: str, failure: str, control: str = "") -> None:
+        """Rejects a candidate that has "diverged" or "collapsed", and the rates within its margin."""
+        self.rejected[label] = f"{control} {failure}".strip()
+        if self.tune.margin is None or (
+            failure == "collapsed" and not self.tune.margin_counts_collapse
+        ):
             return
-        diverged = self.candidates[label]
+        unstable = self.candidates[label]
         # Rates have six significant digits; without rounding, 0.3 / 3 would be below 0.1.
-        limit = float(f"{diverged['lr'] / self.tune.margin:.6g}")
-        reason = f"not a factor of {self.tune.margin:g} below the diverged rate {diverged['lr']:g}"
+        limit = float(f"{unstable['lr'] / self.tune.margin:.6g}")
+        reason = f"not a factor of {self.tune.margin:g} below the {failure} rate {unstable['lr']:g}"
         for other, trial in self.candidates.items():
-            if trial.get("option") == diverged.get("option") and trial["lr"] > limit:
+            if trial.get("option") == unstable.get("option") and trial["lr"] > limit:
                 self.rejected.setdefault(other, reason)
 
     def _next_rate(self, ranked: list[str]) -> float | None:

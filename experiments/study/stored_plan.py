@@ -6,6 +6,7 @@ The study writes the file before it trains. Both the study and its report select
 
 import dataclasses
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,9 @@ from ccl_jax.data import datasets
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import plain
 from ccl_jax.runs.storage import formats
-from experiments.study import inputs, plan, records, run_identity
-from experiments.study.inputs import Inputs
+from experiments._support import user_code
+from experiments.study import _paths, inputs, plan, records, run_identity
+from experiments.study.inputs import Change, Inputs
 from experiments.study.plan import Study
 
 FILE = "plan.json"
@@ -32,6 +34,9 @@ class StoredPlan:
         assumed to belong to these.
       first_labels: The first label settings, for the same records. None if the plan had several.
       format: The version of this file's format.
+      equivalents: The checksums of the syntax of the user's code, by the checksums of its bytes, which
+        earlier records have. They keep these records usable after a comment is edited.
+      kept_runs: A checksum for each run that `--keep_runs` has kept, and the code that it was kept for.
     """
 
     resolved: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -40,15 +45,25 @@ class StoredPlan:
     first_inputs: Inputs = dataclasses.field(default_factory=dict)
     first_labels: plan.Settings | None = None
     format: int = formats.FORMAT
+    equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
+    kept_runs: list[str] = dataclasses.field(default_factory=list)
 
     def expected(self, study: Study) -> Inputs:
         """Returns the inputs that the study's records must have."""
         return self.inputs | self.data_by_location.get(_location(study), {})
 
+    def changes(self, recorded: Inputs, expected: Inputs) -> list[Change]:
+        """Returns the recorded parts that differ from the expected ones."""
+        return inputs.changes(recorded, expected, self.equivalents | user_code.EQUIVALENTS)
+
     def add(self, study: Study, measured: Inputs) -> None:
         """Makes the measured inputs the expected ones."""
         self.inputs |= measured
         self.first_inputs = measured | self.first_inputs
+        checksums = {checksum for parts in measured.values() for checksum in parts.values()}
+        self.equivalents |= {
+            old: new for old, new in user_code.EQUIVALENTS.items() if new in checksums
+        }
         data = {name: parts for name, parts in measured.items() if name.startswith(inputs.DATA)}
         self.data_by_location.setdefault(_location(study), {}).update(data)
 
@@ -68,12 +83,13 @@ def read(study: Study, folder: Path) -> StoredPlan:
         ) from error
 
 
-def update(study: Study, folder: Path, measured: Inputs) -> None:
-    """Stores the study's resolved plan with the measured inputs."""
+def update(study: Study, folder: Path, measured: Inputs, kept_runs: Iterable[str] = ()) -> None:
+    """Stores the study's resolved plan with the measured inputs, and adds to its kept runs."""
     with records.changing(folder / "runs.jsonl"):
         stored = read(study, folder)
         stored.resolved = describe(study)
         stored.add(study, measured)
+        stored.kept_runs = sorted({*stored.kept_runs, *kept_runs})
         records.replace(folder / FILE, json.dumps(dataclasses.asdict(stored), indent=1) + "\n")
 
 
@@ -90,7 +106,7 @@ def describe(study: Study) -> dict[str, Any]:
     if study.tune is not None:
         tuned = [method for method in methods if study.tuned(method)]
         rules = dataclasses.replace(study.tune, proposed={}, added={}, methods=tuple(tuned))
-        tuning = {name: value for name, value in vars(rules).items() if value}
+        tuning = _paths.as_written({name: value for name, value in vars(rules).items() if value})
     return plain(
         {
             "seeds": sorted({*study.own_seeds, *study.seeds}),

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import inputs, records, run_identity, search, stored_plan
+from experiments.study import inputs, records, reuse, run_identity, search, stored_plan
 from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
@@ -86,7 +86,7 @@ def recall(study: Study, folder: Path) -> None:
     if study.tune is None or not study.tune.trials:
         return
     kept = _kept(folder / _TRIALS)
-    for pair, space in _spaces(study, folder).items():
+    for pair, space in spaces(study, folder).items():
         # Before format 6, trials did not name their space.
         earlier = filter(study.space(*pair).holds, kept.get((*pair, ""), []))
         trials = kept.get((*pair, space), earlier)
@@ -110,30 +110,60 @@ def propose(study: Study, known: Known, folder: Path) -> None:
                 new[pair] = trials + study.space(*pair).propose(tried, left, seed + len(trials))
         study.tune.proposed.update(new)
         kept = _kept(folder / _TRIALS)
-        for pair, space in _spaces(study, folder).items():
+        for pair, space in spaces(study, folder).items():
             earlier = kept.pop((*pair, ""), None)
             if earlier is not None or pair in new:
                 kept[*pair, space] = study.tune.proposed[pair]
-        entries = [
-            {"method": method, "cell": cell, "space": space, "trials": trials}
-            for (method, cell, space), trials in kept.items()
-        ]
-        records.replace(folder / _TRIALS, json.dumps(entries, indent=1) + "\n")
+        _store(folder / _TRIALS, kept)
 
 
-def _spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
+def carry_over(
+    study: Study, folder: Path, earlier: Mapping[tuple[str, Cell], str], check: reuse.Check
+) -> None:
+    """Continues the searches with the `earlier` checksums, unless their runs have become outdated."""
+    if study.tune is None or (current := spaces(study, folder)) == earlier:
+        return
+    with records.changing(folder / "runs.jsonl"):
+        kept = _kept(folder / _TRIALS)
+        for pair, space in current.items():
+            trials = kept.get((*pair, earlier[pair]), [])
+            jobs = _first_jobs(study, pair, trials)
+            if trials and not check.differing(jobs, reuse.Fit.OTHER_DATA, reuse.Fit.OTHER_CODE):
+                kept.setdefault((*pair, space), trials)
+        _store(folder / _TRIALS, kept)
+
+
+def spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
     """Returns a checksum of each search: of its ranges, and of all that determines its scores."""
+    if study.tune is None or not study.tune.trials:
+        return {}
     expected = stored_plan.read(study, folder).expected(study)
-    ends = {pair: study.space(*pair).ends() for pair in study.tuning_pairs()}
-    at_ends = dataclasses.replace(study, tune=dataclasses.replace(study.tune, proposed=ends))
     checksums = {}
-    for pair, trials in ends.items():
-        jobs = [at_ends.tuning_job(*pair, label_of(x), study.tune.seeds[0]) for x in trials]
-        settings = [run_identity.settings_of(job.config) for job in jobs]
+    for pair in study.tuning_pairs():
+        trials = study.space(*pair).ends()
+        settings = [
+            run_identity.settings_of(job.config) for job in _first_jobs(study, pair, trials)
+        ]
         names = {name for each in settings for name in inputs.readers(each)}
         contents = sorted(x for name in names for x in expected.get(name, {}).values())
         checksums[pair] = inputs.digest([trials, settings, contents, study.metrics[0]])
     return checksums
+
+
+def _first_jobs(study: Study, pair: tuple[str, Cell], trials: list[search.Trial]) -> list[Job]:
+    """Returns the runs that evaluate some trials of a search with its first seed."""
+    study = dataclasses.replace(
+        study, tune=dataclasses.replace(study.tune, proposed={pair: trials})
+    )
+    return [study.tuning_job(*pair, label_of(trial), study.tune.seeds[0]) for trial in trials]
+
+
+def _store(file: Path, kept: Mapping[tuple[str, Cell, str], list[search.Trial]]) -> None:
+    entries = [
+        {"method": method, "cell": cell, "space": space, "trials": trials}
+        for (method, cell, space), trials in kept.items()
+    ]
+    records.replace(file, json.dumps(entries, indent=1) + "\n")
 
 
 def _kept(file: Path) -> dict[tuple[str, Cell, str], list[search.Trial]]:

@@ -8,9 +8,12 @@ gradients for each.
 """
 
 import functools
+import math
 from typing import NamedTuple
 
 from ccl_jax import algorithms, losses
+from ccl_jax.algorithms.base import Method
+from ccl_jax.graphs.topology import Topology
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
@@ -19,9 +22,12 @@ from experiments import flops, methods
 
 
 class Cost(NamedTuple):
-    """What a step costs the slowest agent, with its communication rounds as `exchanges`."""
+    """What a step costs the slowest agent, with its communication rounds as `exchanges`.
 
-    flops: float
+    `flops` is None if the operations could not be counted.
+    """
+
+    flops: float | None
     exchanges: float
 
 
@@ -36,7 +42,8 @@ class Link(NamedTuple):
     def seconds(self, cost: Cost, steps: float, bytes_sent: float) -> float:
         """Modelled seconds of some steps in which the slowest agent sent so many bytes in all."""
         given, waiting = self.seconds_per_step, cost.exchanges * self.latency_ms / 1e3
-        compute = cost.flops / (1e9 * self.gflops) if given is None else given
+        operations = math.nan if cost.flops is None else cost.flops
+        compute = operations / (1e9 * self.gflops) if given is None else given
         return steps * (compute + waiting) + bytes_sent * 8 / (1e6 * self.bandwidth_mbps)
 
     def text(self) -> str:
@@ -64,8 +71,10 @@ def cost(
     topology = preparation.make_topology(config)
     neighbors = int(topology.mask.sum(axis=-1).max())
     # On a small graph the same is measured faster, and once for all runs.
-    measured = _measured(config.algorithm) or methods.measure(
-        algorithms.get(config.algorithm), topology
+    measured = (
+        _measured(config.algorithm)
+        or _try_measure(algorithms.get(config.algorithm), topology)
+        or _assumed(config)
     )
     crossed = measured.gradients != "1"
     objective = Objective(
@@ -94,4 +103,19 @@ def _measured(algorithm: str) -> methods.Cost | None:
     if method.capabilities and method.capabilities.how == "average":
         return None  # Its rounds depend on the graph.
     topology = methods.fitting_graph(method)
-    return None if topology is None else methods.measure(method, topology)
+    return None if topology is None else _try_measure(method, topology)
+
+
+def _try_measure(method: Method, topology: Topology) -> methods.Cost | None:
+    """The probe has made-up parameters and no losses, whereas a user's method may rely on real ones."""
+    try:
+        return methods.measure(method, topology)
+    except Exception:
+        return None
+
+
+def _assumed(config: Config) -> methods.Cost:
+    """Assumes one exchange of models for a method that cannot be measured."""
+    algorithm = algorithms.create(config.algorithm, **config.hyperparameters())
+    crossed = algorithm.combine is not None
+    return methods.Cost(1 + crossed, 1.0, sends_models=True, gradients="1 + d" if crossed else "1")

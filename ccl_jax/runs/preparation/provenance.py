@@ -35,6 +35,7 @@ from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.storage import formats
 from ccl_jax.training import metrics
+from ccl_jax.training.objective import LAMBDAS
 from ccl_jax.version import __version__
 
 # Packages whose version can change a result.
@@ -235,13 +236,18 @@ def cell_checksums(config: Config) -> dict[str, str]:
 
 def source_checksum(builder: Any) -> dict[str, str]:
     """Returns the checksum of a function or class in a notebook, or {} if it has no source."""
+    if not (text := source_of(builder)):
+        return {}
+    return {f"code of {builder.__name__}": hashlib.sha256(text.encode()).hexdigest()[:12]}
+
+
+def source_of(builder: Any) -> str:
+    """Returns the source of a function, or of the methods of a class; "" if it is not available."""
     text = ""
     for function in vars(builder).values() if inspect.isclass(builder) else [builder]:
         with contextlib.suppress(OSError, TypeError):  # No function, or none that was typed in.
             text += inspect.getsource(inspect.unwrap(function))
-    if not text:
-        return {}
-    return {f"code of {builder.__name__}": hashlib.sha256(text.encode()).hexdigest()[:12]}
+    return text
 
 
 def components() -> dict[str, Any]:
@@ -264,6 +270,7 @@ def component_names(settings: Mapping[str, Any]) -> list[str]:
     return [
         f"algorithm {settings['algorithm']}",
         f"model source {source}" if source else f"model {settings['model']}",
+        *(f"loss {name}" for name, weight in LAMBDAS.items() if settings[weight]),
         *(f"loss {text.partition(':')[0]}" for text in settings["feature_loss"]),
         *(f"dataset {text.partition(':')[0]}" for text in sets),
         # A graph may be made of others: alternating:ring+mine.

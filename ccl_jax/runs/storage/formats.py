@@ -20,6 +20,9 @@
                           site.json and partition.json record the smaller batches of slow sites;
                           contradictions in image folders are refused; earlier runs keep their reading
     7                     the setting `cross_neighbors`, whose default is the behaviour of earlier runs
+                          study records have `is_rerun`, `finished` and `shared_code` in `made_with`, and
+                          checksums of the syntax of code, including the package's; plan.json has
+                          `equivalents` and `kept_runs`. experiments/study also reads files without them
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -129,8 +129,14 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
     load_anew(tmp_path / "mine.py")
     config = Config(model="mine")
     before = measure(config)
-    assert before["model mine"].keys() - {"deep.py"} == {"mine.py", "layers.py", "sizes.py"}
-    assert measure(Config()).keys() == {"data digits"}
+    built_in = {f"ccl_jax/models/{name}.py" for name in ("lenet", "layers", "norm")}
+    assert before["model mine"].keys() - {"deep.py"} == {
+        "mine.py",
+        "layers.py",
+        "sizes.py",
+        *built_in,
+    }
+    assert "model mine" not in measure(Config())
 
     (package / "sizes.py").write_text("WIDTH = 2")
     assert measure(config) == before  # This process still runs the earlier code.

@@ -20,12 +20,12 @@ CHECK = "check_same_lr = true\n"
 def final_rate(write, made, tmp_path):
     """Runs a study in which `accuracy(config)` is each run's result, or None if the run diverges."""
 
-    def run(fields, accuracy, only=()):
+    def run(fields, accuracy, only=(), classes=10):
         def record(config):
             result = accuracy(config)
             status = "diverged" if result is None else "done"
             summary = dict.fromkeys(plan.METRICS, result or 0.0)
-            return fake_record(config) | {"status": status, "summary": summary, "classes": 10}
+            return fake_record(config) | {"status": status, "summary": summary, "classes": classes}
 
         made.record = record
         command.run(catalogue.load(write(SMALL + TUNE + fields)).part(only), tmp_path)
@@ -55,6 +55,27 @@ def test_the_margin_is_a_factor_below_the_diverged_rate(final_rate, margin, rate
     assert final_rate(margin, stable_below(0.9)) == rate
 
 
+@pytest.mark.parametrize(
+    ("accuracies", "fields", "rate"),
+    [
+        ((0.4, 0.5, 0.6, 0.11), "margin = 4", 0.1),
+        ((0.4, 0.5, 0.6, 0.11), "margin = 4\nmargin_counts_collapse = false", 0.3),
+        ((0.4, 0.5, 0.6, 0.11), "", 0.3),
+        ((0.4, 0.5, 0.6, 0.35), "margin = 4", 0.3),  # The highest rate is only worse.
+        ((0.1, 0.2, 0.6, 0.5), "margin = 4", 0.3),  # The lowest rates are only slow.
+        ((0.12, 0.1, 0.6, 0.5), "margin = 4", 0.3),  # They also differ by noise.
+    ],
+)
+def test_the_margin_also_applies_to_a_collapsed_rate(final_rate, accuracies, fields, rate):
+    by_rate = dict(zip((0.03, 0.1, 0.3, 0.9), accuracies, strict=True))
+    assert final_rate(fields, lambda config: by_rate[config.lr]) == rate
+
+
+def test_a_collapse_with_two_classes_ends_above_half_of_the_accuracy(final_rate):
+    accuracy = lambda config: 0.52 if config.lr == 0.9 else 0.8 + config.lr / 10
+    assert final_rate("margin = 4", accuracy, classes=2) == 0.1
+
+
 def test_the_grid_grows_downwards_if_all_rates_are_rejected(final_rate):
     assert final_rate("margin = 4\nextend = 1", stable_below(0.1)) == 0.009
 
@@ -68,7 +89,13 @@ def test_no_final_run_starts_without_a_stable_rate(final_rate, made):
 @pytest.mark.parametrize("only", [(), ["plain"]])
 @pytest.mark.parametrize(
     ("fields", "result", "rate"),
-    [(CHECK, None, 0.3), (CHECK + "margin = 4", None, 0.1), (CHECK, 0.16, 0.3), (CHECK, 0.4, 0.9)],
+    [
+        (CHECK, None, 0.3),
+        (CHECK + "margin = 4", None, 0.1),
+        (CHECK, 0.16, 0.3),
+        (CHECK, 0.4, 0.9),
+        (CHECK + "margin = 4", 0.16, 0.1),
+    ],
 )
 def test_a_paired_method_must_train_at_the_inherited_rate(final_rate, fields, result, rate, only):
     accuracy = lambda c: result if c.lambda_m and c.lr == 0.9 else stable_below(1)(c)
@@ -106,6 +133,7 @@ def test_a_method_is_tuned_at_the_first_label_at_which_it_runs(final_rate, made)
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        (TUNE + "margin_counts_collapse = false", "requires tune.margin"),
         (TUNE + "margin = 0.5", "must be a factor above 1"),
         (TUNE.replace('same_lr = { ccl = "plain" }', CHECK), "requires tune.same_lr"),
         (TUNE + 'each = ["size"]\n' + SKIPPED, "ccl is chosen at few, but plain is skipped"),

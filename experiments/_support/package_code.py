@@ -1,0 +1,172 @@
+"""Checksums of the code inside ccl_jax that a run uses, which a user can edit in a checkout.
+
+A component, such as an algorithm, consists of its module, the modules that it imports directly, and
+those of the same subpackage that it imports indirectly. The code that all runs share, such as the
+training step, has separate checksums.
+"""
+
+import ast
+import functools
+import importlib.util
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import ccl_jax
+from ccl_jax.runs.preparation import provenance
+from experiments._support import syntax
+
+NAME = "ccl_jax"
+"""The beginning of the names of all checksums of the package's code."""
+
+_ROOT = Path(ccl_jax.__file__).resolve().parents[1]
+
+# Datasets are missing here, because a study compares their content.
+_COMPONENT_FOLDERS = tuple(
+    f"{NAME}/{name}/" for name in ("algorithms", "losses", "models", "graphs")
+)
+
+_SHARED = (
+    *("training/", "network/", "privacy/", "fine_tuning/", "trees.py", "losses/needs.py"),
+    *("models/__init__.py", "graphs/topology.py", "graphs/weights.py"),
+    *("data/augment.py", "data/feature_shift.py", "data/feeds.py", "data/partition.py"),
+)
+
+# The functions that return a component by its name, as in `algorithms.create("dsgd")`.
+_LOOK_UPS = ("create", "make", "get")
+
+# Read now, because a process keeps running the code that it has imported when a file is edited.
+_SOURCES = {
+    file.relative_to(_ROOT).as_posix(): file.read_bytes()
+    for file in (_ROOT / NAME).rglob("*.py")
+    if file.is_file()
+}
+
+
+def is_package_part(part: str) -> bool:
+    """Whether the name of a checksum refers to the package's code."""
+    return part.startswith((f"{NAME}/", f"{NAME} "))
+
+
+def of_module(module: str) -> dict[str, str]:
+    """Returns checksums by path for a module of the package that defines a component."""
+    file = _file_of(module)
+    if file is None:
+        return {}
+    shared_paths = tuple(f"{NAME}/{name}" for name in _SHARED)
+    helpers = sorted(other for other in _imports(file) if not other.startswith(shared_paths))
+    return _with_imports([file]) | {helper: _checksum(helper) for helper in helpers}
+
+
+def used_by(source: bytes) -> dict[str, str]:
+    """Returns checksums by path for the built-in components that a user's code builds on."""
+    files = _referenced_files(source, package="")
+    return _with_imports(file for file in files if file.startswith(_COMPONENT_FOLDERS))
+
+
+@functools.cache
+def shared() -> dict[str, str]:
+    """Returns a checksum for each folder or file of the code that all runs share."""
+    checksums = {}
+    for path in (f"{NAME}/{name}" for name in _SHARED):
+        files = sorted(_checksum(file) for file in _SOURCES if file.startswith(path))
+        checksums[path] = syntax.checksum_of_bytes("".join(files).encode())
+    return checksums
+
+
+def _with_imports(entries: Iterable[str]) -> dict[str, str]:
+    files = set(entries)
+    pending = list(files)
+    while pending:
+        new = _imported_siblings(pending.pop()) - files
+        files |= new
+        pending += new
+    return {file: _checksum(file) for file in sorted(files)}
+
+
+@functools.cache
+def _checksum(file: str) -> str:
+    return syntax.checksum(_SOURCES[file])
+
+
+@functools.cache
+def _imports(file: str) -> frozenset[str]:
+    package = file.rpartition("/")[0].replace("/", ".")
+    return frozenset(_referenced_files(_SOURCES[file], package))
+
+
+def _imported_siblings(file: str) -> set[str]:
+    """Returns the modules of the same subpackage that a module uses."""
+    subpackage = "/".join(file.split("/")[:-1][:2]) + "/"
+    return {other for other in _imports(file) if other.startswith(subpackage)}
+
+
+def _referenced_files(source: bytes, package: str) -> set[str]:
+    """Returns the package's files that some code refers to.
+
+    An `__init__.py` is omitted, because it imports all components and changes with every new one.
+    """
+    tree = syntax.parse(source)
+    names = set(_referenced_names(tree, package)) if tree else set()
+    files = filter(None, map(_file_of, names))
+    return {file for file in files if not file.endswith("/__init__.py")}
+
+
+def _referenced_names(tree: ast.Module, package: str) -> Iterator[str]:
+    """Yields the full names of imports, of their attributes, and of components that are looked up."""
+    nodes = list(ast.walk(tree))
+    imported = {NAME: NAME}
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+            imported |= {alias.asname: alias.name for alias in node.names if alias.asname}
+        elif isinstance(node, ast.ImportFrom) and (package or not node.level):
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            names = {alias.asname or alias.name: f"{module}.{alias.name}" for alias in node.names}
+            yield from names.values()
+            imported |= names
+
+    def full_name(node: ast.expr) -> str:
+        if isinstance(node, ast.Attribute):
+            return f"{full_name(node.value)}.{node.attr}"
+        return imported.get(node.id, "") if isinstance(node, ast.Name) else ""
+
+    for node in nodes:
+        match node:
+            case ast.Attribute():
+                yield full_name(node)
+            case ast.Call(func=function, args=[ast.Constant(value=str(name)), *_]):
+                if (called := full_name(function)).rpartition(".")[2] in _LOOK_UPS:
+                    yield from _registered_modules(name, called)
+            case ast.Subscript(value=table, slice=ast.Constant(value=str(name))):
+                yield from _registered_modules(name, full_name(table))
+
+
+def _registered_modules(name: str, registry: str) -> Iterator[str]:
+    """Yields the module of a component that is looked up by name in the subpackage of `registry`."""
+    if not registry.startswith(f"{NAME}."):
+        return
+    for component, builder in provenance.components().items():
+        module = getattr(getattr(builder, "func", builder), "__module__", None) or ""
+        is_same_subpackage = module.split(".")[:2] == registry.split(".")[:2]
+        if is_same_subpackage and component.endswith(f" {name.partition(':')[0]}"):
+            yield module
+
+
+def _file_of(name: str) -> str | None:
+    """Returns the file of a module, or the file that defines a name that a module exports."""
+    if name.partition(".")[0] != NAME:
+        return None
+    path = name.replace(".", "/")
+    for file in (f"{path}.py", f"{path}/__init__.py"):
+        if file in _SOURCES:
+            return file
+    parent, _, attribute = name.rpartition(".")
+    file_of_parent = _file_of(parent) or ""
+    # Other packages export names lazily, so the result would depend on what has been imported.
+    if file_of_parent in (f"{folder}__init__.py" for folder in _COMPONENT_FOLDERS):
+        exported = getattr(sys.modules.get(parent), "__dict__", {}).get(attribute)
+        home = str(getattr(exported, "__module__", "")).replace(".", "/") + ".py"
+        if home in _SOURCES:
+            return home
+    return file_of_parent or None
