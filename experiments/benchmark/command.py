@@ -104,8 +104,6 @@ def define_flags() -> flags.FlagValues:
     cli.define_settings(values, STEP, _STEP)
     flags.DEFINE_integer("repeats", 7, "number of timing rounds per method", **count)
     flags.DEFINE_integer("steps", 2, "training steps per measurement", **count)
-    text = "also time the model-variant loss with this many neighbours per step"
-    flags.DEFINE_integer("cross_neighbors", None, text, **count)
     flags.DEFINE_bool("torch", True, "compare with PyTorch if it is installed", **here)
     flags.DEFINE_integer("torch_threads", os.cpu_count(), "number of PyTorch threads", **count)
     flags.DEFINE_bool("scaling", False, "measure increasing numbers of agents", **here)
@@ -122,7 +120,9 @@ def define_flags() -> flags.FlagValues:
     flags.DEFINE_string("data_dir", None, "with --whole: Fashion-MNIST directory", **here)
     flags.DEFINE_enum("table", None, list(TABLES), "table of docs/benchmark.md to measure", **here)
     flags.DEFINE_string("output", "runs/benchmark.jsonl", "JSON Lines file to append to", **here)
-    cli.define_settings(values, Config(), compiled.SETTINGS, "with --compile_for: ")
+    cli.define_settings(values, Config(), ["cross_neighbors"])
+    only_compiled = [name for name in compiled.SETTINGS if name not in values]
+    cli.define_settings(values, Config(), only_compiled, "with --compile_for: ")
     return values
 
 
@@ -158,7 +158,7 @@ def make_table(values: flags.FlagValues, _: Config) -> None:
 def compare(values: flags.FlagValues, config: Config) -> None:
     """The three methods, and PyTorch where it can be, in turns."""
     methods = dict(METHODS)
-    if count := values.cross_neighbors:
+    if (count := values.cross_neighbors) is not None:
         methods[f"ccl-{count}"] = CCL | {"lambda_d": 0.0, "cross_neighbors": count}
     runs = {name: workload.prepare(config.replace(**own)) for name, own in methods.items()}
     gflop = {method: workload.step_gflop(run) for method, run in runs.items()}
