@@ -176,7 +176,7 @@ _COMMON = (
     *("dataset", "data_dir", "partition", "alpha"),
     *("agents", "topology", "compression", "local_steps", "drop"),
     *("algorithm", "momentum", "gossip_rate", "hparam"),
-    *("lambda_m", "lambda_d", "cross_neighbors", "distance", "feature_loss", "baseline"),
+    *("lambda_m", "lambda_d", "distance", "feature_loss", "baseline"),
     *("model", "lr", "schedule", "batch_size", "epochs", "seed", "seeds"),
     *("devices", "workdir", "resume", "eval_every"),
 )

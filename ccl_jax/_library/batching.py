@@ -136,6 +136,9 @@ def batches(
         weights = as_weights(weights, samples)
     sizes = _as_batch_sizes(site_batch_sizes, shards.agents, batch_size)
 
+    if min(sizes) < batch_size:
+        warn_about_ignored_labels(labels, weights)
+
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
@@ -235,6 +238,18 @@ def as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
             "the labels 0 and 1, or convert them to floats for a loss_fn of your own."
         )
     return inputs, labels, shape[0]
+
+
+def warn_about_ignored_labels(labels: PyTree, weights: np.ndarray | None) -> None:
+    """Warns if examples that the built-in loss ignores would take part in the choice of a subset."""
+    if not (isinstance(labels, np.ndarray) and labels.ndim == 1 and labels.dtype.kind == "i"):
+        return
+    is_drawn = True if weights is None else weights.reshape(len(labels), -1).any(axis=1)
+    if (is_drawn & (labels < 0)).any():
+        _messages.warn(
+            "Some labels are negative. If the loss ignores these examples, a smaller batch changes the "
+            "weight of its site. Give them the weight 0 with the argument weights."
+        )
 
 
 def _as_groups(groups: Any, shards: Partition, samples: int) -> np.ndarray:

@@ -46,9 +46,9 @@ def evaluate(
       metrics: Any of "balanced_accuracy", "macro_f1" and "auc". Each is a mean over the classes for
         which it is defined. The AUC compares each class with the rest, from a histogram of at most 4,096
         bins; the result's entry "auc_error" bounds its difference from the exact value. The model must
-        return logits, not probabilities; one logit per label means two classes. The names of
-        `training.metrics.register` are also accepted; these metrics omit rows of weight 0, and ignore
-        other weights.
+        return logits, not probabilities; one logit per label means two classes. Metrics that are
+        registered with `training.metrics.register` are also accepted; they omit rows of weight 0, and
+        ignore other weights.
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:
@@ -87,7 +87,9 @@ def evaluate(
 def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
     """Returns the parameters with which each agent's model should be evaluated or saved.
 
-    They differ from `state.params` for push-sum algorithms and for schedule-free optimizers.
+    They differ from `state.params` for push-sum algorithms and for schedule-free optimizers. With gossip
+    or "diloco", each agent has its own schedule-free state, which drifts if the agents' data differ.
+    Only the `consensus` of the result is then a good model.
 
     Args:
       step: The step from `make_train_step`, which may have been passed to `jax.jit` or `shard_step`.

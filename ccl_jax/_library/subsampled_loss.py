@@ -27,13 +27,16 @@ from ccl_jax.training.custom_loss import LossFn, SubsetBatch
 PyTree = Any
 
 WARNING = (
-    "loss_fn compares the examples of a batch, so a smaller batch changes that site's objective. Remove "
-    "site_batch_size, or use a loss that treats each example independently."
+    "loss_fn compares the examples of a batch, or counts their labels, so a smaller batch changes that "
+    "site's objective. Remove site_batch_size, or use a loss that treats each example independently and "
+    "pass weights for the examples or tokens to ignore."
 )
 
 # The trial batch has pairs of examples, of which a subset takes one each, and a row of padding.
 _PAIRS = 3
 _ROWS = 2 * _PAIRS + 1
+# The convention of PyTorch and Hugging Face.
+_IGNORED_LABEL = -100
 # The relative error of a gradient that rounding can explain, even in bfloat16.
 _TOLERANCE = 0.02
 
@@ -71,7 +74,7 @@ def choose_form(
     for form in ("original", "scaled") if is_microbatched else ("original", "scaled", "whole"):
         try:
             with jax.core.eval_context():
-                trial = functools.partial(_error, form, loss_fn, (outputs, targets), mask)
+                trial = functools.partial(_largest_error, form, loss_fn, (outputs, targets), mask)
                 error = float(jax.jit(trial)())
         except (
             Exception
@@ -84,9 +87,26 @@ def choose_form(
     return Form(min(errors, key=errors.__getitem__, default="original"), is_exact=not errors)
 
 
-def _error(form: str, loss_fn: LossFn, shapes: tuple[PyTree, PyTree], mask: Any) -> jax.Array:
-    """Returns the relative error of the expected gradient with respect to the model's outputs."""
+def _largest_error(
+    form: str, loss_fn: LossFn, shapes: tuple[PyTree, PyTree], mask: Any
+) -> jax.Array:
+    """Also tries targets of which some are ignored. A loss that ignores none may return NaN for them."""
     outputs, targets = loss_checks.random_examples(shapes, _ROWS)
+
+    def ignore_some(x: jax.Array) -> jax.Array:
+        if not jnp.issubdtype(x.dtype, jnp.signedinteger):
+            return x
+        return jnp.where(np.random.default_rng(0).random(x.shape) < 0.4, _IGNORED_LABEL, x)
+
+    errors = [
+        _error(form, loss_fn, outputs, x, mask)
+        for x in (targets, jax.tree.map(ignore_some, targets))
+    ]
+    return jnp.nanmax(jnp.stack(errors))
+
+
+def _error(form: str, loss_fn: LossFn, outputs: PyTree, targets: PyTree, mask: Any) -> jax.Array:
+    """Returns the relative error of the expected gradient with respect to the model's outputs."""
     whole_mask, subsets = _design(mask)
     no_inputs: Any = None
 

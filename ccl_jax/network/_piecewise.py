@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import jax
 
@@ -13,6 +13,7 @@ from ccl_jax.network._layouts import Layout, Shape
 PyTree = Any
 
 
+@runtime_checkable
 class PieceCompressor(Protocol):
     """The part of a compressor's interface that `Piecewise` uses."""
 

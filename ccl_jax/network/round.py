@@ -496,8 +496,13 @@ class Round:
 
     def _fit_compressor(self, tree: PyTree, lead: int) -> Piecewise:
         """Returns the network's compressor for a message, with the layouts of the parameters in it."""
+        compressor: Any = self._network.compressor
+        if not isinstance(
+            compressor, _piecewise.PieceCompressor
+        ):  # A user's object gets whole arrays.
+            return compressor
         layouts = self.matrix_axes().layouts if self.matrix_axes else {}
-        return _piecewise.fit(self._network.compressor, tree, lead, layouts)
+        return _piecewise.fit(compressor, tree, lead, layouts)
 
     def _fit_channel(self, channel: Channel, tree: PyTree, lead: int) -> Channel:
         if not isinstance(channel, Compressed | Feedback):

@@ -330,7 +330,10 @@ def _fit(
     while True:
         with nothing_to_save(stop):
             state, progress = restore_or_init(run, saved)
-        if rollbacks is not None:
+        if rollbacks is None:
+            for note in known_problems.of_state(run, state):
+                hosts.note(f"note: {note}")
+        else:
             progress = progress._replace(rollbacks=rollbacks)
         parameters = count_parameters(state)
         state = fitter.place(state)  # The first one is not kept beside that on the devices.

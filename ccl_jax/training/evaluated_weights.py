@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ccl_jax import _messages
 from ccl_jax.algorithms import Algorithm
 
 PyTree = Any
@@ -51,15 +52,26 @@ def _optimizers(state: Named) -> list[str]:
 
 
 def _convert(formula: Callable[..., jax.Array], params: PyTree, state: Named) -> PyTree:
-    optimizers = _optimizers(state)
+    optimizers, used = _optimizers(state), set()
 
     def convert(path: Any, leaf: jax.Array) -> jax.Array:
         # With `optax.partition`, an optimizer's state covers only some of the parameters.
         for optimizer in optimizers:
-            if (z := state.get(f"{optimizer}.z{jax.tree_util.keystr(path)}")) is not None:
+            z = state.get(f"{optimizer}.z{jax.tree_util.keystr(path)}")
+            if z is not None and z.shape in (leaf.shape, leaf.shape[1:]):
+                used.add(optimizer)
                 b1 = state[f"{optimizer}.b1"].ravel()[0]
                 z = jnp.broadcast_to(z, leaf.shape)  # The agents may share one optimizer state.
                 return formula(leaf, b1.astype(leaf.dtype), z.astype(leaf.dtype))
         return leaf
 
-    return jax.tree.map_with_path(convert, params)
+    converted = jax.tree.map_with_path(convert, params)
+    # An optimizer of `optax.partition` may have no parameters, and then has no z.
+    unused = tuple(f"{optimizer}.z" for optimizer in optimizers if optimizer not in used)
+    if any(name.startswith(unused) for name in state):
+        _messages.warn(
+            "The state of the schedule-free optimizer does not have the structure of the parameters, so "
+            "its training weights are evaluated instead of their average. Remove wrappers such as "
+            "optax.flatten."
+        )
+    return converted

@@ -18,11 +18,11 @@ from ccl_jax.network import Network, Round
 WARNING = (
     "This algorithm normalizes or clips each site's gradient before the sites average, as a local Adam "
     "optimizer does. The noisier gradients of a smaller batch therefore lower that site's weight. "
-    "Remove --site_batch_size, or use --algorithm=tree-all-reduce, or SGD without clipping."
+    "Remove --site_batch_size, use --algorithm=tree-all-reduce, or use SGD without clipping."
 )
 
 # Enough for an optimizer that accumulates gradients, or whose learning rate starts at 0.
-_STEPS = 32
+_STEPS = 256
 # The noise exceeds any usual clipping norm, and its rounding errors stay below the tolerance.
 _NOISE, _TOLERANCE = 1e3, 0.01
 
@@ -38,7 +38,7 @@ def keeps_weights(algorithm: Algorithm, network: Network, clip_norm: float | Non
             minus, without, plus = _trial(algorithm, Network(network.topology))
     except Exception:  # An optimizer with masks may work only with the parameters of its model.
         return False
-    return bool(np.abs((minus + plus) / 2 - without).max() < _TOLERANCE * np.abs(without).max())
+    return bool(np.abs((minus + plus) / 2 - without).max() <= _TOLERANCE * np.abs(without).max())
 
 
 def _trial(algorithm: Algorithm, network: Network) -> np.ndarray:

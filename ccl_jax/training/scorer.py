@@ -64,6 +64,8 @@ class Scorer:
       batch: The shapes of a full batch `[1, batch, ...]`.
       requested: Names of class metrics and of registered metrics.
       divide: Distributes a batch over devices, inside the compiled function.
+      forward_size: The largest number of examples that the model sees at once, if that is less than
+        the batch that the loss sees.
 
     Attributes:
       names: The names of the loss and of the task's own metrics.
@@ -76,8 +78,9 @@ class Scorer:
         batch: Any,
         requested: tuple[str, ...],
         divide: Callable[[PyTree], PyTree] | None = None,
+        forward_size: int | None = None,
     ) -> None:
-        self._static = (task, bool(requested), divide)
+        self._static = (task, bool(requested), divide, forward_size)
         self._batch_size = batch.mask.shape[1]
         self._class_metrics, self._registered = scores.split_names(requested)
         self._shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
@@ -142,17 +145,18 @@ def _misfits(name: str, whole: _BatchResult, halves: Sequence[_BatchResult]) -> 
     return errors
 
 
-@functools.partial(jax.jit, static_argnums=(0, 1, 2))
+@functools.partial(jax.jit, static_argnums=(0, 1, 2, 3))
 def _evaluate_batch(
     task: Task,
     needs_rows: bool,
     divide: Callable[[PyTree], PyTree] | None,
+    forward_size: int | None,
     variables: Variables,
     batch: Any,
 ) -> _BatchResult:
     loss_fn, stacked = task.objective.loss_fn, task.checked_batch(batch)
     local = losses.Batch(*jax.tree.map(lambda x: x[0], divide(stacked) if divide else stacked))
-    outputs = task.outputs(variables, local.images)
+    outputs = _in_parts(functools.partial(task.outputs, variables), local.images, forward_size)
     loss, metrics = _loss_and_metrics(task.objective, outputs, local)
     weight = local.mask.sum(dtype=jnp.float32)
     weightings = jnp.array([len(local.mask), weight])
@@ -169,6 +173,22 @@ def _evaluate_batch(
             means[name] = _mean_and_weight(values, local.mask)
     rows = class_metrics.as_rows(outputs, local.labels, local.mask) if needs_rows else None
     return _BatchResult(means, scalars, rows)
+
+
+def _in_parts(forward: Callable[[PyTree], PyTree], inputs: PyTree, size: int | None) -> PyTree:
+    """Applies a model to `size` examples at a time. Outputs without a batch axis are averaged."""
+    count = len(jax.tree.leaves(inputs)[0])
+    if size is None or count <= size:
+        return forward(inputs)
+    rows = np.resize(np.arange(count), (-(-count // size), size))
+    parts = jax.lax.map(forward, jax.tree.map(lambda x: x[rows], inputs))
+
+    def join(x: jax.Array, whole: jax.ShapeDtypeStruct) -> jax.Array:
+        if x.shape[1:] == whole.shape:
+            return x.mean(axis=0).astype(x.dtype)
+        return jax.lax.collapse(x, 0, 2)[:count]
+
+    return jax.tree.map(join, parts, jax.eval_shape(forward, inputs))
 
 
 def _loss_and_metrics(

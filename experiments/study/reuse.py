@@ -48,11 +48,13 @@ class Match:
       fit: How well the record fits.
       changes: The parts of its inputs that differ.
       key: Identifies the record and the plan's code in `StoredPlan.kept_runs`, if the record is kept.
+      was_used: Whether a kept record is the one that the study used before the edit.
     """
 
     fit: Fit
     changes: Sequence[Change] = ()
     key: str = ""
+    was_used: bool = False
 
     @property
     def differs_only_in_package(self) -> bool:
@@ -80,7 +82,7 @@ class Check:
         # An edit that outdates a repeated run must not bring back the run that it has replaced.
         is_edited = match.fit is Fit.OTHER_CODE and match.differs_only_in_package
         outdates = is_edited and best.fit is Fit.ASSUMED
-        if match.fit < best.fit and not outdates:
+        if (match.fit, match.was_used) < (best.fit, best.was_used) and not outdates:
             return
         self.matches[identity] = match
         if match.fit >= Fit.ASSUMED:
@@ -183,9 +185,18 @@ class _Matcher:
             recorded, self.expected | _loaded(code)
         ):
             return Match(Fit.EXACT)
-        key = inputs.digest([record["id"], recorded, {x: self.expected.get(x) for x in code}])
-        if self.keep_runs or key in self.stored.kept_runs:
-            return Match(Fit.KEPT, changes, key)
+        previous = self.expected | {x: self.stored.previous_inputs.get(x, {}) for x in code}
+        key, previous_key = (
+            inputs.digest([record["id"], recorded, {x: plan.get(x) or None for x in code}])
+            for plan in (self.expected, previous)
+        )
+        if key in self.stored.kept_runs:
+            return Match(Fit.KEPT, changes, key, was_used=True)
+        if self.keep_runs:
+            # The latest record may belong to an edit that was undone.
+            was_kept = previous_key in self.stored.kept_runs
+            was_used = was_kept or not self.stored.changes(recorded, previous)
+            return Match(Fit.KEPT, changes, key, was_used)
         is_committed = self.is_checkout and record["id"] not in self.trained_here
         is_upgrade = is_committed or not is_verified or _version(record) != __version__
         assumed = Match(Fit.ASSUMED, changes)

@@ -37,6 +37,7 @@ class StoredPlan:
       equivalents: The checksums of the syntax of the user's code, by the checksums of its bytes, which
         earlier records have. They keep these records usable after a comment is edited.
       kept_runs: A checksum for each run that `--keep_runs` has kept, and the code that it was kept for.
+      previous_inputs: The value of `inputs` before it last changed.
     """
 
     resolved: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -47,6 +48,7 @@ class StoredPlan:
     format: int = formats.FORMAT
     equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
     kept_runs: list[str] = dataclasses.field(default_factory=list)
+    previous_inputs: Inputs = dataclasses.field(default_factory=dict)
 
     def expected(self, study: Study) -> Inputs:
         """Returns the inputs that the study's records must have."""
@@ -58,6 +60,8 @@ class StoredPlan:
 
     def add(self, study: Study, measured: Inputs) -> None:
         """Makes the measured inputs the expected ones."""
+        if self.changes(self.inputs, measured):
+            self.previous_inputs = dict(self.inputs)
         self.inputs |= measured
         self.first_inputs = measured | self.first_inputs
         checksums = {checksum for parts in measured.values() for checksum in parts.values()}

@@ -115,6 +115,28 @@ def test_a_loss_that_compares_examples_causes_a_warning():
         updates(cox, problem("none", 0), [None, 4, 2], 1)
 
 
+def test_ignored_labels_cause_a_warning_unless_they_have_no_weight():
+    labels = np.arange(26) % 3 - 1
+
+    def batches(**options):
+        return ccl_jax.batches(labels, labels, SHARDS, 12, site_batch_sizes=[2, 4, 2], **options)
+
+    batches(weights=labels >= 0)
+    with pytest.warns(UserWarning, match="Give them the weight 0"):
+        batches()
+
+
+def test_a_loss_that_counts_the_labels_of_its_batch_causes_a_warning():
+    def loss_fn(outputs, targets):
+        is_label = jnp.float32(targets != -100)
+        return (is_label * (outputs - 1) ** 2).sum(axis=1) / is_label.sum(axis=1).mean()
+
+    data = (np.ones((26, 4), np.float32), np.zeros((26, 4), np.int32), None)
+    with pytest.warns(UserWarning) as warnings:
+        updates(loss_fn, data, [None, 4, 2], 1)
+    assert any("counts their labels" in str(warning.message) for warning in warnings)
+
+
 def test_a_subsampled_batch_keeps_its_origin_through_the_usual_operations():
     x = np.arange(26.0)
     batch = next(ccl_jax.batches(x, x, SHARDS, BATCH_SIZE, site_batch_sizes=[2, 4, 2]))

@@ -34,6 +34,7 @@ PROBLEMS = {
     "_unequal_shares": ("times as much", *[{"algorithm": "dsgd", "topology": "star"}] * 2),
     "_before_the_average": ("With SAM", *[{"algorithm": "all-reduce", "sam_rho": 0.1}] * 2),
     "_drifting_momentum": ("drives agents apart", *[{"topology": "torus"}] * 2),
+    "of_objective": ("has no effect", *[{"cross_neighbors": 1}] * 2),
 }
 
 

@@ -120,12 +120,13 @@ def schedule_free_config(**settings):
 
 @pytest.mark.slow_except("optax")
 @pytest.mark.parametrize("algorithm", ["optax", "tree-all-reduce"])
-def test_the_trainer_returns_the_average_of_a_schedule_free_optimizer(algorithm, tmp_path):
+def test_the_trainer_returns_the_average_of_a_schedule_free_optimizer(algorithm, tmp_path, capsys):
     rng = np.random.default_rng(0)
     data = (*examples(rng, 256), *examples(rng, 50))
     optimizer = optax.contrib.schedule_free_sgd(1.0)
     config = schedule_free_config(algorithm=algorithm, workdir=str(tmp_path / "run"))
     result = ccl_jax.train(config, data, model=Net(), optimizer=optimizer)
+    assert ("Use only the consensus model" in capsys.readouterr().err) == (algorithm == "optax")
 
     checkpoints = ccl_jax.runs.checkpoints.Checkpoints(tmp_path / "run/checkpoints")
     stored = checkpoints.arrays(result["steps"])
@@ -169,3 +170,10 @@ def test_a_sharded_step_is_evaluated_like_its_original(spmd):
     expected = by_hand(jax.tree.map(lambda leaf: leaf.mean(axis=0), weights), x, y)
     assert_scores(ccl_jax.evaluate(sharded, state, (x, y), metrics="balanced_accuracy"), expected)
     assert not np.allclose(weights["Dense_1"]["kernel"], state.params["Dense_1"]["kernel"])
+
+
+def test_a_flattened_schedule_free_optimizer_causes_a_warning():
+    optimizer = optax.flatten(optax.contrib.schedule_free_sgd(0.5))
+    init, step = ccl_jax.make_train_step(lambda w, x: (x, x @ w), RING, optimizer)
+    with pytest.warns(UserWarning, match="training weights are evaluated"):
+        ccl_jax.evaluation_params(step, init(np.eye(2, dtype=np.float32), np.ones((1, 2), "f4")))

@@ -326,3 +326,23 @@ def test_the_command_warns_if_a_site_loses_weight(digits, tmp_path, capsys):
     flags = ["--algorithm=adamw", "--batch_size=16", "--epochs=1", "--site_batch_size=b=3"]
     assert digits_of_sites.simulate(digits("ab"), tmp_path, *flags) == 0
     assert capsys.readouterr().err.count("lower that site's weight") == 1
+
+
+def test_a_loss_that_is_normalized_by_its_batch_has_the_same_validation_score(folder):
+    lengths = set()
+
+    def model(w, x):
+        jax.debug.callback(lambda seen: lengths.add(len(seen)), x)
+        return {"prediction": x @ w, "penalty": w.sum()}
+
+    def loss_fn(outputs, targets, mask):
+        share = jax.numpy.float32(mask) / jax.numpy.float32(mask).sum()
+        return ((outputs["prediction"] - targets) ** 2 + outputs["penalty"]) * share
+
+    _, step = ccl_jax.make_train_step(model, RING, optax.sgd(0.0), loss_fn=loss_fn)
+    params, targets = np.full(10, 0.1, np.float32), np.float32(Y)
+    options = {"steps": 1, "site_batch_size": 3, "validation": (X[:16], targets[:16])}
+    results = at_all_sites(train, (step, params, (X, targets)), folder, **options)
+    expected = (np.mean((X[:16] @ params - targets[:16]) ** 2) + 1) / BATCH_SIZE
+    assert results[0].summary["validation"]["pooled"]["loss"] == pytest.approx(expected)
+    assert lengths == {3}

@@ -14,7 +14,13 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run, python_objects
-from ccl_jax.training import as_functional, batch_statistics, known_problems
+from ccl_jax.training import (
+    TrainState,
+    as_functional,
+    batch_statistics,
+    evaluated_weights,
+    known_problems,
+)
 from ccl_jax.training.known_problems import (  # noqa: F401 (public names of this module)
     CORRECTED,
     CORRECTED_FRACTION,
@@ -43,6 +49,18 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
 def of_losses(run: Run) -> Iterator[str]:
     """Yields the warnings for the losses of a run."""
     yield from known_problems.of_objective(run.objective)
+
+
+def of_state(run: Run, state: TrainState) -> Iterator[str]:
+    """Yields the warnings that depend on the state of the optimizer."""
+    capabilities = _choices(run.config).following(run.algorithm).capabilities
+    is_local = not capabilities.averages_every_step and capabilities.how != "none"
+    if is_local and evaluated_weights.is_schedule_free(evaluated_weights.named(state.algorithm)):
+        yield (
+            "The agents do not share the state of a schedule-free optimizer. If their data differ, each "
+            "agent's averaged weights can become much worse than the consensus model. Use only the "
+            "consensus model, or pass --algorithm=tree-all-reduce."
+        )
 
 
 def of_devices(run: Run) -> Iterator[str]:

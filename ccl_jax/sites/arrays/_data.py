@@ -87,6 +87,10 @@ class SiteData:
         self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
         self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
         if self.site_batch_size < batch_size:
+            if self._examples.is_in_memory:
+                batching.warn_about_ignored_labels(
+                    batching.as_arrays(*data[:2])[1], self._examples.weights
+                )
             self.own_example = self._batch_function([self._size], 0, self.site_batch_size)(0)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
         self.digest, self.largest_label = _scan("data", self._examples, numbered_groups)

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax._library import step_parts
+from ccl_jax._library import step_parts, subsampled_loss
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.algorithms.diloco import DilocoState
@@ -147,12 +147,21 @@ class UserProgram:
             optimizer, self.initial_state()
         )
 
-    @functools.cached_property
+    @property
     def allows_smaller_batches(self) -> bool:
         """Whether a site with a smaller batch would keep its loss and its weight."""
+        return self.parts.keeps_weights and self._subset_form.is_exact
+
+    @property
+    def loss_needs_whole_batch(self) -> bool:
+        """Whether the mean of the losses depends on how the examples are divided into batches."""
+        is_separable = self._subset_form == subsampled_loss.Form("original", is_exact=True)
+        return self.parts.objective.loss_fn is not None and not is_separable
+
+    @functools.cached_property
+    def _subset_form(self) -> subsampled_loss.Form:
         variables = (self.layout.shapes, trees.shapes_of_one(self.model_state_shapes))
-        shapes = trees.shapes_of_one(tuple(self.batch[:3]))
-        return self.parts.keeps_weights and self.parts.subset_form(variables, *shapes).is_exact
+        return self.parts.subset_form(variables, *trees.shapes_of_one(tuple(self.batch[:3])))
 
     @functools.cached_property
     def _stacked_frozen(self) -> PyTree:

@@ -259,8 +259,11 @@ class Validation:
         )
 
 
-def _make_scorer(program: UserProgram, options: ValidationOptions, size: int) -> Scorer:
-    objective = program.parts.objective
+def _make_scorer(program: UserProgram, options: ValidationOptions, site_size: int) -> Scorer:
+    objective, size = program.parts.objective, program.batch.mask.shape[1]
+    # A loss that depends on the whole batch still gets it, so that all sites' scores are comparable.
+    if site_size < size and not program.loss_needs_whole_batch:
+        size = site_size
     size = min(size, _MAX_PRIVATE_BATCH_SIZE) if objective.privacy else size
     size = min(size, objective.microbatch_size or size)
     if (examples := options.data.examples) is not None:
@@ -269,7 +272,7 @@ def _make_scorer(program: UserProgram, options: ValidationOptions, size: int) ->
         batch = batching.Batch(*program.batch[:3])
     model = Model(program.layout.shapes, trees.shapes_of_one(program.model_state_shapes))
     divide = program.placement.divide if program.placement.mesh else None
-    result = Scorer(program.parts, model, batch, options.metrics, divide)
+    result = Scorer(program.parts, model, batch, options.metrics, divide, site_size)
     if (metric := options.criterion.metric) not in (names := [*result.names, *options.metrics]):
         fix = (
             "Add it to validation_metrics" if metric in class_metrics.NAMES else "Pass one of these"

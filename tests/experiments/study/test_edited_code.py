@@ -13,7 +13,16 @@ from ccl_jax import models
 from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support import package_code, syntax, user_code
-from experiments.study import catalogue, figures, inputs, plan, records, report, reuse, search
+from experiments.study import (
+    catalogue,
+    figures,
+    inputs,
+    plan,
+    records,
+    report,
+    reuse,
+    search,
+)
 from experiments.study import command as study_command
 from tests.support.reported import made_up
 
@@ -215,6 +224,23 @@ def test_kept_runs_and_their_finding_stay_until_the_next_edit(train, edit):
     Path("my_method.py").write_text(METHOD + "UNUSED = 22")
     assert train()[0] == ["mine"]
     assert "It helps." not in page()
+
+
+def test_the_runs_of_an_edit_that_was_undone_are_not_kept(train):
+    def kept_record():
+        known = reuse.check(catalogue.load("mine.toml", "digits"), FOLDER.parent).known
+        (record,) = (x for x in known.values() if x["settings"].get("algorithm") == "mine")
+        return record
+
+    train()
+    original = kept_record()
+    Path("my_method.py").write_text(METHOD + "FACTOR = 2")
+    assert train()[0] == ["mine"] and kept_record() != original
+    Path("my_method.py").write_text(METHOD)
+    assert train()[0] == []
+    for name in ("UNUSED", "RENAMED"):
+        Path("my_method.py").write_text(f"{METHOD}{name} = 1")
+        assert train("--keep_runs")[0] == [] and kept_record() == original
 
 
 def test_runs_on_other_data_are_not_kept(train):
