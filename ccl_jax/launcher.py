@@ -6,6 +6,7 @@ So each command is a module `ccl_jax.NAME`, too, which `python -m ccl_jax NAME` 
 
 import importlib.util
 import pkgutil
+import re
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
@@ -21,6 +22,11 @@ def commands() -> dict[str, Path]:
     files = {file.stem: file for file in _FOLDER.glob("[!_]*.py")}
     files |= {file.parent.name: file for file in _FOLDER.glob("*/__main__.py")}
     return {k: files[k] for k in sorted(files) if _GUARD in files[k].read_text(encoding="utf-8")}
+
+
+def without_password(word: str) -> str:
+    """Replaces the password of a URL in a word of a command line, which is saved or printed."""
+    return re.sub(r"(://[^/:]*):.*@", r"\1:***@", word, flags=re.DOTALL)
 
 
 def words(command: str) -> list[str]:

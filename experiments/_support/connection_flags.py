@@ -8,6 +8,7 @@ from typing import Any
 
 from absl import flags
 
+from ccl_jax.launcher import without_password
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites import site_file
@@ -18,6 +19,7 @@ from ccl_jax.sites.driver.connection import (
     check_options,
     default_key_path,
     from_site_file,
+    proxy_of,
 )
 from experiments._support import site_batch_flag
 
@@ -26,6 +28,8 @@ _TEXTS = {
     "name": "name of this site in the site file",
     "key": "private key of this site; default: NAME.key, next to the site file or in the current folder",
     "listen": "local HOST:PORT to listen on; default: the port of this site's address",
+    "proxy": "HTTP proxy through which this site dials its neighbours, as http://HOST:PORT or "
+    "http://USER:PASSWORD@HOST:PORT; the password is not saved",
     "certificates": "with --coordinator: folder with cert.pem, key.pem and ca.pem, which authenticate "
     "the sites",
     "site_batch_size": site_batch_flag.HELP,
@@ -105,7 +109,7 @@ def read_site_file(
     """Reads the file of --sites, if there is one, and checks that the other flags fit."""
     if "sites" not in connecting:
         for name in sorted(
-            connecting.keys() & {"name", "key", "listen", "check", "serve", "min_sites"}
+            connecting.keys() & {"name", "key", "listen", "proxy", "check", "serve", "min_sites"}
         ):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
@@ -143,6 +147,8 @@ def with_options(found: Connection, config: Config, connecting: Mapping[str, Any
     """Adds this site's own options to a connection, and the flags to save for --resume."""
     saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
+    if "proxy" in saved:
+        saved["proxy"] = without_password(saved["proxy"])
     if config.coordinator:
         saved |= {name: getattr(config, name) for name in _COORDINATOR}
     patience = connecting.get("patience", PATIENCE_SECONDS)
@@ -152,6 +158,7 @@ def with_options(found: Connection, config: Config, connecting: Mapping[str, Any
         listen=connecting.get("listen"),
         patience_seconds=patience,
         min_sites=connecting.get("min_sites"),
+        proxy=proxy_of(connecting.get("proxy")),
         site_batch_size=site_batch_flag.of_real_site(connecting.get("site_batch_size")),
     )
 

@@ -36,13 +36,15 @@ class Sites:
     def changed(self, site, **fields):
         return [x._replace(**fields) if k == site else x for k, x in enumerate(self.entries)]
 
-    def node(self, site, entries=None, key=None, listen=None, settings=None, is_check=False):
+    def node(
+        self, site, entries=None, key=None, listen=None, settings=None, is_check=False, proxy=None
+    ):
         links = {other: Link(self.entries[other].name) for other in self.graph[site]}
         roster = Roster(len(self.entries), lambda entry: True)
         process = Process(
             self.entries[site].name, settings or {}, roster, links, self.notes.append, is_check
         )
-        return Node(entries or self.entries, site, key or self.keys[site], process, listen)
+        return Node(entries or self.entries, site, key or self.keys[site], process, listen, proxy)
 
     def neighbors(self, node, patience=60, rejoining=None):
         neighbors = Neighbors(node, self.graph, patience, False, self.notes.append)

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import math
 import socket
 import subprocess
 import sys
@@ -125,9 +126,14 @@ class Processes(contextlib.AbstractContextManager):
 
 
 class Proxy(contextlib.AbstractContextManager):
-    """Forwards TCP connections to `target`, records their bytes, and can drop them."""
+    """Forwards TCP connections to `target`, records their bytes, and can drop them.
 
-    def __init__(self, target):
+    Like a tunnel, it buffers what it cannot deliver at `bytes_per_second`. While `is_cut`, it neither
+    reads nor closes its connections.
+    """
+
+    def __init__(self, target, bytes_per_second=math.inf):
+        self._bytes_per_second, self.is_cut, self.connections = bytes_per_second, False, 0
         self._target = site_file.split_address(target)
         self._server = socket.create_server(("127.0.0.1", 0))
         self._sockets = []
@@ -154,13 +160,17 @@ class Proxy(contextlib.AbstractContextManager):
                     caller.close()
                     continue
                 self._sockets += [caller, callee]
+                self.connections += 1
                 for pair in ((caller, callee), (callee, caller)):
                     pair[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     threading.Thread(target=self._copy, args=pair, daemon=True).start()
 
     def _copy(self, source, sink):
         with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
+            while data := source.recv(int(min(1 << 16, self._bytes_per_second / 20))):
+                time.sleep(len(data) / self._bytes_per_second)
+                while self.is_cut and source in self._sockets:
+                    time.sleep(0.05)
                 self.recorded += data
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)

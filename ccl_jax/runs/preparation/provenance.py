@@ -27,6 +27,7 @@ from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.launcher import without_password
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
 from ccl_jax.runs.config import Config
@@ -95,7 +96,7 @@ def made_with() -> dict[str, Any]:
         "jax_settings": jax_settings(),
         "xla_flags": os.environ.get("XLA_FLAGS", ""),
         **({"plain_layers": True} if _plain_layers.is_enabled() else {}),  # They round differently.
-        "command": list(sys.argv),
+        "command": list(map(without_password, sys.argv)),
         "git_commit": git_commit(Path(__file__).parents[3]),
     }
 

@@ -315,7 +315,7 @@ def program(argv: Sequence[str] | None = None) -> list[str]:
         if flag in ("workdir", "epochs") and not value:
             next(words, None)  # Written as --epochs 60.
         elif flag not in ("workdir", "epochs", "resume", "noresume"):
-            kept.append(word)
+            kept.append(launcher.without_password(word))
     if spec and spec.name.startswith("ccl_jax."):
         return [*launcher.words(spec.name.removeprefix("ccl_jax.")), *kept]
     return ["python", *(["-m", spec.name] if spec else [name]), *kept]

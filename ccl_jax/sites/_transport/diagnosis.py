@@ -16,6 +16,7 @@ from cryptography import x509
 from ccl_jax.sites._transport import authority, identity, node, site_file
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.proxy import Proxy, ProxyError
 from ccl_jax.sites._transport.site_file import Entry
 
 _TIMEOUT_SECONDS = 5
@@ -51,8 +52,11 @@ def explain(site: Node, neighbor: int) -> str:
     dials = node.dials(site.entries, site.site, neighbor)
     if other.address is not None:
         try:
-            if problem := _handshake_problem(own, site.key, other):
+            if problem := _handshake_problem(own, site.key, other, site.proxy):
                 return problem
+        except ProxyError as error:
+            if dials:
+                return str(error)
         except OSError as error:
             if dials:
                 return (
@@ -68,6 +72,25 @@ def explain(site: Node, neighbor: int) -> str:
         f"{other.name} has not connected to {own.address}. Check that it is running with the same "
         "site file, and that the firewall here allows this port from there."
     )
+
+
+def check_proxy(site: Node) -> None:
+    """Raises ValueError if the site's proxy is unreachable, or refuses to connect it to a neighbour."""
+    if site.proxy is None:
+        return
+    dialed = [other for other in site.process.links if node.dials(site.entries, site.site, other)]
+    if not dialed:
+        raise ValueError(
+            "--proxy has no effect, because the neighbours dial this site. If it cannot accept "
+            "connections, remove its address from the site file at all sites. Otherwise remove --proxy."
+        )
+    for other in dialed:
+        try:
+            site.proxy.tunnel(site.entries[other].address or "", _TIMEOUT_SECONDS).close()
+        except ProxyError as error:
+            raise ValueError(str(error)) from None
+        except OSError:  # The neighbour may start later.
+            continue
 
 
 @contextlib.contextmanager
@@ -93,7 +116,7 @@ def _second_process(site: Node) -> str | None:
     )
 
 
-def _handshake_problem(own: Entry, key: bytes, other: Entry) -> str | None:
+def _handshake_problem(own: Entry, key: bytes, other: Entry, proxy: Proxy | None) -> str | None:
     """Returns what is wrong with the certificates; raises OSError if nothing answers."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # The certificate is compared below, and this connection carries no data.
@@ -101,8 +124,7 @@ def _handshake_problem(own: Entry, key: bytes, other: Entry) -> str | None:
     context.set_alpn_protocols(["h2"])
     with key_file(key, own.certificate) as path:
         context.load_cert_chain(path)
-    place = site_file.split_address(other.address or "")
-    with socket.create_connection(place, _TIMEOUT_SECONDS) as connection:
+    with _connect(other.address or "", proxy) as connection:
         try:
             stream = context.wrap_socket(connection)
         except OSError as error:
@@ -127,6 +149,12 @@ def _handshake_problem(own: Entry, key: bytes, other: Entry) -> str | None:
         f"{other.name} rejects the certificate of {own.name}. Use the current site file and the same "
         "graph at all sites."
     )
+
+
+def _connect(address: str, proxy: Proxy | None) -> socket.socket:
+    if proxy is not None:
+        return proxy.tunnel(address, _TIMEOUT_SECONDS)
+    return socket.create_connection(site_file.split_address(address), _TIMEOUT_SECONDS)
 
 
 def _reason(error: OSError) -> str:

@@ -9,12 +9,14 @@ import hashlib
 import json
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from ccl_jax.sites._transport import payloads
 
 CHUNK_BYTES = 1 << 20
+"""The largest chunk of a message. `Session` uses smaller ones on slow links."""
+
 MAX_FRAME_BYTES = 4 << 20
 
 # Kind, step, slot, checksum of the name, checksum of the shapes and dtypes, length, offset.
@@ -44,6 +46,7 @@ class Kind(enum.IntEnum):
     PING = 12
     PONG = 13
     TIMES = 14
+    ALIVE = 15
 
 
 # The fields of control frames and their types.
@@ -73,6 +76,7 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.LIMIT: {"size": int},
     Kind.STOP: {"attempt": int, "step": int},
     Kind.FAILED: {"site": str},
+    Kind.ALIVE: {"size": int},
     Kind.PING: {},
     Kind.PONG: {},
     Kind.TIMES: {
@@ -137,12 +141,19 @@ def encode_control(kind: Kind, **fields: Any) -> bytes:
     return bytes([kind]) + encode_json(fields)
 
 
-def encode_message(message: Message, start: int = 0) -> Iterator[bytes]:
-    """Yields the data frames of a message from the byte `start` on; an empty message has one."""
+def encode_message(
+    message: Message, start: int = 0, chunk_bytes: Callable[[], int] = lambda: CHUNK_BYTES
+) -> Iterator[bytes]:
+    """Yields the data frames of a message from the byte `start` on; an empty message has one.
+
+    `chunk_bytes` is called for the size of each chunk.
+    """
     payload = message.payload
-    for offset in range(start, max(1, len(payload)), CHUNK_BYTES):
-        header = _HEADER.pack(Kind.DATA, *message.key, *message.label, len(payload), offset)
-        yield b"".join([header, *payloads.between(payload, offset, offset + CHUNK_BYTES)])
+    while start < max(1, len(payload)):
+        end = start + chunk_bytes()
+        header = _HEADER.pack(Kind.DATA, *message.key, *message.label, len(payload), start)
+        yield b"".join([header, *payloads.between(payload, start, end)])
+        start = end
 
 
 def decode(frame: bytes) -> Chunk | Control:
@@ -205,7 +216,6 @@ def _decode_chunk(frame: bytes) -> Chunk:
         raise Refused("a truncated header")
     _, step, slot, name, layout, length, offset = _HEADER.unpack_from(frame)
     data = memoryview(frame)[_HEADER.size :]
-    is_inside = offset % CHUNK_BYTES == 0 and offset < max(1, length)
-    if not is_inside or len(data) != min(CHUNK_BYTES, length - offset):
+    if not min(1, length) <= len(data) <= min(CHUNK_BYTES, length - offset):
         raise Refused("a chunk that does not fit its message")
     return Chunk(Key(step, slot), Label(name, layout), length, offset, data)

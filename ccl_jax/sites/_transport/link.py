@@ -372,7 +372,9 @@ class Link:
         with self.changed:
             self.timer.pong()
 
-    def next_frame(self) -> bytes | None:
+    def next_frame(
+        self, chunk_bytes: Callable[[], int] = lambda: frames.CHUNK_BYTES
+    ) -> bytes | None:
         """Returns the next data frame or PING for the current connection, if one may be sent now."""
         with self.changed:
             is_paused = self._sent_window >= _WINDOW_BYTES
@@ -387,7 +389,9 @@ class Link:
                 if message is None:
                     return None
                 self.timer.begin_message(message.key.step, len(message.payload))
-                self._sending = frames.encode_message(message, self._bytes_at_peer(message))
+                self._sending = frames.encode_message(
+                    message, self._bytes_at_peer(message), chunk_bytes
+                )
             self._sent_window += len(frame) - frames.HEADER_BYTES + _CHUNK_OVERHEAD_BYTES
             return frame
 

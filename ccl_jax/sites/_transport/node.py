@@ -14,7 +14,7 @@ import socket
 import threading
 import time
 import urllib.parse
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Self
 
 # gRPC would print a line for every failed handshake. `diagnosis` explains failures instead.
@@ -25,7 +25,8 @@ import grpc
 from ccl_jax.sites._transport import identity, site_file
 from ccl_jax.sites._transport.frames import MAX_FRAME_BYTES, Kind, Refused
 from ccl_jax.sites._transport.link import Link
-from ccl_jax.sites._transport.session import Process, Session
+from ccl_jax.sites._transport.proxy import Proxy
+from ccl_jax.sites._transport.session import BEAT_SECONDS, Process, Session
 from ccl_jax.sites._transport.site_file import Entry
 
 _SERVICE, _METHOD = "ccl_jax.Sites1", "Link"
@@ -33,15 +34,16 @@ _SERVICE, _METHOD = "ccl_jax.Sites1", "Link"
 _REDIAL_SECONDS = 1.0
 
 _OPTIONS = (
-    # Pings detect a dead connection within 30 seconds, and keep firewalls from closing an idle one.
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 20_000),
-    ("grpc.http2.ping_timeout_ms", 20_000),
+    # `Session.beat` detects a dead connection. These limits only release a socket that is stuck, and
+    # the answer to a ping may take any time.
+    ("grpc.keepalive_time_ms", 60_000),
+    ("grpc.keepalive_timeout_ms", 60_000),
+    ("grpc.http2.ping_timeout_ms", 2**31 - 1),
+    ("grpc.max_connection_idle_ms", 60_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     # Without this, a second process could listen on the same port.
     ("grpc.so_reuseport", 0),
-    ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     # gRPC does not tell a server why it dropped a call, so `frames` enforces the lower, real limit.
     ("grpc.max_receive_message_length", 16 * MAX_FRAME_BYTES),
@@ -68,6 +70,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
       key: Its private key in PEM format.
       process: Its state, with a link for each neighbour.
       listen: The HOST:PORT to listen on. The default is the port of its address, on all interfaces.
+      proxy: The proxy through which it dials. Proxies in environment variables are ignored.
 
     Raises:
       ValueError: If neither end of an edge has an address, if TLS cannot tell two certificates apart,
@@ -81,9 +84,10 @@ class Node(contextlib.AbstractContextManager["Node"]):
         key: bytes,
         process: Process,
         listen: str | None = None,
+        proxy: Proxy | None = None,
     ) -> None:
         self.entries, self.site, self.key, self.process = entries, site, key, process
-        self._listen = listen
+        self._listen, self.proxy = listen, proxy
         self._server: grpc.Server | None = None
         self._is_closing = threading.Event()
         self._sessions: set[Session] = set()
@@ -119,7 +123,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
         for channel in list(self._channels):
             channel.close()
         if self._server is not None:
-            self._server.stop(grace=1).wait()
+            # A write to a dead connection cannot be cancelled, and ends only with its socket.
+            self._server.stop(grace=1).wait(timeout=5)
 
     def dial(self, entry: Entry, link: Link, timeout_seconds: float | None = None) -> Session:
         """Opens one connection to a site, and returns its session when it has ended or failed."""
@@ -129,11 +134,14 @@ class Node(contextlib.AbstractContextManager["Node"]):
             certificate_chain=identity.to_pem(self.entries[self.site].certificate),
         )
         session = self._new_session(link, entry, entry.address or "")
-        with grpc.secure_channel(f"dns:///{entry.address}", credentials, _OPTIONS) as channel:
+        route = self.proxy.grpc_options if self.proxy else [("grpc.enable_http_proxy", 0)]
+        options = [*_OPTIONS, *route]
+        with grpc.secure_channel(f"dns:///{entry.address}", credentials, options) as channel:
             self._channels.add(channel)
-            call = channel.stream_stream(f"/{_SERVICE}/{_METHOD}")
+            method = channel.stream_stream(f"/{_SERVICE}/{_METHOD}")
             with contextlib.suppress(ValueError):  # The channel was closed by `__exit__`.
-                self._read(session, call(session.outgoing(), timeout=timeout_seconds))
+                call = method(session.outgoing(), timeout=timeout_seconds)
+                self._read(session, call, call.cancel)
             self._channels.discard(channel)
         return session
 
@@ -192,7 +200,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
         session = self._new_session(link, callers[0], urllib.parse.unquote(context.peer()))
         if not context.add_callback(session.close):
             session.close()
-        threading.Thread(target=self._read, args=(session, frames), daemon=True).start()
+        arguments = (session, frames, context.cancel)
+        threading.Thread(target=self._read, args=arguments, daemon=True).start()
         yield from session.outgoing()
 
     def _new_session(self, link: Link, entry: Entry, address: str) -> Session:
@@ -203,7 +212,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
             session.end()
         return session
 
-    def _read(self, session: Session, frames: Iterable[bytes]) -> None:
+    def _read(self, session: Session, frames: Iterable[bytes], cancel: Callable[[], Any]) -> None:
+        threading.Thread(target=_watch, args=(session, cancel), daemon=True).start()
         try:
             for frame in frames:
                 session.handle(frame)
@@ -213,6 +223,14 @@ class Node(contextlib.AbstractContextManager["Node"]):
         finally:
             session.close()
             self._sessions.discard(session)
+
+
+def _watch(session: Session, cancel: Callable[[], Any]) -> None:
+    """Cancels the call of a session if its connection is dead."""
+    while not session.closed.wait(BEAT_SECONDS):
+        if not session.beat():
+            session.close()
+            cancel()
 
 
 def _check_subjects(entries: Sequence[Entry]) -> None:

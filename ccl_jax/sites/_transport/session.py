@@ -8,6 +8,7 @@ DATA      frames carry the messages of the link from there on.
 CREDIT    reports that data frames were read, so that more may be sent.
 SAVED     announces a checkpoint, after which older messages can be discarded.
 LIMIT     names the bytes of messages after which the receiver should save a checkpoint.
+ALIVE     is sent regularly, with the number of bytes that have arrived since the previous one.
 PING      is answered with PONG, to measure the link.
 TIMES     reports the time that a step takes at a site, and is forwarded.
 STOP      asks all sites to end the run at a step, and is forwarded.
@@ -33,7 +34,18 @@ from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.stop_requests import StopRequest, StopRequests
 
-# After a crash, a neighbour may consider the old connection alive until its keepalive ping times out.
+BEAT_SECONDS = 2.0
+"""The interval between calls of `Session.beat`."""
+
+# A dead connection is noticed within 30 seconds. gRPC's pings cannot do this: their answers queue behind
+# the data in the buffers of a tunnel or proxy, and would time out on a link that is only slow.
+_SILENT_BEATS = 12
+
+# Only whole frames are seen to arrive, so a chunk is at most as large as the most that the link has
+# delivered between two beats. The first chunks arrive in time at 1 kB per second.
+_FIRST_CHUNK_BYTES = 16 << 10
+
+# After a crash, a neighbour may consider the old connection alive until it notices the silence.
 _DUPLICATE_SECONDS = 45
 
 
@@ -114,7 +126,8 @@ class Process:
 class Session:
     """One connection to an authenticated neighbour.
 
-    One thread sends the frames of `outgoing`, and another passes arriving frames to `handle`.
+    One thread sends the frames of `outgoing`, and another passes arriving frames to `handle`. A third
+    one calls `beat`.
 
     Args:
       process: This site.
@@ -133,6 +146,8 @@ class Session:
         self._is_ready = False
         self._uptime_ms = int(1000 * (time.monotonic() - process.started_at))
         self._is_younger = False
+        self._chunk_bytes = _FIRST_CHUNK_BYTES
+        self._bytes_received = self._bytes_at_last_beat = self._silent_beats = 0
         self.closed = threading.Event()
         self.peer_instance: str | None = None
         self.send(
@@ -184,9 +199,24 @@ class Session:
         self.end()
         self.closed.set()
 
+    def beat(self) -> bool:
+        """Shows the neighbour that this site is alive, and returns False if the connection is dead.
+
+        It counts calls instead of seconds, so that a pause of this process is not taken for silence.
+        """
+        size = self._bytes_received - self._bytes_at_last_beat
+        self._bytes_at_last_beat += size
+        self._silent_beats = 0 if size else self._silent_beats + 1
+        self.send(Kind.ALIVE, size=size)
+        return self._silent_beats < _SILENT_BEATS
+
     def outgoing(self) -> Iterator[bytes]:
         """Yields the frames to send, until the connection ends."""
         link = self._link
+
+        def chunk_bytes() -> int:
+            return self._chunk_bytes
+
         while True:
             with link.changed:
                 # The neighbour learns from READY to which view the data belong.
@@ -195,7 +225,7 @@ class Session:
                     frame: bytes | None = self._control.popleft()
                 elif self._is_ending:
                     return
-                elif (frame := link.next_frame() if may_send else None) is None:
+                elif (frame := link.next_frame(chunk_bytes) if may_send else None) is None:
                     link.changed.wait()
             if frame is not None:
                 link.bytes_sent += len(frame)
@@ -204,6 +234,7 @@ class Session:
     def handle(self, frame: bytes) -> None:
         """Processes a frame from the neighbour. An invalid one ends the connection."""
         self._link.bytes_received += len(frame)
+        self._bytes_received += len(frame)
         if self._is_ending:
             return
         try:
@@ -232,6 +263,7 @@ class Session:
             Kind.SAVED: self._link.acknowledge,
             Kind.LIMIT: self._link.note_limit,
             Kind.STOP: self._process.request_stop,
+            Kind.ALIVE: self._on_alive,
             Kind.PING: lambda: self.send(Kind.PONG),
             Kind.PONG: self._link.note_pong,
             Kind.TIMES: self._process.report_times,
@@ -323,6 +355,9 @@ class Session:
         since = process.refused_as_duplicate_at.setdefault(name, time.monotonic())
         if time.monotonic() - since > _DUPLICATE_SECONDS:
             process.failure = ValueError(problem)
+
+    def _on_alive(self, size: int) -> None:
+        self._chunk_bytes = min(max(self._chunk_bytes, size), frames.CHUNK_BYTES)
 
     def _on_failed(self, site: str) -> None:
         self._link.failed_site = frames.printable(site, 200)

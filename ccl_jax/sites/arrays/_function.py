@@ -25,6 +25,7 @@ from ccl_jax.sites.driver.connection import (
     Connection,
     default_key_path,
     from_site_file,
+    proxy_of,
 )
 from ccl_jax.sites.driver.life import Site
 from ccl_jax.sites.driver.site_log import SiteLog
@@ -74,6 +75,7 @@ def train_at_site(
     best_mode: str | None = None,
     read_threads: int = 1,
     site_batch_size: int | None = None,
+    proxy: str | None = None,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
@@ -145,6 +147,8 @@ def train_at_site(
         same expected gradient. A warning reports a loss or an algorithm for which that does not keep the
         objective. The size can change when the run resumes, if the method can continue without a lost
         site. A private step does not support it.
+      proxy: The HTTP proxy through which this site dials its neighbours, as "http://HOST:PORT" or
+        "http://USER:PASSWORD@HOST:PORT". The password is sent only to the proxy.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
@@ -199,6 +203,7 @@ def train_at_site(
         listen=listen,
         patience_seconds=patience,
         min_sites=min_sites,
+        proxy=proxy_of(proxy),
     )
     options = _task.Options(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating

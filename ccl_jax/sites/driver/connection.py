@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax.sites._transport import identity, site_file
+from ccl_jax.sites._transport import identity, proxy, site_file
+from ccl_jax.sites._transport.proxy import Proxy
 from ccl_jax.sites._transport.site_file import Entry
 
 PATIENCE_SECONDS = 60.0
@@ -27,6 +28,7 @@ class Connection:
       is_temporary: Whether addresses and keys are valid for these processes only.
       min_sites: The size of the smallest group that continues with exact averages; None waits.
       site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
+      proxy: The HTTP proxy through which this site dials.
     """
 
     entries: Sequence[Entry]
@@ -39,6 +41,7 @@ class Connection:
     is_temporary: bool = False
     min_sites: int | None = None
     site_batch_size: int | None = None
+    proxy: Proxy | None = None
 
     def __post_init__(self) -> None:
         check_options(self.patience_seconds, self.listen)
@@ -66,6 +69,11 @@ def check_options(patience_seconds: Any, listen: str | None) -> None:
         raise ValueError(f"--patience must be at least 0 seconds, got {patience_seconds!r}.")
     if listen is not None:
         site_file.split_address(listen)
+
+
+def proxy_of(url: str | None) -> Proxy | None:
+    """Returns the proxy that the option --proxy names, if any."""
+    return None if url is None else proxy.parse(url)
 
 
 def default_key_path(site_file_path: Path, name: str) -> Path:

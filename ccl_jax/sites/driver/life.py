@@ -9,7 +9,7 @@ import networkx as nx
 
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.sites._transport import identity
+from ccl_jax.sites._transport import diagnosis, identity
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN, Link
 from ccl_jax.sites._transport.node import Node
@@ -88,6 +88,8 @@ class Site:
           prepare: Returns the compiled task for the sites with these entries of the roster.
         """
         self._own = own
+        if self._record is None:  # A run that has begun waits for its proxy, as for a neighbour.
+            diagnosis.check_proxy(self.node)
         self._directory.path.mkdir(parents=True, exist_ok=True)
         self._log_start()
         with self.node:
@@ -246,7 +248,7 @@ def _make_node(
         names[site], settings, roster, links, warn, log=log.write, times=Reports(names)
     )
     process.limit_bytes = checkpoints.memory_for_logs() // max(1, len(links))
-    return Node(entries, site, connection.key, process, connection.listen)
+    return Node(entries, site, connection.key, process, connection.listen, connection.proxy)
 
 
 def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Entries) -> None:
