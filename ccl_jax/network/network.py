@@ -37,6 +37,8 @@ class Network(Setup):
       devices: The number of devices. With more than one, call `round` inside `shard_step`.
       sites: Whether data must stay on their device, and messages may reach only neighbours.
       along_tree: Whether all messages use `Round.tree_sum`, which sends a dropped message again.
+      compresses_pieces: Whether `Round.send` and `Round.reply` compress the layers of a stacked
+        parameter separately.
         Compression can then be combined with dropped messages.
 
     Raises:

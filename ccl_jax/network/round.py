@@ -494,20 +494,21 @@ class Round:
         self._pay(channel.message_bytes(mixed), messages, lost)
         return mixed
 
-    def _fit_compressor(self, tree: PyTree, lead: int) -> Piecewise:
+    def _fit_compressor(self, tree: PyTree, lead: int, in_pieces: bool = True) -> Piecewise:
         """Returns the network's compressor for a message, with the layouts of the parameters in it."""
         compressor: Any = self._network.compressor
         if not isinstance(
             compressor, _piecewise.PieceCompressor
         ):  # A user's object gets whole arrays.
             return compressor
-        layouts = self.matrix_axes().layouts if self.matrix_axes else {}
+        layouts = self.matrix_axes().layouts if self.matrix_axes and in_pieces else {}
         return _piecewise.fit(compressor, tree, lead, layouts)
 
     def _fit_channel(self, channel: Channel, tree: PyTree, lead: int) -> Channel:
         if not isinstance(channel, Compressed | Feedback):
             return channel
-        return dataclasses.replace(channel, compressor=self._fit_compressor(tree, lead))
+        compressor = self._fit_compressor(tree, lead, self._network.compresses_pieces)
+        return dataclasses.replace(channel, compressor=compressor)
 
     def _graph(self, hop: jax.Array | int) -> tuple[Links, Delivery]:
         """The links of the hop-th mix of this step, without those that are idle or have failed."""

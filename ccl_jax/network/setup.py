@@ -60,6 +60,8 @@ class Setup(TalkSettings):
         is free to bring data to a model, which is faster.
       along_tree: Whether agents communicate through `Round.tree_sum` at the end of a step. The exchange
         is then in the last of the local steps, and dropped messages are sent again.
+      compresses_pieces: Whether messages to neighbours are compressed layer by layer, if an array holds
+        several. It is False only for runs that began before format 7.
       **talk: Fields of `TalkSettings`.
 
     Raises:
@@ -82,6 +84,7 @@ class Setup(TalkSettings):
         mixing: str = "auto",
         sites: bool = False,
         along_tree: bool = False,
+        compresses_pieces: bool = True,
         **talk: Any,
     ) -> None:
         super().__init__(**talk)
@@ -100,6 +103,7 @@ class Setup(TalkSettings):
         # Bytes of one message by what it is, of every step that has been traced.
         self.sizes: dict[str, int] = {}
         self.along_tree = along_tree
+        self.compresses_pieces = compresses_pieces
         lasting_faults = dataclasses.replace(self.faults, drop=0.0) if along_tree else self.faults
         self.channels = _channels(
             topology, compressor, self.compression_start, lasting_faults, self.message_noise

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.released import site_program
+from tests.released import compressed_program, site_program
 from tests.support import real_sites
 
 # The results of that release without the interruption.
@@ -21,7 +21,8 @@ HEADS = {
 @pytest.fixture
 def folder(tmp_path, request):
     release = getattr(request, "param", "753723fb")
-    with tarfile.open(Path(__file__).parent / release / "train_at_site.tar.xz") as tar:
+    name = "compressed_sites" if release == "689b4683" else "train_at_site"
+    with tarfile.open(Path(__file__).parent / release / f"{name}.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         tar.extractall(tmp_path)
     real_sites.write_site_file(tmp_path, "ab")
@@ -71,3 +72,26 @@ def test_a_validated_run_of_f8f7ed5c_stops_at_the_same_step(method, steps, head,
         assert (summary["steps"], summary["end_reason"]) == (steps, "early_stopping")
         assert summary["best_validation"]["pooled"]["loss"] == pytest.approx(best_loss)
         assert summary["complete"] and not summary["restored_models"]
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("folder", ["689b4683"], indirect=True)
+@pytest.mark.parametrize(
+    ("method", "weights", "tolerance"),
+    [
+        # With sums, site b copies the state of site a, including the inner optimizer of diloco. The
+        # remaining sums are compressed layer by layer.
+        ("tree-all-reduce", [0.7795606, 0.2470298], 0.001),
+        ("diloco", [0.9205359, 0.0846139], 0.005),
+        ("dsgd", [0.9478341, 0.0519099], 1e-4),
+    ],
+)
+def test_a_compressed_run_of_689b4683_with_stacked_layers_resumes(
+    method, weights, tolerance, folder
+):
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(lambda name: compressed_program.train(method, folder, name), "ab"))
+    for (layers, _), _, summary in results:
+        np.testing.assert_allclose(layers[1, :2, 0], weights, atol=tolerance)
+        np.testing.assert_array_equal(layers, results[0].consensus[0])
+        assert summary["steps"] == compressed_program.STEPS

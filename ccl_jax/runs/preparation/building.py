@@ -32,6 +32,7 @@ from ccl_jax.runs.preparation._workdir import (
 from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import formats, unsaved
+from ccl_jax.runs.storage.stored_rules import compresses_pieces
 from ccl_jax.training import assemble, private_step, schedules
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.objective import LossSettings
@@ -404,6 +405,7 @@ def _make_parts(
         devices=blocks,
         average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
         sites=sites,
+        compresses_pieces=compresses_pieces(config),
         **settings.values(config, TalkSettings),
     )
     schedule = objects.schedule or schedules.make(

@@ -22,6 +22,8 @@
     7                     the setting `cross_neighbors`, whose default is the behaviour of earlier runs;
                           folders such as client_1/7/ are ambiguous; earlier runs keep their reading;
                           stacked weights are compressed piece by piece, with the same stored state;
+                          earlier gossip runs keep whole arrays (`compresses_pieces`), and sites discard
+                          logged compressed sums of checkpoints whose site.json has no `format`;
                           study records have `is_rerun`, `finished` and `shared_code` in `made_with`, and
                           checksums of the syntax of code, including the package's; plan.json has
                           `equivalents` and `kept_runs`. experiments/study also reads files without them

@@ -17,6 +17,7 @@ _FORMAT_WITH_MANIFEST = 4
 _FORMAT_WITH_STRICT_FOLDERS = 5
 _FORMAT_WITH_CHECKED_FOLDERS = 6
 _FORMAT_WITH_DISJOINT_SITES = 7
+_FORMAT_WITH_PIECES = 7
 
 
 def layout(config: Config) -> Layout:
@@ -86,6 +87,11 @@ def spreads_samples(config: Config) -> bool:
 def traces_matrix_axes(config: Config) -> bool:
     """Whether Muon takes its matrices from the model, instead of flattening all parameters."""
     return _format(config) >= _FORMAT_WITH_MATRIX_AXES
+
+
+def compresses_pieces(config: Config) -> bool:
+    """Whether gossip compresses stacked layers separately. A restarted site must repeat its messages."""
+    return _format(config) >= _FORMAT_WITH_PIECES
 
 
 def _format(config: Config) -> int:

@@ -10,6 +10,7 @@
 Renaming or adding a key requires a migration in `_old_descriptions`. Messages use `labels`.
 """
 
+import copy
 import dataclasses
 from collections.abc import Mapping
 from typing import Any
@@ -18,6 +19,7 @@ import jax
 import optax
 
 from ccl_jax import _messages, trees
+from ccl_jax._library.step_parts import StepParts
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import formats
@@ -39,6 +41,8 @@ _SECTIONS = {"settings", "computations", "versions", "local", "unknown", "change
 _OPTIONAL = ("initial_models", "validation_data")
 
 _RATE, _OPTIMIZER = "rate_function", "optimizer_function"
+# A program.json without this key is from before format 7.
+_PIECES = "compresses_pieces"
 _OPTIMIZER_STATE = "initial_optimizer_state"
 _NO_VALIDATION: dict[str, Any] = {
     "has_validation": False,
@@ -97,6 +101,7 @@ def describe(
         "local": local,
         "unknown": [key for key in _OPTIONAL if key not in settings | local],
         "changes": [],
+        _PIECES: parts.network.compresses_pieces,
         "made_with": provenance.made_with(),
     }
 
@@ -120,6 +125,15 @@ def read(directory: RunDirectory) -> Description | None:
             "Pass another workdir."
         )
     return stored
+
+
+def with_stored_rules(parts: StepParts, stored: Description | None) -> StepParts:
+    """Returns the step with the compression of a stored run, whose sites may have to repeat messages."""
+    if stored is None or stored.get(_PIECES, False):
+        return parts
+    network = copy.copy(parts.network)
+    network.compresses_pieces = False
+    return dataclasses.replace(parts, network=network)
 
 
 def changes_since(

@@ -209,6 +209,7 @@ def train_at_site(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
     )
     directory = RunDirectory(workdir or Path("runs") / name)
+    parts = _description.with_stored_rules(parts, _description.read(directory))
     placement = Placement(initial.params, isinstance(initial, TrainState), devices)
     model_bytes = sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(initial.params))
     with placement.as_context(), _allocator.returning_large_buffers(model_bytes):

@@ -24,6 +24,7 @@ import jax
 import numpy as np
 
 from ccl_jax.runs.checkpoints import CONSENSUS_FILE, Checkpoints
+from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Chunk, Key, Message
 from ccl_jax.sites._transport.link import REJOIN
@@ -111,6 +112,11 @@ class SiteCheckpoints(Checkpoints):
         file = self.path / str(step) / "site.json"
         return Notes(**json.loads(file.read_text())["notes"]) if file.exists() else Notes()
 
+    def compressed_whole_arrays(self, step: int) -> bool:
+        """Whether a checkpoint is from before format 7, whose compressed messages have no pieces."""
+        file = self.path / str(step) / "site.json"
+        return not file.exists() or "format" not in json.loads(file.read_text())
+
     def read_link_state(self, step: int, copies_like: PyTree) -> LinkState:
         """Returns the state of the links at a checkpoint; `copies_like` gives the copies' structure."""
         folder = self.path / str(step)
@@ -132,7 +138,11 @@ class SiteCheckpoints(Checkpoints):
         super()._write_state(folder, arrays)
         notes, copies, logs, consensus = self.link_state
         starts = {neighbor: start for neighbor, (start, _) in logs.items()}
-        stored = {"notes": dataclasses.asdict(notes), "log_starts": starts}
+        stored = {
+            "notes": dataclasses.asdict(notes),
+            "log_starts": starts,
+            "format": formats.FORMAT,
+        }
         (folder / "site.json").write_text(json.dumps(stored))
         if leaves := jax.tree.leaves(copies):
             np.savez(folder / "copies.npz", *leaves)

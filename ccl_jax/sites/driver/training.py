@@ -235,6 +235,10 @@ class Driver:
         self._neighbors.record = absences.Record(**self._notes.absences)
         self._stopping.restore(self._notes.stop, self._saved.has_result(self._position.step))
         self._position.advance(self._position.state)
+        network = self._task.step.network
+        has_compressed_sums = network.along_tree and network.compressor is not None
+        if has_compressed_sums and self._saved.compressed_whole_arrays(self._position.step):
+            logs = {}  # A neighbour could not read them, and copies this site's state instead.
         return self._protocol.restore(self._notes.group, logs)
 
     def _check_exact_continuation(self) -> None:
