@@ -71,10 +71,9 @@ def _prepare(config: Config, directory: str) -> Run:
 
 def _step_flops(run: Run) -> float:
     dataset = run.dataset
-    return (
-        run.config.agents
-        * wall_clock.cost(run.config, dataset.num_classes, dataset.image_shape).flops
-    )
+    per_agent = wall_clock.cost(run.config, dataset.num_classes, dataset.image_shape).flops
+    assert per_agent is not None  # Only a record can lack the count.
+    return run.config.agents * per_agent
 
 
 def _run_flops(run: Run) -> float:

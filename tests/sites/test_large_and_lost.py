@@ -81,7 +81,9 @@ def test_a_sender_that_ignores_the_window_is_refused():
         link.deliver(chunk, None)
 
 
-def test_a_site_with_a_full_inbox_notices_a_restart():
+def test_a_site_with_a_full_inbox_notices_a_restart(monkeypatch):
+    # The window also counts an overhead per chunk, so its payload depends on their size.
+    monkeypatch.setattr("ccl_jax.sites._transport.session._FIRST_CHUNK_BYTES", frames.CHUNK_BYTES)
     sites = Sites()
     with sites.node(0) as dialer:
         sites.neighbors(dialer)
