@@ -25,6 +25,7 @@ from ccl_jax.algorithms import Algorithm, base
 from ccl_jax.compat import _positions
 from ccl_jax.network import Memory, Network
 from ccl_jax.network import round as today
+from ccl_jax.network._turns import Turn
 from ccl_jax.network.messages import Message
 from ccl_jax.training import Objective
 
@@ -112,13 +113,14 @@ class Round(today.Round):
         *,
         message: Message | PyTree = None,
         per_sample: bool = False,
+        turn: Turn | None = None,
     ) -> PyTree:
         if models is None:  # Today it is called `message`.
             models, message = message, None
         if message is not None:  # What was sent so that neighbours know the models.
             sent = self.message(message)
             models = Message(models, self._known(models), None, None, sent.sources)
-        return super().cross(fn, self.message(models), data, per_sample=per_sample)
+        return super().cross(fn, self.message(models), data, per_sample=per_sample, turn=turn)
 
     def reply(
         self,
