@@ -16,7 +16,7 @@ import sys
 from collections.abc import Collection
 from pathlib import Path
 
-from ccl_jax.graphs import shallowest_tree
+from ccl_jax.graphs import shallowest_trees
 from ccl_jax.runs import preparation, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -56,7 +56,7 @@ def contestants(
         methods[method] = config.replace(
             **{name: settings[name] for name in names & settings.keys()}
         )
-    rounds_per_step = max(1, 2 * shallowest_tree(preparation.make_topology(config)).depth)
+    rounds_per_step = max(1, 2 * shallowest_trees(preparation.make_topology(config))[0].depth)
     tree_steps = epoch_steps // rounds_per_step
     if tree_steps == 0:
         raise ValueError(

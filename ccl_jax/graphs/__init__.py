@@ -8,8 +8,10 @@ from ccl_jax.graphs.weights import WEIGHTS
 # For other packages of this project; not part of the public API.
 from ccl_jax.graphs._spanning_tree import (
     SpanningTree,  # noqa: F401
+    breadth_first_tree,  # noqa: F401
     centre,  # noqa: F401
-    shallowest_tree,  # noqa: F401
+    centre_trees,  # noqa: F401
+    shallowest_trees,  # noqa: F401
 )
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""The spanning tree along which agents, or sites, compute exact sums."""
+"""The spanning trees along which agents, or sites, compute exact sums."""
 
 import functools
 from typing import NamedTuple
@@ -7,6 +7,9 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
+
+# More trees would slow down large simulations, and would hardly relieve the roots any further.
+_MAX_TREES = 64
 
 
 class SpanningTree(NamedTuple):
@@ -39,9 +42,36 @@ def centre(graph: nx.Graph) -> int:
     return min(nx.center(graph))
 
 
+def breadth_first_tree(graph: nx.Graph, root: int, first: int = 0) -> SpanningTree:
+    """Returns a tree of least depth for a root, in a connected graph whose nodes are 0 to N - 1.
+
+    Neighbours are visited in the order of their numbers, counting cyclically from `first`.
+    """
+    nodes = len(graph)
+    order, parents = [root], np.full(nodes, root, np.int32)
+    in_order = functools.partial(sorted, key=lambda node: (node - first) % nodes)
+    for parent, child in nx.bfs_edges(graph, root, sort_neighbors=in_order):
+        order.append(child)
+        parents[child] = parent
+    children = np.array(order[1:], np.int32)
+    degrees = np.bincount(np.append(children, parents[children]), minlength=nodes)
+    depth = nx.shortest_path_length(graph, root, order[-1])
+    return SpanningTree(depth, degrees.astype(np.int32), np.array(order, np.int32), parents)
+
+
+def centre_trees(graph: nx.Graph) -> tuple[SpanningTree, ...]:
+    """Returns a breadth-first tree for each centre of a graph, starting with the lowest."""
+    centres = sorted(nx.center(graph))
+    count = min(len(centres), _MAX_TREES)
+    roots = [centres[k * len(centres) // count] for k in range(count)]
+    # Shifting the order with the root makes the trees of a ring rotations of each other, so that all
+    # nodes have the same load.
+    return tuple(breadth_first_tree(graph, root, first=root - roots[0]) for root in roots)
+
+
 @functools.lru_cache(maxsize=16)
-def shallowest_tree(topology: Topology) -> SpanningTree:
-    """Returns a spanning tree of least depth.
+def shallowest_trees(topology: Topology) -> tuple[SpanningTree, ...]:
+    """Returns the `centre_trees` of a topology, which all have the least possible depth.
 
     Raises:
       ValueError: If the graph is not static, undirected and connected.
@@ -51,10 +81,4 @@ def shallowest_tree(topology: Topology) -> SpanningTree:
             f"A sum along a spanning tree requires a static, undirected and connected graph, but "
             f"{topology.name} is not one. Use another graph, such as ring or torus."
         )
-    graph = nx.from_numpy_array(topology.adjacency[0])
-    root = centre(graph)
-    tree = nx.bfs_tree(graph, root, sort_neighbors=sorted)
-    degrees = np.array([tree.degree(agent) for agent in range(topology.agents)], np.int32)
-    parents = [next(tree.predecessors(agent), root) for agent in range(topology.agents)]
-    order = np.array(list(tree), np.int32)
-    return SpanningTree(nx.eccentricity(graph, root), degrees, order, np.array(parents, np.int32))
+    return centre_trees(nx.from_numpy_array(topology.adjacency[0]))

@@ -16,5 +16,12 @@ from ccl_jax.network._links import (
     graph_rows,  # noqa: F401
 )
 from ccl_jax.network._piecewise import Piecewise  # noqa: F401
+from ccl_jax.network._sum_plan import (
+    Plan,  # noqa: F401
+    Summand,  # noqa: F401
+    make_plan,  # noqa: F401
+    summands_of,  # noqa: F401
+    undivided_plan,  # noqa: F401
+)
 
 __all__ = ["Faults", "Memory", "Message", "Network", "Round", "Traffic"]

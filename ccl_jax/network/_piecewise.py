@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import jax
@@ -48,10 +48,14 @@ class Piecewise:
         return jax.tree.unflatten(structure, compressed)
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:
-        return sum(
+        return sum(self.leaf_bytes(jax.tree.leaves(tree)))
+
+    def leaf_bytes(self, leaves: Sequence[Any]) -> list[int]:
+        """Returns the compressed size of each leaf of one message."""
+        return [
             layout.pieces * self.compressor.piece_bytes(layout, x.dtype)
-            for x, layout in zip(jax.tree.leaves(tree), self.layouts, strict=True)
-        )
+            for x, layout in zip(leaves, self.layouts, strict=True)
+        ]
 
     @property
     def pieces(self) -> tuple[int, ...]:

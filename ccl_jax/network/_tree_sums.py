@@ -1,16 +1,61 @@
-"""Sums along a spanning tree over imperfect links: dropped messages and compressed partial sums."""
+"""Simulates sums along spanning trees: their division, dropped messages and compressed partial sums."""
 
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ccl_jax import randomness
 from ccl_jax.graphs import SpanningTree
+from ccl_jax.network import _sum_plan, _tiles
 from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network._sum_plan import Plan, Summand
 from ccl_jax.network.faults import Faults
 
-PyTree = Any
+Leaves = dict[int, jax.Array]  # Some leaves of a pytree, by their position in it.
+
+
+class Division(NamedTuple):
+    """The way in which a sum is divided among the trees.
+
+    Attributes:
+      plan: The plan for the tiles of the compressed leaves, followed by the exact leaves.
+      tilings: The tiling of each compressed leaf.
+      compressor: Compresses one tile of each of these leaves; None if there are none.
+    """
+
+    plan: Plan
+    tilings: Mapping[int, _tiles.Tiling | _tiles.Whole]
+    compressor: Piecewise | None
+
+    def split(self, lossy: Leaves) -> Leaves:
+        """Returns leaves `[agents, ...]` as `[agents, tiles, ...]`."""
+        return {k: self.tilings[k].split(x) for k, x in lossy.items()}
+
+    def join(self, tiles: Leaves, like: Leaves) -> Leaves:
+        """The inverse of `split`."""
+        return {k: self.tilings[k].join(tiles[k], x.shape) for k, x in like.items()}
+
+
+def divide(
+    trees: Sequence[SpanningTree], exact: Leaves, lossy: Leaves, compressor: Any
+) -> Division:
+    """Plans a sum of leaves `[agents, ...]`, given the compressor for the whole `lossy` leaves."""
+    rest = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in exact.values()]
+    if not lossy:
+        return Division(_sum_plan.make_plan(trees, _sum_plan.summands_of(rest, None)), {}, None)
+    if not isinstance(compressor, Piecewise):  # A user's object compresses the message as a whole.
+        summands = [Summand(1, compressor.message_bytes(lossy, lead=1))]
+        summands += [Summand(1, 0)] * (len(lossy) - 1) + _sum_plan.summands_of(rest, None)
+        plan = _sum_plan.undivided_plan(trees[0], summands)
+        return Division(plan, dict.fromkeys(lossy, _tiles.Whole()), compressor)
+    tilings = dict(zip(lossy, _tiles.cut(compressor.layouts, len(trees)), strict=True))
+    of_tiles = Piecewise(compressor.compressor, tuple(x.tile_layout for x in tilings.values()))
+    tiles = [jax.ShapeDtypeStruct((x.count, *x.tile), lossy[k].dtype) for k, x in tilings.items()]
+    plan = _sum_plan.make_plan(trees, _sum_plan.summands_of(tiles + rest, of_tiles))
+    return Division(plan, tilings, of_tiles)
 
 
 class Delays(NamedTuple):
@@ -44,31 +89,45 @@ def draw_delays(tree: SpanningTree, faults: Faults, step: jax.Array, name_hash: 
 
 
 def compressed_sum(
-    tree: SpanningTree, compressor: Piecewise, values: PyTree, is_active: jax.Array
-) -> tuple[PyTree, PyTree]:
-    """Sums leaves `[agents, ...]`, with every agent compressing the partial sum of its subtree.
+    division: Division, tiles: Leaves, is_active: jax.Array
+) -> tuple[Leaves, Leaves]:
+    """Sums leaves `[agents, tiles, ...]`, with every agent compressing the partial sum of its subtree.
 
     The root's result travels down unchanged, so all agents decode the same total. Unless
     `is_active`, nothing is computed, and the result must not be used.
 
     Returns:
-      The total, with leaves `[...]`, and the compression error of each agent, `[agents, ...]`.
+      The total, with leaves `[tiles, ...]`, and the compression error of each agent, like `tiles`.
     """
+    trees, compressor = division.plan.trees, division.compressor
+    assert compressor is not None
+    senders = np.stack([tree.order[::-1] for tree in trees], axis=1)
+    receivers = np.stack([tree.parents[tree.order[::-1]] for tree in trees], axis=1)
+    receivers[-1] = len(
+        senders
+    )  # This is out of bounds, so a root's message is not added anywhere.
+    tree_of_tile = {
+        k: np.repeat(np.arange(len(trees)), units)
+        for k, units in zip(tiles, division.plan.units, strict=False)
+    }
 
-    senders = jnp.asarray(tree.order[::-1])
+    def index(agent_of_tree: jax.Array, k: int) -> tuple[Any, ...]:
+        """Selects each tile of a leaf at one agent of its tree."""
+        own_trees = tree_of_tile[k]
+        if own_trees[0] == own_trees[-1]:  # A slice is faster than a gather.
+            return (agent_of_tree[own_trees[0]],)
+        return (agent_of_tree[own_trees], np.arange(len(own_trees)))
 
-    def send(turn: jax.Array, carry: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+    def send(turn: jax.Array, carry: tuple[Leaves, Leaves]) -> tuple[Leaves, Leaves]:
         _, held = carry
-        agent = senders[turn]
-        # The root's parent is out of bounds, so that its message is not added anywhere.
-        parent = jnp.where(turn + 1 < len(senders), jnp.asarray(tree.parents)[agent], len(senders))
-        sent = compressor(jax.tree.map(lambda x: x[agent], held), lead=0)
-        held = jax.tree.map(lambda x, message: x.at[agent].subtract(message), held, sent)
-        return sent, jax.tree.map(
-            lambda x, message: x.at[parent].add(message, mode="drop"), held, sent
-        )
+        sender, receiver = jnp.asarray(senders)[turn], jnp.asarray(receivers)[turn]
+        sent = compressor({k: x[index(sender, k)] for k, x in held.items()}, lead=1)
+        held = {k: x.at[index(sender, k)].subtract(sent[k]) for k, x in held.items()}
+        return sent, {
+            k: x.at[index(receiver, k)].add(sent[k], mode="drop") for k, x in held.items()
+        }
 
-    start = (jax.tree.map(lambda x: x[0], values), values)
+    start = (jax.tree.map(lambda x: x[0], tiles), tiles)
     return jax.lax.cond(
         is_active, lambda: jax.lax.fori_loop(0, len(senders), send, start), lambda: start
     )

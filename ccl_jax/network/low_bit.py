@@ -79,10 +79,21 @@ class Codec:
         return decode(*encode(x, self.bits, layout), x.shape, self.bits, layout)
 
     def piece_bytes(self, layout: Layout, dtype: Any) -> int:
-        shape, taps, gain_bytes = layout.piece_shape, len(layout.taps), np.dtype(dtype).itemsize
-        if _has_8_bits(shape, taps):
-            return gain_bytes + math.prod(shape)
-        return (1 + _rank(shape)) * gain_bytes + sum(_section_bytes(shape, taps, self.bits))
+        gains, codes = encoded_shapes(layout, dtype, self.bits)
+        return gains.shape[1] * gains.dtype.itemsize + codes.shape[1]
+
+
+def encoded_shapes(layout: Layout, dtype: Any, bits: int) -> list[jax.ShapeDtypeStruct]:
+    """Returns the shapes and dtypes of the results of `encode`."""
+    shape, taps = layout.piece_shape, len(layout.taps)
+    if _has_8_bits(shape, taps):
+        gains, codes = 1, math.prod(shape)
+    else:
+        gains, codes = 1 + _rank(shape), sum(_section_bytes(shape, taps, bits))
+    return [
+        jax.ShapeDtypeStruct((layout.pieces, gains), dtype),
+        jax.ShapeDtypeStruct((layout.pieces, codes), np.uint8),
+    ]
 
 
 @functools.partial(jax.jit, static_argnames=("bits", "layout"))
@@ -179,7 +190,13 @@ def _quantize_residual(x: jax.Array, bits: int) -> tuple[jax.Array, list[jax.Arr
         is_used &= scale > 0
         scales.append(codes.ravel())
     rms = jnp.sqrt(jnp.square(normalized).sum() / nonzero(is_used.sum(dtype=x.dtype)))
-    entries = _nearest(_normal_levels(bits), normalized / nonzero(rms))
+    # The branch makes XLA store the codes. On a CPU, it would otherwise compute them again for each of
+    # their uses, without vector instructions, which doubles the time of `encode`.
+    entries = jax.lax.cond(
+        rms > 0,
+        lambda: _nearest(_normal_levels(bits), normalized / rms),
+        lambda: jnp.zeros(x.shape, jnp.uint8),
+    )
     return _best_gain(_residual(scales, entries, bits, x.dtype), x), scales, entries
 
 

@@ -8,7 +8,7 @@ Algorithms and losses do all their talking through the `Round` of a step, which 
   cross    neighbours' messages, such as their models, applied to each agent's own data,
   reply    values that each agent made for its neighbours, returned to them,
   average  the exact mean over all agents (an all-reduce, for the methods that assume one),
-  tree_sum the exact sum over all agents, computed along a spanning tree of the graph.
+  tree_sum the exact sum over all agents, computed along spanning trees of the graph.
 
 A message is paid for once, when it is sent, and goes through the channel once; so one exchange of models
 serves gossip and cross-features alike, and both see what receivers know. What a channel remembers from
@@ -35,11 +35,13 @@ import optax
 
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.graphs import shallowest_tree
+from ccl_jax.graphs import shallowest_trees
 from ccl_jax.network import _piecewise, _tree_sums, _turns
 from ccl_jax.network._latency import RoundCounter
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network._piecewise import Piecewise
+from ccl_jax.network._sum_plan import Plan
+from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
 from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
@@ -54,7 +56,6 @@ from ccl_jax.network.traffic import (
 )
 
 PyTree = Any
-Leaves = dict[int, jax.Array]  # Some leaves of a pytree, by their position in it.
 
 
 class Round:
@@ -396,10 +397,11 @@ class Round:
     def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:
         """Gives every agent the exact sum over all agents, using only the edges of the graph.
 
-        Partial sums travel up a spanning tree of least depth, and the total travels back down. Each
-        edge of the tree carries one message in each direction, and the number of communication
-        rounds is twice the depth. A dropped message is sent again, which adds rounds and bytes. Noise,
-        offline agents and stragglers do not affect the sum.
+        Partial sums travel up a spanning tree of least depth, and the total travels back down. The
+        number of communication rounds is twice the depth. A large sum is divided among several such
+        trees with different roots, so that the agents send similar numbers of bytes. A dropped
+        message is sent again, which adds rounds and bytes. Noise, offline agents and stragglers do not
+        affect the sum.
 
         Args:
           name: The name of the message.
@@ -422,15 +424,15 @@ class Round:
         if faults.offline or faults.straggle or network.message_noise:
             _warn_that_exact("tree_sum", "offline agents, stragglers and noise")
 
-        size, compressor = message_bytes(exact, lead=1), None
-        if lossy:
-            selected = structure.unflatten([lossy.get(k) for k in range(len(leaves))])
-            compressor = self._fit_compressor(selected, lead=1)
-            size += compressor.message_bytes(lossy, lead=1)
-        self._pay_along_tree(name, size)
+        selected = structure.unflatten([lossy.get(k) for k in range(len(leaves))])
+        compressor = self._fit_compressor(selected, lead=1) if lossy else None
+        division = _tree_sums.divide(shallowest_trees(network.topology), exact, lossy, compressor)
+        self._pay_along_trees(name, division.plan)
 
         errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
-        totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors), compressor)
+        tiles = division.split(optax.tree.add(lossy, errors))
+        totals, new_errors = self._sum(name, exact, tiles, division)
+        totals, new_errors = totals | division.join(totals, lossy), division.join(new_errors, lossy)
         if lossy and not self._measuring:
             # An optimizer may skip a non-finite sum, whose errors must not enter later ones.
             is_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy]).all()
@@ -553,16 +555,13 @@ class Round:
         return self._links.mean(tree)
 
     def _sum(
-        self, name: str, exact: Leaves, lossy: Leaves, compressor: Piecewise | None
+        self, name: str, exact: Leaves, tiles: Leaves, division: Division
     ) -> tuple[Leaves, Leaves]:
-        """Returns the sums of all leaves and the errors of the `lossy` ones; unused in a local step."""
-        if compressor is None:
+        """Returns the sums of all leaves and the errors of the `tiles`; unused in a local step."""
+        if not tiles:
             return self._links.sum(exact), {}
         totals, errors = _tree_sums.compressed_sum(
-            shallowest_tree(self._network.topology),
-            compressor,
-            self._block.all_gather(lossy),
-            self.active,
+            division, self._block.all_gather(tiles), self.active
         )
         totals = self._links.sum(exact) | trees.stack(totals, len(self.ids))
         return totals, jax.tree.map(lambda x: x[self.ids], errors)
@@ -604,18 +603,23 @@ class Round:
         if not self._measuring:
             self._ledger.enter(size, messages, lost)
 
-    def _pay_along_tree(self, name: str, size: int) -> None:
+    def _pay_along_trees(self, name: str, plan: Plan) -> None:
         """Counts the messages and rounds of one sum, including those of dropped messages."""
-        tree, faults = shallowest_tree(self._network.topology), self._network.faults
-        self._network.sizes[name] = size
-        self._counter.collective(2 * tree.depth)
+        faults, first_tree = self._network.faults, plan.trees[0]
+        self._network.sizes[name] = size = sum(plan.share_bytes)
+        self._counter.collective(2 * first_tree.depth)
+        shares = list(zip(plan.trees, plan.share_bytes, strict=True))
         dropped = jnp.zeros_like(self.ids)
         if faults.drop:
-            delays = _tree_sums.draw_delays(tree, faults, self.step, zlib.crc32(name.encode()))
+            # The slowest path decides, so links that drop messages are best used with one tree.
+            shares = [(first_tree, size)]
+            name_hash = zlib.crc32(name.encode())
+            delays = _tree_sums.draw_delays(first_tree, faults, self.step, name_hash)
             dropped = jnp.where(self.active, delays.dropped[self.ids], 0)
             self._counter.delay(delays.rounds)
-        messages = jnp.where(self.active, jnp.asarray(tree.degrees)[self.ids], 0)
-        self._pay(size, messages + dropped, dropped)
+        for tree, share_bytes in shares:
+            messages = jnp.where(self.active, jnp.asarray(tree.degrees)[self.ids], 0)
+            self._pay(share_bytes, messages + dropped, dropped)
 
     def _pay_if_owed(self, message: Message) -> None:
         """Pays, once, for a message that neighbours receive and exact averages did without."""

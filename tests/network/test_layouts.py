@@ -9,10 +9,11 @@ import pytest
 
 import ccl_jax
 from ccl_jax import graphs, models, trees
-from ccl_jax.network import Network, _piecewise, compression
+from ccl_jax.network import Network, _piecewise, _tree_sums, compression
 from ccl_jax.sites._transport.formats import Arrays, Spec
-from ccl_jax.sites.driver.step.compressed_sums import compressed_sum
+from ccl_jax.sites.driver.step.compressed_sums import TileCompression
 from ccl_jax.sites.driver.step.exchange import InMemory
+from ccl_jax.sites.driver.step.sums import Sums
 from ccl_jax.training.step import as_functional
 from tests.support import array_sites, real_sites
 
@@ -221,11 +222,16 @@ def test_sites_send_the_counted_bytes_of_a_sum(name):
     x = np.stack(gradients(np.random.default_rng(0), 3, (10, 128)), axis=1)
     leaves = [HEADS["empty"], x]
     piecewise = fitted(name, heads, HEADS, np.ones((1, 10), np.float32))
-    values = {0: trees.stack(leaves, 1), 1: trees.stack(optax.tree.zeros_like(leaves), 1)}
-    results = compressed_sum(Counting(nx.path_graph(2)), "x", piecewise, 2, jax.device_get(values))
+    stacked = dict(enumerate(trees.stack(leaves, 1)))
+    graph = nx.path_graph(2)
+    division = _tree_sums.divide(graphs.centre_trees(graph), {}, stacked, piecewise)
+    tiles = jax.device_get(list(division.split(stacked).values()))
+    specs = tuple(Spec(tile.shape[2:], tile.dtype) for tile in tiles)
+    values = {0: tiles, 1: list(map(np.zeros_like, tiles))}
+    results = Sums(Counting(graph)).sum("x", values, TileCompression(division.compressor, specs))
     # The only difference is one byte for the encoding of each packed piece.
     assert 0 <= max(sent) - piecewise.message_bytes(leaves, 0) <= 4
-    _, total, _, error = results[0]
+    total, error = (division.tilings[1].join(y[None], (1, *x.shape))[0] for y in results[0][1::2])
     sizes = np.abs(x).max(axis=(0, 2), keepdims=True)
     np.testing.assert_allclose((total + error) / sizes, x / sizes, atol=1e-6)  # A few roundings.
     assert np.linalg.norm(error[:, 0]) < 0.3 * np.linalg.norm(x[:, 0])

@@ -1,7 +1,8 @@
 """The program whose interrupted runs 689b4683/compressed_sites.tar.xz holds, one folder per method.
 
 Its layers are stacked in one array, which that release compressed whole. Site a saved after step 8, and
-site b after step 5. Both failed after step 10.
+site b after step 5. Both failed after step 10. whole_sums.tar.xz holds such runs of the last two
+methods, whose sums that release sent in one message.
 """
 
 from pathlib import Path
@@ -17,6 +18,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "tree-all-reduce": {"compression": "int2"},
     "diloco": {"compression": "int8", "local_steps": 2},
     "dsgd": {"compression": "int8"},
+    "all-reduce": {},
+    "fedavg": {"local_steps": 2},
 }
 
 

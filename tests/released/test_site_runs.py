@@ -21,10 +21,10 @@ HEADS = {
 @pytest.fixture
 def folder(tmp_path, request):
     release = getattr(request, "param", "753723fb")
-    name = "compressed_sites" if release == "689b4683" else "train_at_site"
-    with tarfile.open(Path(__file__).parent / release / f"{name}.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-        tar.extractall(tmp_path)
+    for name in ("compressed_sites", "whole_sums") if release == "689b4683" else ("train_at_site",):
+        with tarfile.open(Path(__file__).parent / release / f"{name}.tar.xz") as tar:
+            tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
+            tar.extractall(tmp_path)
     real_sites.write_site_file(tmp_path, "ab")
     return tmp_path
 
@@ -75,6 +75,7 @@ def test_a_validated_run_of_f8f7ed5c_stops_at_the_same_step(method, steps, head,
 
 
 @pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 @pytest.mark.parametrize("folder", ["689b4683"], indirect=True)
 @pytest.mark.parametrize(
     ("method", "weights", "tolerance"),
@@ -84,11 +85,12 @@ def test_a_validated_run_of_f8f7ed5c_stops_at_the_same_step(method, steps, head,
         ("tree-all-reduce", [0.7795606, 0.2470298], 0.001),
         ("diloco", [0.9205359, 0.0846139], 0.005),
         ("dsgd", [0.9478341, 0.0519099], 1e-4),
+        # Site b repeats its steps with the logged messages.
+        ("all-reduce", [0.7795626, 0.2469587], 1e-5),
+        ("fedavg", [0.9480928, 0.0516437], 1e-5),
     ],
 )
-def test_a_compressed_run_of_689b4683_with_stacked_layers_resumes(
-    method, weights, tolerance, folder
-):
+def test_a_run_of_689b4683_with_stacked_layers_resumes(method, weights, tolerance, folder):
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         results = list(pool.map(lambda name: compressed_program.train(method, folder, name), "ab"))
     for (layers, _), _, summary in results:

@@ -3,12 +3,13 @@
 import sys
 import types
 
+import networkx as nx
 import pytest
 
 from ccl_jax._library import step_parts
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import timing
-from ccl_jax.sites._transport.frames import Refused
+from ccl_jax.sites._transport.frames import Label, Refused
 from ccl_jax.sites.driver import bottleneck, step_times
 from ccl_jax.sites.driver.bottleneck import Remedies
 from experiments.benchmark import separate_hosts
@@ -37,21 +38,56 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
             "computing",
             "would change the objective",
         ),
-        ({"computing": 2.0, "blocked": 0.1, "links": {"b": [3.0, 0.1]}}, ALL, "computing", "=16"),
+        (
+            {"computing": 2.0, "blocked": 0.1, "links": {"b": [3.0, 0.1, 0.0]}},
+            ALL,
+            "computing",
+            "=16",
+        ),
         ({"reading": 1.0}, ALL, "reading", "read_threads"),
         ({"other": 1.0}, ALL, "other", "checkpoints"),
-        ({"links": {"b": [3.0, 0.1]}}, ALL, "link", "--compression=int8"),
-        ({"links": {"b": [6.0, 0.1]}}, ALL, "link", "--compression=int4"),
-        ({"links": {"b": [90.0, 0.1]}}, ALL, "link", "--compression=int2"),
-        ({"links": {"b": [3.0, 0.1]}}, Remedies(), "link", "fewer steps"),
-        ({"links": {"b": [0.1, 3.0]}}, ALL, "link", "--local_steps"),
+        ({"links": {"b": [3.0, 0.1, 0.0]}}, ALL, "link", "--compression=int8"),
+        ({"links": {"b": [6.0, 0.1, 0.0]}}, ALL, "link", "--compression=int4"),
+        ({"links": {"b": [90.0, 0.1, 0.0]}}, ALL, "link", "--compression=int2"),
+        ({"links": {"b": [3.0, 0.1, 0.0]}}, Remedies(), "link", "fewer steps"),
+        ({"links": {"b": [0.1, 3.0, 0.0]}}, ALL, "link", "more --local_steps"),
+        ({"links": {"b": [0.1, 3.0, 0.0]}}, Remedies(diloco=True), "link", "--algorithm=diloco"),
+        ({"links": {"b": [3.0, 0.1, 2.7]}}, ALL, "link", "90% of its bytes"),
+        # One fifth of the bytes stays, and int8 divides the rest by four.
+        ({"links": {"b": [2.5, 0.1, 0.5]}}, ALL, "link", "int8 typically sends 2.5 times fewer"),
     ],
 )
 def test_the_advice_fits_the_cause(slow, remedies, cause, advice):
     reports = [USUAL, USUAL._replace(site="b"), USUAL._replace(site="c", **slow)]
-    found = bottleneck.find(reports, bottleneck.link_times(reports, True), remedies)
+    found = bottleneck.find(reports, bottleneck.link_times(reports, 2, True), remedies)
     assert found["cause"] == cause and advice in found["message"]
     assert found["sites"] == (["b", "c"] if cause == "link" else ["c"])
+
+
+def advice_for(graph, times):
+    """Returns the message for a sum, given the times of some links; all others are fast."""
+    reports = [
+        USUAL._replace(
+            site=site,
+            links={x: times.get("".join(sorted(site + x)), [0.2, 0.01, 0.0]) for x in graph[site]},
+        )
+        for site in graph
+    ]
+    links = bottleneck.link_times(reports, 2 * nx.radius(graph), has_sum=True)
+    return bottleneck.find(reports, links, ALL)["message"]
+
+
+@pytest.mark.parametrize("slow", [[3.0, 0.01, 0.0], [0.2, 1.0, 0.0]])
+def test_an_edge_is_to_be_removed_if_it_alone_is_slow_and_not_needed(slow):
+    assert "remove the edge between a and c" in advice_for(nx.cycle_graph("abc"), {"ac": slow})
+    assert "remove" not in advice_for(nx.path_graph("abc"), {"bc": slow})
+    assert "remove" not in advice_for(nx.cycle_graph("abc"), {"ac": slow, "bc": slow})
+
+
+def test_the_latency_of_a_sum_includes_all_of_its_rounds():
+    ring = nx.cycle_graph("abcdefgh")
+    times = {"".join(sorted(edge)): [0.1, 0.2, 0.0] for edge in ring.edges}
+    assert "takes 1.7 s per step. Most of this is latency" in advice_for(ring, times)
 
 
 def test_remedies_are_limited_to_the_options_of_the_method():
@@ -63,6 +99,7 @@ def test_remedies_are_limited_to_the_options_of_the_method():
     assert not remedies("all-reduce").compressions and not remedies("dsgd", "int8").compressions
     exact = remedies("tree-all-reduce")
     assert exact.compressions["int8"] == 4 and not exact.local_steps
+    assert exact.diloco and not remedies("dsgd").diloco and not remedies("diloco").diloco
 
 
 def test_a_link_counts_neither_overlaps_nor_pauses_and_samples_rarely(monkeypatch):
@@ -70,6 +107,7 @@ def test_a_link_counts_neither_overlaps_nor_pauses_and_samples_rarely(monkeypatc
     monkeypatch.setattr(timing, "time", clock)
     timer = timing.LinkTimer()
     timer.is_on = True
+    gradients, validation = (Label.of(name, "").name for name in ("gradients", "validation"))
 
     def at(now, event, *arguments):
         clock.now = now
@@ -77,21 +115,21 @@ def test_a_link_counts_neither_overlaps_nor_pauses_and_samples_rarely(monkeypatc
 
     at(0.0, timer.ping)
     at(0.04, timer.pong)
-    at(0.1, timer.begin_message, 1, 1000)
+    at(0.1, timer.begin_message, 1, gradients, 1000)
     at(0.1, timer.set_paused, True)
     at(0.3, timer.set_paused, False)
     assert timer.end_message()
-    at(0.3, timer.begin_message, 1, 8)
+    at(0.3, timer.begin_message, 1, gradients, 8)
     assert not timer.end_message()
-    at(0.3, timer.begin_message, 1, 1000)
+    at(0.3, timer.begin_message, 1, gradients, 1000)
     assert timer.end_message()
     at(0.44, timer.pong)
-    assert timer.per_step(2) == [0, 0]
+    assert timer.per_step(2, ["gradients"]) == (0, 0, 0)
     at(0.54, timer.pong)
-    at(0.6, timer.begin_message, 3, 1000)
+    at(0.6, timer.begin_message, 3, validation, 5992)
     assert not timer.end_message()
-    # Every second step sends for 0.2 seconds, with a latency of 0.02.
-    assert timer.per_step(4) == pytest.approx([0.1, 0.01])
+    # 2,000 bytes took 0.2 seconds. Two of four steps sent 8,000 bytes, with a latency of 0.02.
+    assert timer.per_step(4, ["gradients"]) == pytest.approx((0.2, 0.01, 0.1498))
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from ccl_jax.sites._transport import frames, payloads
 from ccl_jax.sites._transport.formats import Format
 from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.outages import Outages
-from ccl_jax.sites._transport.timing import LinkTimer
+from ccl_jax.sites._transport.timing import LinkReport, LinkTimer
 
 # The slot before the first message of a step.
 REJOIN = -1
@@ -354,11 +354,11 @@ class Link:
             self.outages.reset()
             self.changed.notify_all()
 
-    def measure(self, steps: int) -> list[float]:
+    def measure(self, steps: int, step_names: Iterable[str]) -> list[float]:
         """Returns `LinkTimer.per_step`, and starts a new measurement of the latency."""
         with self.changed:
             self.ping()
-            return [0.0, 0.0] if self.is_dropped else self.timer.per_step(steps)
+            return list(LinkReport() if self.is_dropped else self.timer.per_step(steps, step_names))
 
     def ping(self) -> None:
         """Measures the latency, if the neighbour is connected."""
@@ -388,7 +388,8 @@ class Link:
                 self._is_sending = message is not None
                 if message is None:
                     return None
-                self.timer.begin_message(message.key.step, len(message.payload))
+                size = frames.HEADER_BYTES + len(message.payload)
+                self.timer.begin_message(message.key.step, message.label.name, size)
                 self._sending = frames.encode_message(
                     message, self._bytes_at_peer(message), chunk_bytes
                 )

@@ -1,7 +1,6 @@
 """The bytes of messages, which are as large as a model and must not be copied needlessly."""
 
 import bisect
-import collections
 import itertools
 import weakref
 import zlib
@@ -13,6 +12,10 @@ import numpy as np
 _ALIGNMENT_BYTES = 64
 
 _RECYCLED_BYTES = 1 << 20
+_SPARE_BUFFERS = 2
+
+# The parts of a sum differ by a few bytes, and get buffers of the same size.
+_SIZE_STEP_BYTES = 1 << 16
 
 
 class Parts:
@@ -63,30 +66,34 @@ def allocate(length: int) -> memoryview:
     return memory[start : start + length].data
 
 
+def aligned(length: int) -> int:
+    """Rounds a length up, so that an array that follows it is aligned."""
+    return length + -length % _ALIGNMENT_BYTES
+
+
 class Recycler:
-    """Allocates like `allocate`, but reuses the memory of recent messages that are no longer needed.
+    """Allocates like `allocate`, but reuses the memory of messages that are no longer needed.
 
     The page faults of new memory would cost about as much as decrypting the message.
     """
 
     def __init__(self) -> None:
-        self._recent: collections.deque[tuple[np.ndarray, weakref.ref]] = collections.deque(
-            maxlen=2
-        )
+        self._buffers: list[tuple[np.ndarray, weakref.ref]] = []
 
     def allocate(self, length: int) -> memoryview:
         """Returns aligned, uninitialized memory."""
         if length < _RECYCLED_BYTES:
             return allocate(length)
-        unused = [
-            k for k, (x, user) in enumerate(self._recent) if len(x) == length and user() is None
-        ]
-        if unused:
-            memory, _ = self._recent[unused[0]]
-            del self._recent[unused[0]]
+        size = length + -length % _SIZE_STEP_BYTES
+        unused = [k for k, (_, user) in enumerate(self._buffers) if user() is None]
+        if fitting := [k for k in unused if len(self._buffers[k][0]) == size]:
+            memory, _ = self._buffers.pop(fitting[-1])
         else:
-            memory = np.frombuffer(allocate(length), np.uint8)
+            # The sizes have changed, so most unused buffers would never be used again.
+            for k in reversed(unused[:-_SPARE_BUFFERS]):
+                del self._buffers[k]
+            memory = np.frombuffer(allocate(size), np.uint8)
         # Everything that is derived from the result keeps this view alive.
-        view = memory[:]
-        self._recent.append((memory, weakref.ref(view)))
+        view = memory[:length]
+        self._buffers.append((memory, weakref.ref(view)))
         return view.data

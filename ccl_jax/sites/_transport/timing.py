@@ -8,7 +8,6 @@ needs no common clock.
 import collections
 import dataclasses
 import math
-import statistics
 import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -18,18 +17,32 @@ from ccl_jax.sites._transport import frames
 _SAMPLE_INTERVAL_SECONDS = 1.0
 _KEPT_SAMPLES = 100
 
-# Messages below this share of the largest recent one, such as checksums, are not timed. They queue
-# behind large messages, whose time would then be counted twice.
+# Messages below this share of the largest recent one, such as checksums, are not timed. Their time is
+# mostly overhead, and says little about the link's rate.
 _SMALL_SHARE = 0.1
 
 
 @dataclasses.dataclass
 class _Sample:
-    """The time for which messages of one step were unconfirmed, and the round trips in that time."""
+    """The timed messages of one step: their bytes, and the seconds that they took beyond latency."""
 
+    size: int = 0
     seconds: float = 0.0
-    round_trips: int = 0
     unconfirmed: int = 0
+
+
+class LinkReport(NamedTuple):
+    """The mean seconds per step of one direction of a link.
+
+    Attributes:
+      transmission: The time for the bytes of all messages.
+      latency: The time for one hop in each step that has messages.
+      outside_steps: The part of `transmission` for messages that training steps do not send.
+    """
+
+    transmission: float = 0.0
+    latency: float = 0.0
+    outside_steps: float = 0.0
 
 
 class LinkTimer:
@@ -49,6 +62,7 @@ class LinkTimer:
         self._step: int | None = None
         self._is_due = False
         self._steps_with_messages = 0
+        self._bytes_by_name: collections.Counter[int] = collections.Counter()
         self._largest_of_steps = collections.deque([0], maxlen=2)
         self._began_at: float | None = None
         self._paused_at: float | None = None
@@ -60,20 +74,22 @@ class LinkTimer:
         self._pings.clear()
         self._began_at = None
 
-    def begin_message(self, step: int, size: int) -> None:
-        """Records that a message of this step, with `size` bytes, starts to leave."""
+    def begin_message(self, step: int, name: int, size: int) -> None:
+        """Records that a message starts to leave; `name` is the checksum of its name."""
         now, largest = time.monotonic(), self._largest_of_steps
         if step != self._step:
             self._step, self._sample, self._is_due = step, None, now >= self._next_sample_at
             self._steps_with_messages += self.is_on
             largest.append(0)
         largest[-1] = max(largest[-1], size)
+        self._bytes_by_name[name] += size * self.is_on
         if not (self.is_on and self._is_due) or size < _SMALL_SHARE * max(largest):
             return
         if self._sample is None:
             self._sample, self._next_sample_at = _Sample(), now + _SAMPLE_INTERVAL_SECONDS
             self._samples.append(self._sample)
         self._sample.unconfirmed += 1
+        self._sample.size += size
         self._began_at = now
 
     def set_paused(self, is_paused: bool) -> None:
@@ -101,20 +117,24 @@ class LinkTimer:
         now, (began_at, sample) = time.monotonic(), self._pings.popleft()
         self._round_trip_seconds = min(self._round_trip_seconds, now - began_at)
         if sample is not None:
-            sample.seconds += now - max(began_at, self._last_pong_at)
-            sample.round_trips += began_at >= self._last_pong_at
+            sample.seconds += now - max(began_at + self._round_trip_seconds, self._last_pong_at)
             sample.unconfirmed -= 1
             self._last_pong_at = now
 
-    def per_step(self, steps: int) -> list[float]:
-        """Returns the mean seconds per step for transmission and for latency, towards the neighbour."""
+    def per_step(self, steps: int, step_names: Iterable[str]) -> LinkReport:
+        """Applies the measured rate to all messages, given the names of those of a training step."""
         samples = [sample for sample in self._samples if not sample.unconfirmed]
         if not samples:
-            return [0.0, 0.0]
-        round_trips = self._round_trip_seconds * statistics.fmean(x.round_trips for x in samples)
-        transmission = max(0.0, statistics.fmean(x.seconds for x in samples) - round_trips)
-        share = min(1.0, self._steps_with_messages / steps)
-        return [round(share * seconds, 6) for seconds in (transmission, round_trips / 2)]
+            return LinkReport()
+        seconds_per_byte = sum(x.seconds for x in samples) / sum(x.size for x in samples)
+        all_bytes = self._bytes_by_name.total()
+        step_bytes = sum(self._bytes_by_name[frames.Label.of(x, "").name] for x in set(step_names))
+        seconds = (
+            all_bytes * seconds_per_byte,
+            min(steps, self._steps_with_messages) * self._round_trip_seconds / 2,
+            (all_bytes - step_bytes) * seconds_per_byte,
+        )
+        return LinkReport(*(round(x / steps, 6) for x in seconds))
 
 
 class Report(NamedTuple):
@@ -128,7 +148,7 @@ class Report(NamedTuple):
       computing: The time of the training step, without waiting for messages.
       other: The time for evaluation, checkpoints, logging and callbacks.
       blocked: The time for which it has waited for messages.
-      links: `LinkTimer.per_step` for each neighbour, by name.
+      links: The values of a `LinkReport` for each neighbour, by name.
     """
 
     site: str
@@ -159,7 +179,7 @@ class Reports:
             self._names >= {report.site, *report.links}
             and 0 < report.batch_size < 2**31
             and _are_seconds([report.reading, report.computing, report.other, report.blocked], 4)
-            and all(_are_seconds(seconds, 2) for seconds in report.links.values())
+            and all(_are_seconds(seconds, 3) for seconds in report.links.values())
         )
         if not is_valid:
             raise frames.Refused("a TIMES frame with invalid values")

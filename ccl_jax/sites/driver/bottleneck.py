@@ -5,9 +5,12 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import networkx as nx
+
+from ccl_jax import algorithms
 from ccl_jax.algorithms import Method
 from ccl_jax.network import Network
-from ccl_jax.sites._transport.timing import Report
+from ccl_jax.sites._transport.timing import LinkReport, Report
 from ccl_jax.training import assemble
 from ccl_jax.training.objective import Objective
 
@@ -16,6 +19,9 @@ _NOTABLE_SHARE, _NOTABLE_SECONDS = 0.2, 0.01
 
 # A step has costs that no batch size reduces, so the advice lowers the size by at most this factor.
 _LARGEST_REDUCTION = 4
+
+# Removing an edge is recommended if its link takes this many times as long as any other.
+_OUTLIER_FACTOR = 2
 
 # The factors by which these compressors reduce the bytes of a typical float32 model.
 _COMPRESSION_FACTORS = {"none": 1, "int8": 4, "int4": 7, "int2": 12}
@@ -32,6 +38,7 @@ class Remedies(NamedTuple):
       on_resume: Whether that size can change during the run.
       keeps_objective: Returns whether a smaller batch leaves the site's loss and weight unchanged. It
         runs a trial, so it is called only when the advice depends on it.
+      diloco: Whether the method averages exactly in every step, and DiLoCo could replace it.
     """
 
     compressions: Mapping[str, float] = {}
@@ -40,14 +47,25 @@ class Remedies(NamedTuple):
     smaller_batch: bool = False
     on_resume: bool = False
     keeps_objective: Callable[[], bool] = lambda: True
+    diloco: bool = False
 
 
 class LinkTime(NamedTuple):
-    """The seconds per step that the link between two sites takes, and the latency among them."""
+    """The seconds per step that the link between two sites takes.
+
+    Attributes:
+      seconds: The time for which it delays a step.
+      latency: The part of that time that does not depend on the bytes.
+      sites: The names of its ends.
+      outside_steps: The share of its bytes that training steps do not send.
+      round_trip_and_bytes: The time of this link alone, for the comparison with other links.
+    """
 
     seconds: float
     latency: float
     sites: tuple[str, ...]
+    outside_steps: float = 0.0
+    round_trip_and_bytes: float = 0.0
 
 
 def remedies_of(
@@ -59,9 +77,12 @@ def remedies_of(
 ) -> Remedies:
     """Returns the remedies for a slow link that pass the checks of a new run."""
 
-    def accepts(name: str, local_steps: int) -> bool:
-        if method is None:
-            return False
+    if method is None:
+        return Remedies()
+
+    def accepts(
+        method: Method, hyperparameters: Mapping[str, Any], name: str, local_steps: int
+    ) -> bool:
         try:
             assemble(
                 method,
@@ -83,24 +104,42 @@ def remedies_of(
     stronger = {
         name: factor / current
         for name, factor in _COMPRESSION_FACTORS.items()
-        if factor > current and accepts(name, network.local_steps)
+        if factor > current and accepts(method, hyperparameters, name, network.local_steps)
     }
-    return Remedies(stronger, accepts(compressor, network.local_steps + 1))
+    is_synchronous = method.capabilities is not None and method.capabilities.averages_every_step
+    return Remedies(
+        stronger,
+        local_steps=accepts(method, hyperparameters, compressor, network.local_steps + 1),
+        diloco=is_synchronous and accepts(algorithms.REGISTRY["diloco"], {}, compressor, 2),
+    )
 
 
-def link_times(reports: Sequence[Report], takes_turns: bool) -> list[LinkTime]:
-    """Combines both directions of each link. A sum `takes_turns`, and gossip uses both at once."""
-    directions: dict[tuple[str, ...], list[tuple[float, float]]] = {}
+def link_times(reports: Sequence[Report], rounds: int, has_sum: bool) -> list[LinkTime]:
+    """Returns the time of each link, whose directions are used at once.
+
+    Args:
+      reports: The reports of the sites.
+      rounds: The number of messages of an exchange that follow each other.
+      has_sum: Whether these messages follow paths through the graph, as those of a sum do.
+    """
+    directions: dict[tuple[str, ...], list[LinkReport]] = {}
     for report in reports:
-        for neighbor, (transmission, latency) in report.links.items():
+        for neighbor, values in report.links.items():
             sites = tuple(sorted((report.site, neighbor)))
-            directions.setdefault(sites, []).append((transmission + latency, latency))
+            directions.setdefault(sites, []).append(LinkReport(*values))
+    slower = {sites: max(both) for sites, both in directions.items()}
+    usual_latency = statistics.median_low(
+        [x.latency for x in slower.values() if x.latency] or [0.0]
+    )
     links = []
-    for sites, times in directions.items():
-        seconds, latency = map(sum, zip(*times, strict=True)) if takes_turns else max(times)
+    for sites, (transmission, hop, outside_steps) in slower.items():
+        # A sum crosses one link at most twice, and other links in its remaining rounds.
+        latency = 2 * hop + (rounds - 2) * min(hop, usual_latency) if has_sum else rounds * hop
         # A link causes no delay while one of its ends is still busy.
-        delay = min(seconds, *(report.blocked for report in reports if report.site in sites))
-        links.append(LinkTime(delay, min(latency, delay), sites))
+        blocked = min(report.blocked for report in reports if report.site in sites)
+        delay = min(transmission + latency, blocked)
+        share = outside_steps / transmission if transmission else 0.0
+        links.append(LinkTime(delay, min(latency, delay), sites, share, 2 * hop + transmission))
     return links
 
 
@@ -126,9 +165,10 @@ def find(
         message = f"{site}, but no site or link delays the run much."
         return {"cause": None, "sites": [slowest.site], "message": message}
     if cause == "link":
+        advice = _edge_advice(link, links) or _link_advice(link, slowest.work, remedies)
         message = (
             f"The slowest link is between {' and '.join(link.sites)}, and takes "
-            f"{duration(link.seconds)} per step. {_link_advice(link, slowest.work, remedies)}"
+            f"{duration(link.seconds)} per step. {advice}"
         )
         return {"cause": cause, "sites": list(link.sites), "message": message}
     if cause == "computing":
@@ -168,13 +208,40 @@ def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> s
     return f"Pass {flag} at that site {when}."
 
 
+def _edge_advice(link: LinkTime, links: Sequence[LinkTime]) -> str | None:
+    """Recommends removing the link, if it alone is slow and the graph does not need it."""
+    others = [other for other in links if other.sites != link.sites]
+    graph = nx.Graph(other.sites for other in others)
+    if not all(site in graph for site in link.sites) or not nx.has_path(graph, *link.sites):
+        return None
+    if link.round_trip_and_bytes < _OUTLIER_FACTOR * max(x.round_trip_and_bytes for x in others):
+        return None
+    return (
+        f"All other links are much faster. In a new run, remove the edge between "
+        f"{' and '.join(link.sites)} from the graph, which stays connected without it."
+    )
+
+
 def _link_advice(link: LinkTime, work_seconds: float, remedies: Remedies) -> str:
     transmission = link.seconds - link.latency
-    fewer = "more --local_steps" if remedies.local_steps else "fewer steps with larger batches"
+    fewer = "fewer steps with larger batches"
+    if remedies.local_steps:
+        fewer = "more --local_steps"
+    elif remedies.diloco:
+        fewer = f"--algorithm=diloco with --local_steps, or {fewer}"
     if link.latency > transmission:
         return f"Most of this is latency, which compression does not reduce. In a new run, use {fewer}."
-    if not (factors := remedies.compressions):
+    if link.outside_steps > 0.5:
+        return (
+            f"Validations and other messages outside the training steps make up "
+            f"{link.outside_steps:.0%} of its bytes, and are not compressed. Validate less often."
+        )
+    if not remedies.compressions:
         return f"In a new run, use {fewer}."
+    factors = {
+        name: 1 / (link.outside_steps + (1 - link.outside_steps) / factor)
+        for name, factor in remedies.compressions.items()
+    }
     # Compression costs accuracy, so this is the mildest one after which transmission does not dominate.
     rest = work_seconds + link.latency
     name = next((x for x in factors if transmission / factors[x] <= rest), list(factors)[-1])

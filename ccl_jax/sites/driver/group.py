@@ -151,12 +151,11 @@ class Group(Neighbors):
             self._note(f"Continuing with all sites after step {step}.")
 
     def complete_step(self) -> None:
-        """Renews the patience for links outside the tree, which carry no sign of progress."""
-        for neighbor, link in self.links.items():
-            site, parents = self._node.site, self.tree.parents
-            is_in_tree = parents.get(site) == neighbor or parents.get(neighbor) == site
+        """Renews the patience for links that the sum has not used, which carry no sign of progress."""
+        for link in self.links.values():
             with link.changed:
-                if not is_in_tree and not link.is_dropped and link.connection is not None:
+                is_unused = link.last_step_received < self._next.step
+                if is_unused and not link.is_dropped and link.connection is not None:
                     link.outages.reset()
 
     def _enter_view(self) -> list[int]:

@@ -150,14 +150,10 @@ class GroupProtocol(LinkProtocol):
                 link.forget_before(step - self._logged_steps)
         if membership.view and step < membership.first_step + self._local_steps:
             self._task.step.copies = None  # The first exchange of a new group requests them again.
-        differing = self._verifier.compare(self._position.state)
-        if differing and self._may_have_repeated:
-            # A repeated step gave another sum, for example with other noise or another batch size. The
-            # children may be many steps ahead, and would never read a restoration for this step.
-            raise Regroup
+        self._verifier.before_exchange(self._position.state, self._regroup_if_repeated)
         state, metrics = super().take_step(item)
         try:
-            state = self._verifier.restore(state, differing)
+            state = self._verifier.after_exchange(state)
         except Exception as failure:
             if not is_donated(self._position.state):
                 raise
@@ -174,10 +170,7 @@ class GroupProtocol(LinkProtocol):
     def before_result(self) -> str:
         if not self._has_exchange(self._task.steps - 1):
             return ""
-        differing = self._verifier.compare(self._position.state, is_last=True)
-        self._position.advance(
-            self._verifier.restore(self._position.state, differing, is_last=True)
-        )
+        self._position.advance(self._verifier.at_end(self._position.state))
         return replicas.checksum(self._position.state)
 
     def check_result(self, report: Summary) -> None:
@@ -210,6 +203,12 @@ class GroupProtocol(LinkProtocol):
     def _has_exchange(self, step: int) -> bool:
         is_last = self._task.ends_with_exchange and step + 1 == self._task.steps
         return is_last or (step + 1) % self._local_steps == 0
+
+    def _regroup_if_repeated(self) -> None:
+        if self._may_have_repeated:
+            # A repeated step gave another sum, for example with other noise or another batch size. The
+            # other sites may be many steps ahead, and would never take part in a restoration here.
+            raise Regroup
 
     def _regroup(self) -> None:
         group, position, released = self._group, self._position, self._released

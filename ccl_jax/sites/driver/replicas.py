@@ -1,9 +1,9 @@
 """Hands a site's state to its neighbours, and keeps the models of exact averages identical.
 
 Such methods exchange only gradients, so a difference between two models would never shrink. One arises
-if processors round differently. Each site therefore sends a checksum to its parent in the tree before
-every exchange. If it differs from the parent's, the parent sends its model after the step. Both messages
-travel with the sum, and add no round.
+if processors round differently. Each site therefore adds a checksum of its model to every sum, whose
+total tells all sites whether the models are equal. If they are not, the sites regularly compare their
+checksums along one tree, and a parent sends its model to each child that differs.
 
 The optimizer state can be ten times as large, and normally needs no repair: all sites compute it from
 the same sums, so its rounding errors do not grow.
@@ -24,6 +24,7 @@ from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.group import Group, Offer
 from ccl_jax.sites.driver.step.exchange import Exchange, Tree
+from ccl_jax.sites.driver.step.sums import Attachment
 from ccl_jax.sites.driver.task import Task
 from ccl_jax.training.step import TrainState
 
@@ -32,9 +33,9 @@ PyTree = Any
 # Different processors disagree after every step, so restorations are limited to this part of the bytes.
 _RESTORATION_SHARE = 0.05
 
-# SOAP's models diverge mostly in the first steps, while its factors are singular. A run that can afford
-# a restoration therefore makes the first one early.
-_EARLY_STEP = 20
+# Different models are compared after this many exchanges. The steps are fixed, so that a restarted site
+# expects the same messages as its neighbours.
+_EXCHANGES_PER_COMPARISON = 20
 
 _CHECKSUM = Json(lambda value: isinstance(value, str), max_bytes=100)
 
@@ -86,7 +87,7 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
 
 
 class Verifier:
-    """Compares this site's model with those of its children, and restores the models that differ.
+    """Compares this site's model with those of the others, and restores the models that differ.
 
     Args:
       task: The task.
@@ -104,20 +105,48 @@ class Verifier:
         size_of = network.compressor.message_bytes if network.compressor else message_bytes
         self._step_bytes = size_of(state.params, lead=1) / network.local_steps
         interval = self._steps_to_afford(self._format.specs[: self._format.prefix])
-        self._next_restoration = min(interval, _EARLY_STEP) if interval < task.steps else interval
+        # SOAP's models diverge mostly in the first steps, while its factors are singular. A run that can
+        # afford a restoration therefore makes the first one early.
+        self._next_restoration = 0 if interval < task.steps else interval
+        self._steps_per_comparison = _EXCHANGES_PER_COMPARISON * network.local_steps
+        self._has_difference = False
+        self._children: list[int] = []
 
-    def compare(self, state: TrainState, is_last: bool = False) -> list[int]:
-        """Returns the children whose model differs from that of this site."""
-        (site,), tree = self._group.here, self._group.tree
-        own = checksum(state) if is_last else fingerprints.quick_digest(_common_model(state))
-        outgoing = dict.fromkeys(tree.up(site), (_CHECKSUM, own))
-        received = self._group.swap("checksum", outgoing, dict.fromkeys(tree.down(site), _CHECKSUM))
-        return [child for (_, child), theirs in received.items() if theirs != own]
+    def before_exchange(self, state: TrainState, on_difference: Callable[[], None]) -> None:
+        """Compares the models with the next sum, and calls a function if they differ."""
+        digest = fingerprints.quick_digest(_common_model(state))
+        if self._group.uses_old_messages:  # These compare along the tree in every exchange.
+            self._children = self._differing_children(digest)
+            if self._children:
+                on_difference()
+            return
+        own = np.array([int(digest[:16], 16)], np.uint64)
 
-    def restore(self, state: TrainState, children: list[int], is_last: bool = False) -> TrainState:
+        def check(total: np.ndarray) -> None:
+            self._has_difference = bool(total != own * np.uint64(len(self._group.members)))
+            if self._has_difference:
+                on_difference()
+
+        self._has_difference = False
+        self._task.step.sums.attachment = Attachment(own, check)
+
+    def after_exchange(self, state: TrainState) -> TrainState:
+        """Returns the state with the parent's model, if that differs and a restoration is due."""
+        if self._group.uses_old_messages:
+            return self._restore(state, self._children, is_last=False)
+        if self._has_difference and int(state.step) % self._steps_per_comparison == 0:
+            return self._restore(state, self._differing_children(checksum(state)), is_last=False)
+        return state
+
+    def at_end(self, state: TrainState) -> TrainState:
+        """Returns the state with the model of the root."""
+        return self._restore(state, self._differing_children(checksum(state)), is_last=True)
+
+    def _restore(self, state: TrainState, children: list[int], is_last: bool) -> TrainState:
         """Sends the model to these children if that is due, and adopts the parent's if it sends one."""
         step, group = int(state.step), self._group
-        is_due = bool(children) and (is_last or step >= self._next_restoration)
+        can_afford = step + self._steps_per_comparison / 2 >= self._next_restoration
+        is_due = bool(children) and (is_last or can_afford)
         offered = self._arrays_to_send(state) if is_due else None
         received = _pass_down(group, group.tree, self._format, offered, children, forwards=True)
         if arrays := received or offered:
@@ -130,6 +159,12 @@ class Verifier:
             algorithm = state.algorithm._replace(common=jax.tree.map(np.copy, restored.params))
             return restored._replace(algorithm=algorithm)
         return restored
+
+    def _differing_children(self, own: str) -> list[int]:
+        (site,), tree = self._group.here, self._group.tree
+        outgoing = dict.fromkeys(tree.up(site), (_CHECKSUM, own))
+        received = self._group.swap("checksum", outgoing, dict.fromkeys(tree.down(site), _CHECKSUM))
+        return [child for (_, child), theirs in received.items() if theirs != own]
 
     def _arrays_to_send(self, state: TrainState) -> list[np.ndarray]:
         model = (state.params, state.model_state)

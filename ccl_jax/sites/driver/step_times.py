@@ -48,6 +48,7 @@ class StepTimes:
         show: Callable[[str], None],
     ) -> None:
         self._task, self._process, self._remedies, self._show = task, process, remedies, show
+        self._requests = [request for pause in task.step.requests for request in pause]
         self._totals = dict.fromkeys((*_PARTS, "steps"), 0.0)
         self._at_last_line = dict(self._totals)
         self._of_step: dict[str, float] = {}
@@ -97,11 +98,12 @@ class StepTimes:
 
     def _send_report(self, step: int) -> None:
         process, steps = self._process, int(self._totals["steps"])
+        names = [request.name for request in self._requests]
         process.report_times(
             site=process.name,
             step=step,
             batch_size=self._task.site_batch_size,
-            links={link.name: link.measure(steps) for link in process.links.values()},
+            links={link.name: link.measure(steps, names) for link in process.links.values()},
             **{part: round(self._totals[part] / steps, 6) for part in _PARTS},
         )
 
@@ -110,8 +112,8 @@ class StepTimes:
         means = {name: totals[name] / totals["steps"] for name in _PARTS}
         silent_seconds = _SILENT_SECONDS + 2 * step.network.local_steps * sum(means.values())
         reports = process.times.since(self._reported_at - silent_seconds)
-        takes_turns = any(x.needs_all_sites for requests in step.requests for x in requests)
-        links = bottleneck.link_times(reports, takes_turns)
+        has_sum = any(request.needs_all_sites for request in self._requests)
+        links = bottleneck.link_times(reports, step.rounds, has_sum)
         own_link = max((x.seconds for x in links if process.name in x.sites), default=0.0)
         sending = min(means["blocked"], own_link)
         summary: Summary = {

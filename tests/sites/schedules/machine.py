@@ -18,6 +18,7 @@ import numpy as np
 
 from ccl_jax import models, training
 from ccl_jax.devices import environment
+from ccl_jax.network import _sum_plan, _tiles
 from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
@@ -147,6 +148,7 @@ def install(patch):
     patch.setattr(group, "_POLL_SECONDS", 0.02)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
     patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
+    _install_small_parts(patch)
     _install_short_logs(patch)
     _install_rounding(patch)
     _install_signals(patch)
@@ -154,6 +156,14 @@ def install(patch):
     _install_observers(patch)
     _install_caches(patch)
     _serialize_parsing(patch)
+
+
+def _install_small_parts(patch):
+    """Small models are divided among the trees like large ones, so faults hit the middle of a sum."""
+    patch.setattr(_sum_plan, "_MIN_SHARE_BYTES", 4)
+    patch.setattr(_sum_plan, "_ENOUGH_PARTS", 4)
+    patch.setattr(_sum_plan, "_MIN_PART_BYTES", 4)
+    patch.setattr(_tiles, "_MIN_TILE_SIZE", 1100)
 
 
 def _install_short_logs(patch):
@@ -187,6 +197,7 @@ def _install_rounding(patch):
     steps_to_afford = replicas.Verifier._steps_to_afford
     patch.setattr(site_step.SiteStep, "__call__", step)
     patch.setattr(replicas.Verifier, "_steps_to_afford", afford)
+    patch.setattr(replicas, "_EXCHANGES_PER_COMPARISON", 2)
 
 
 def _serialize_parsing(patch):

@@ -15,8 +15,8 @@ BATCH_SIZE, MOMENTUM = 8, 0.8
 ACCUMULATED_STEPS, STOP_STEP = 5, 13
 
 # Low-bit messages need a large matrix. The three weights are its orthonormal projections, for which SGD
-# takes the same steps.
-SIDE = 40
+# takes the same steps. It is cut into four tiles.
+SIDE = 68
 PROJECTION = np.linalg.qr(np.random.default_rng(0).normal(size=(SIDE**2, 3)))[0].astype(np.float32)
 
 

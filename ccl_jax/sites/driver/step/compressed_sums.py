@@ -1,89 +1,107 @@
-"""Sums over all sites, with compressed messages."""
+"""The messages that carry the parts of a sum, with or without compression."""
 
+import dataclasses
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import jax
 import numpy as np
 
 from ccl_jax.network import Layout, Piecewise, low_bit
+from ccl_jax.network.compression import Compressor
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport.formats import Arrays, Spec
-from ccl_jax.sites.driver.step.exchange import Coding, Exchange
+
+Convert = Callable[[list[np.ndarray]], list[np.ndarray]]
 
 
-def compressed_sum(
-    exchange: Exchange,
-    name: str,
-    compressor: Piecewise,
-    lossy: int,
-    values: Mapping[int, Sequence[np.ndarray]],
-) -> dict[int, list[np.ndarray]]:
-    """Returns the totals for each site in this process, followed by the site's compression errors.
+class Coding(NamedTuple):
+    """The form in which the partial sums and the total of one part are sent.
 
-    Args:
-      exchange: Moves the messages.
-      name: The name of the messages.
-      compressor: Compresses each partial sum and the total.
-      lossy: The number of leading arrays that are compressed.
-      values: The arrays `[agents, ...]` of each site in this process.
+    Attributes:
+      format: The format of a message.
+      encode: Converts sums to the arrays of a message.
+      decode: Converts the arrays of a message to sums.
     """
-    specs = tuple(Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]])
-    if isinstance(compressor.compressor, Codec):
-        coding = _as_bytes(compressor.compressor, compressor.layouts, specs)
-    else:
-        coding = _as_values(compressor, specs, lossy)
-    errors = {}
 
-    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
-        message = coding.encode(site, sums)
-        errors[site] = list(map(np.subtract, sums[:lossy], coding.decode(message)))
-        return message
-
-    totals = exchange.tree_sum(name, values, coding._replace(encode=encode))
-    return {site: totals + errors[site] for site in values}
+    format: Arrays
+    encode: Convert = list
+    decode: Convert = list
 
 
-def _as_values(compressor: Piecewise, specs: tuple[Spec, ...], lossy: int) -> Coding:
+@dataclasses.dataclass(frozen=True)
+class TileCompression:
+    """The compression of the leading arrays of a sum, each of which is a sequence of tiles.
+
+    Attributes:
+      compressor: Compresses one tile of each array.
+      tiles: The shape and dtype of a tile of each array.
+    """
+
+    compressor: Piecewise
+    tiles: tuple[Spec, ...]
+
+    def compile(self) -> None:
+        """Compiles the compressor for all tiles, which would otherwise delay the first sum."""
+        kinds = zip(self.tiles, self.compressor.layouts, strict=True)
+        arrays = list({kind: k for k, kind in enumerate(kinds)}.values())
+        coding = self.coding(arrays, ())
+        coding.decode(coding.encode([np.zeros(*self.tiles[k]) for k in arrays]))
+
+    def coding(self, arrays: Sequence[int], exact: tuple[Spec, ...]) -> Coding:
+        """Returns the coding of a part with one tile of each of these arrays, and then exact values."""
+        compressor = self.compressor.compressor
+        tiles = tuple(self.tiles[k] for k in arrays)
+        layouts = tuple(self.compressor.layouts[k] for k in arrays)
+        if isinstance(compressor, Codec):
+            return _as_bytes(compressor, layouts, tiles, exact)
+        assert isinstance(compressor, Compressor)
+        return _as_values(compressor, layouts, tiles, exact)
+
+
+def _as_values(
+    compressor: Compressor,
+    layouts: tuple[Layout, ...],
+    tiles: tuple[Spec, ...],
+    exact: tuple[Spec, ...],
+) -> Coding:
     """Sends the compressor's results, whose structure `packing` recognises."""
 
-    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+    def encode(sums: list[np.ndarray]) -> list[np.ndarray]:
+        compressed = [_compress(compressor, *pair) for pair in zip(layouts, sums, strict=False)]
         # Adding 0 turns -0 into 0, as packing does, so that the root holds the receivers' bits.
-        return [np.asarray(x) + 0 for x in _compress(compressor, sums[:lossy])] + sums[lossy:]
+        return [np.asarray(x) + 0 for x in compressed] + sums[len(tiles) :]
 
-    def decode(message: list[np.ndarray]) -> list[np.ndarray]:
-        joined = compressor.join(message[:lossy], shapes, lead=0)
-        return jax.device_get(joined) + message[lossy:]
-
-    shapes = [jax.ShapeDtypeStruct(*spec) for spec in specs[:lossy]]
-    pieces = compressor.pieces + (1,) * (len(specs) - lossy)
-    return Coding(Arrays(specs, is_compressed=True, pieces=pieces), encode, decode)
+    pieces = tuple(layout.pieces for layout in layouts) + (1,) * len(exact)
+    return Coding(Arrays(tiles + exact, is_compressed=True, pieces=pieces), encode)
 
 
-@functools.lru_cache(maxsize=16)
-def _as_bytes(codec: Codec, layouts: tuple[Layout, ...], specs: tuple[Spec, ...]) -> Coding:
-    """Sends two arrays for each compressed tensor: its gains and its packed codes."""
-    lossy = len(layouts)
+def _as_bytes(
+    codec: Codec, layouts: tuple[Layout, ...], tiles: tuple[Spec, ...], exact: tuple[Spec, ...]
+) -> Coding:
+    """Sends two arrays for each tile: its gains and its packed codes."""
+    lossy = len(tiles)
 
-    def encode(site: int, sums: list[np.ndarray]) -> list[np.ndarray]:
+    def encode(sums: list[np.ndarray]) -> list[np.ndarray]:
         encoded = [low_bit.encode(sums[k], codec.bits, layouts[k]) for k in range(lossy)]
-        return jax.device_get(jax.tree.leaves(encoded)) + sums[lossy:]
+        return [np.asarray(x) for pair in encoded for x in pair] + sums[lossy:]
 
     def decode(message: list[np.ndarray]) -> list[np.ndarray]:
         decoded = [
-            low_bit.decode(
-                message[2 * k], message[2 * k + 1], specs[k].shape, codec.bits, layouts[k]
-            )
+            low_bit.decode(*message[2 * k : 2 * k + 2], tiles[k].shape, codec.bits, layouts[k])
             for k in range(lossy)
         ]
-        return jax.device_get(decoded) + message[2 * lossy :]
+        return [np.asarray(x) for x in decoded] + message[2 * lossy :]
 
-    # All sites compile these functions now, and not one after another as the first sum passes them.
-    example = encode(0, [np.zeros(*spec) for spec in specs])
-    decode(example)
-    return Coding(Arrays(tuple(map(Spec.of, example))), encode, decode)
+    specs = [
+        Spec.of(x)
+        for tile, layout in zip(tiles, layouts, strict=True)
+        for x in low_bit.encoded_shapes(layout, tile.dtype, codec.bits)
+    ]
+    return Coding(Arrays((*specs, *exact)), encode, decode)
 
 
-@functools.partial(jax.jit, static_argnums=0)
-def _compress(compressor: Piecewise, arrays: list[np.ndarray]) -> list[jax.Array]:
-    return compressor.split(compressor(arrays, lead=0), lead=0)
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _compress(compressor: Compressor, layout: Layout, tile: np.ndarray) -> jax.Array:
+    return compressor.compress_pieces(tile, layout, lead=0)

@@ -79,6 +79,8 @@ class Exchange(abc.ABC):
       tree: A spanning tree of the members with least depth.
     """
 
+    uses_old_messages = False
+
     def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
         self.graph, self.here = graph, tuple(here)
         self.set_members(graph)

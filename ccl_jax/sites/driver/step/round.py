@@ -11,12 +11,14 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.network import Memory, Network, Piecewise, Round
+from ccl_jax.network import Memory, Network, Round
 from ccl_jax.network.channels import Channel, Compressed, Feedback
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions, Perfect
-from ccl_jax.network.round import Leaves
+from ccl_jax.network.round import Division, Leaves
+from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites.driver.step import stages
+from ccl_jax.sites.driver.step.compressed_sums import TileCompression
 from ccl_jax.sites.driver.step.routing import ANY_ROUND, Request, Tables
 
 PyTree = Any
@@ -121,12 +123,13 @@ class SiteRound(Round):
         return _reduce(Request("mean of all agents", "mean"), tree, when)
 
     def _sum(
-        self, name: str, exact: Leaves, lossy: Leaves, compressor: Piecewise | None
+        self, name: str, exact: Leaves, tiles: Leaves, division: Division
     ) -> tuple[Leaves, Leaves]:
-        if compressor is None:
+        if division.compressor is None:
             return _reduce(Request(name, "sum"), exact, self.active), {}
-        request = Request(name, "sum", compressor=compressor, lossy=len(lossy))
-        totals, errors = _reduce(request, (lossy, exact), self.active, like=((lossy, exact), lossy))
+        specs = tuple(Spec(x.shape[2:], x.dtype) for x in tiles.values())
+        request = Request(name, "sum", compression=TileCompression(division.compressor, specs))
+        totals, errors = _reduce(request, (tiles, exact), self.active, like=((tiles, exact), tiles))
         # The site compresses one sum for all of its agents, so only the first one keeps the error.
         errors = jax.tree.map(lambda x: x.at[1:].set(0), errors)
         return totals[0] | totals[1], errors

@@ -13,11 +13,11 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network import Piecewise
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
-from ccl_jax.sites.driver.step.compressed_sums import compressed_sum
+from ccl_jax.sites.driver.step.compressed_sums import TileCompression
 from ccl_jax.sites.driver.step.exchange import Edge, Exchange
+from ccl_jax.sites.driver.step.sums import Sums
 
 ANY_ROUND = -1
 """Stands for the edges of all rounds of a graph, in both directions."""
@@ -36,16 +36,14 @@ class Request:
       kind: "send" broadcasts arrays `[agents, ...]` to neighbours, "reply" returns one entry of arrays
         `[agents, degree, ...]` to each neighbour, and "mean" and "sum" reduce over all agents.
       is_compressed: Whether the arrays are outputs of a compressor.
-      compressor: Compresses the partial sums of a "sum".
-      lossy: The number of leading arrays that it compresses. Their errors follow the sums in the result.
+      compression: Applies to the leading arrays of a "sum". Their errors follow the sums in the result.
       pieces: The number of separately compressed pieces in each entry of each array; by default, one.
     """
 
     name: str
     kind: Literal["send", "reply", "mean", "sum"]
     is_compressed: bool = False
-    compressor: Piecewise | None = None
-    lossy: int = 0
+    compression: TileCompression | None = None
     pieces: tuple[int, ...] = ()
 
     @property
@@ -102,10 +100,15 @@ def graph_of_sites(topology: Topology, site_of_agent: np.ndarray) -> nx.Graph:
 
 
 class Router:
-    """Carries out the requests of the sites in this process."""
+    """Carries out the requests of the sites in this process.
+
+    Attributes:
+      sums: Carries out those that need all sites.
+    """
 
     def __init__(self, topology: Topology, site_of_agent: np.ndarray, exchange: Exchange) -> None:
         self._topology, self._site_of_agent, self._exchange = topology, site_of_agent, exchange
+        self.sums = Sums(exchange)
         adjacent = topology.adjacency.sum(axis=0) > 0
         self._adjacent = adjacent | adjacent.T
         foreign = {
@@ -137,16 +140,11 @@ class Router:
     def _reduce(self, transfer: Transfer) -> ArraysBySite:
         request, _, is_active, arrays = transfer
         if not is_active:
-            return {
-                site: [x[0] for x in (*own, *own[: request.lossy])] for site, own in arrays.items()
-            }
-        if request.compressor is not None:
-            return compressed_sum(
-                self._exchange, request.name, request.compressor, request.lossy, arrays
-            )
+            lossy = len(request.compression.tiles) if request.compression else 0
+            return {site: [x[0] for x in (*own, *own[:lossy])] for site, own in arrays.items()}
         if request.kind == "sum":
-            return dict.fromkeys(arrays, self._exchange.tree_sum(request.name, arrays))
-        return dict.fromkeys(arrays, self._exchange.mean(request.name, arrays, all_present=True))
+            return self.sums.sum(request.name, arrays, request.compression)
+        return dict.fromkeys(arrays, self.sums.mean(request.name, arrays))
 
     def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:
         """Sends the arrays, and returns a function that waits for those of the neighbours."""

@@ -1,5 +1,6 @@
 """The training step of the sites in this process, computed for one site's agents at a time."""
 
+import itertools
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.network import Network
+from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.routing import Request, Router, Tables, Transfer
@@ -54,6 +56,7 @@ class SiteStep:
     Attributes:
       network: The network of all agents.
       requests: The communications of a step, with a list for each time that it waits.
+      sums: Carries out the step's sums over all sites.
       copies: For each site, its copies of the neighbours' compressed messages. They are not part of a
         `TrainState`, which holds each copy once, at its sender. If they are None, the next step
         requests them from the neighbours.
@@ -76,7 +79,19 @@ class SiteStep:
         programs = {size: self._compile(site, state) for size, site in site_by_size.items()}
         self._programs = dict(zip(exchange.here, map(programs.get, sizes), strict=True))
         self.requests: list[list[Request]] = programs[sizes[0]].requests
+        self.sums = self._router.sums
         self.copies: dict[int, Copies] | None = None
+        for request in itertools.chain(*self.requests):
+            if request.compression is not None:
+                request.compression.compile()
+
+    @property
+    def rounds(self) -> int:
+        """The number of messages of an exchange that follow each other."""
+        of_sum = 2 * self._exchange.tree.height
+        return sum(
+            of_sum if any(x.needs_all_sites for x in pause) else 1 for pause in self.requests
+        )
 
     def zero_copies(self) -> dict[int, Copies]:
         """Returns the copies before the first step."""
@@ -142,7 +157,8 @@ class SiteStep:
         tables = self._router.tables(site)
         item = _item_shapes(program, site, len(tables.ids))
         state, rest = self._of_site(site, state), (tables, program.constants, item)
-        if program.network.compressor is not None:
+        # Messages to neighbours have copies, but sums do not. The codecs apply only to sums.
+        if program.network.compressor and not isinstance(program.network.compressor, Codec):
             self._copy_shapes = jax.eval_shape(step, state, {}, *rest)[2]
         return Staged(
             step,
