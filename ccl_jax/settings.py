@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from ccl_jax.launcher import without_password
 from ccl_jax.ranges import Range, check_range
 
 # Under which `--helpfull` shows settings.
@@ -188,12 +189,12 @@ def local_path(text: str, setting: str = "") -> str:
       ValueError: It is a place that is not a path on this machine, as gs://bucket, or there is no such
         user.
     """
-    if setting in _ADDRESSES and _REMOTE.match(text):
+    if setting == "proxy" or (setting in _ADDRESSES and _REMOTE.match(text)):
         return text
     if remote := _REMOTE.search(text):
         raise ValueError(
-            f"{text!r} is not a path on this machine, and {remote.group()} is not supported. Pass "
-            "a path on a file system that is mounted here."
+            f"{without_password(text)!r} is not a path on this machine, and {remote.group()} is not "
+            "supported. Pass a path on a file system that is mounted here."
         )
     return _HOME.sub(_home, text)
 

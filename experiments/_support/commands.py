@@ -25,6 +25,7 @@ from absl import flags
 
 from ccl_jax import compat
 from ccl_jax.devices import hosts
+from ccl_jax.launcher import without_password
 from ccl_jax.names import nearest
 from ccl_jax.runs import signals
 from ccl_jax.runs.checkpoints import Stopped
@@ -135,7 +136,7 @@ def parse(
     if rest and not others:
         directory = "run" in values and values["run"].value is None and rest[0][:1] != "-"
         hint = f"did you mean --run={rest[0]}?" if directory else "write flags as --name=value"
-        raise ValueError(f"{rest[0]!r} is not a flag; {hint}")
+        raise ValueError(f"{without_password(rest[0])!r} is not a flag; {hint}")
     for flag in map(values.__getitem__, values):
         if isinstance(flag.value, str):
             flag.value = local_path(flag.value, flag.name)

@@ -1,10 +1,9 @@
-"""Connections through buffering relays and HTTP proxies, on 127.0.0.1."""
+"""Connections through buffering relays and HTTP proxies."""
 
 import base64
 import contextlib
 import math
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -14,8 +13,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ccl_jax.sites._transport import diagnosis, node, proxy, site_file
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import diagnosis, node, proxy
 from experiments import site as site_command
+from experiments.benchmark import separate_hosts
 from tests.sites.test_connections import Sites, in_threads, swap, wait_until
 from tests.support import digits_of_sites, real_sites
 from tests.support.real_sites import Proxy, free_addresses
@@ -77,12 +78,11 @@ def test_both_ends_notice_a_cut_behind_a_relay_in_the_middle_of_a_message(
     assert relay.connections > 1 and seconds < 13 * beat_seconds + 3
 
 
-@pytest.fixture(scope="module")
-def squid():
-    """The address of Squid, which requires a password and refuses the port 9."""
+@contextlib.contextmanager
+def running_squid(address, destination, prefix=()):
+    """Yields the access log of Squid, which requires a password and refuses the port 9."""
     if shutil.which("squid") is None or not AUTHENTICATOR.exists():
         pytest.skip("needs Debian's squid")
-    (address,) = free_addresses(1)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o777)  # Squid drops the privileges of root.
@@ -93,7 +93,7 @@ def squid():
             auth_param basic program {AUTHENTICATOR} {folder}/passwords
             acl known proxy_auth REQUIRED
             acl discard port 9
-            acl local dst 127.0.0.1
+            acl local dst {destination}
             http_access deny discard
             http_access allow known local
             pid_filename none
@@ -106,16 +106,50 @@ def squid():
             shutdown_lifetime 0 seconds
             """
         )
-        with subprocess.Popen(["squid", "-N", "-f", folder / "squid.conf"]) as process:
-            wait_until(lambda: is_listening(address))
-            yield address, folder / "access.log"
-            process.terminate()
+        log = folder / "cache.log"
+        with subprocess.Popen([*prefix, "squid", "-N", "-f", folder / "squid.conf"]) as process:
+            try:
+                wait_until(lambda: log.exists() and "Accepting HTTP" in log.read_text())
+                yield folder / "access.log"
+            finally:
+                process.terminate()
 
 
-def is_listening(address):
-    with contextlib.suppress(OSError), socket.create_connection(site_file.split_address(address)):
-        return True
-    return False
+@pytest.fixture(scope="module")
+def squid():
+    (address,) = free_addresses(1)
+    with running_squid(address, "127.0.0.1") as log:
+        yield address, log
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not separate_hosts.is_supported(), reason="needs network namespaces")
+def test_a_site_without_a_direct_route_trains_through_squid_and_survives_a_cut(digits, tmp_path):
+    data = digits("ab")
+    with (
+        separate_hosts.Network(3, round_trip_ms=20) as network,
+        real_sites.Processes(tmp_path) as sites,
+    ):
+        a, b, gateway = network.hosts
+        a.allowed, gateway.allowed = {(gateway.address, 9911)}, {(b.address, 3128)}
+        real_sites.write_site_file(tmp_path, "ab", [f"{a.address}:9911", None])
+        flags = {"a": [], "b": [f"--proxy=http://anna:{ENCODED_PASSWORD}@{gateway.address}:3128"]}
+        # Squid refuses to run as root, and the host's namespace has no other user.
+        as_nobody = [*gateway.prefix, "unshare", "--map-user=65534", "--map-group=65534"]
+        with running_squid(f"{gateway.address}:3128", a.address, as_nobody) as access_log:
+            for name, host in (("a", a), ("b", b)):
+                own = [*real_sites.flags_of(name, data, tmp_path), *flags[name], "--epochs=30"]
+                sites.start(name, [*digits_of_sites.COMMON, *own], host.prefix)
+            sites.wait_until(lambda: b.bytes_sent > 100_000, 300)
+            log = tmp_path / "b/site.log"
+            before, b.is_cut, began = log.read_text().count("Disconnected"), True, time.monotonic()
+            sites.wait_until(lambda: log.read_text().count("Disconnected") > before, 60)
+            seconds, b.is_cut = time.monotonic() - began, False
+            sites.wait(300)
+            assert largest_tunnel(access_log, f"{a.address}:9911") > 50_000
+    assert seconds < 30
+    assert all(RunDirectory(tmp_path / name).summary()["complete"] for name in "ab")
+    assert not [x for x in tmp_path.rglob("*") if x.is_file() and b"s3cret" in x.read_bytes()]
 
 
 def test_a_site_trains_through_squid_and_its_password_is_written_nowhere(
@@ -171,6 +205,14 @@ def test_a_neighbour_that_has_not_started_is_no_fault_of_the_proxy(squid):
     site = Sites().node(0, proxy=proxy.parse(f"http://anna:{ENCODED_PASSWORD}@{squid[0]}/"))
     diagnosis.check_proxy(site)
     assert "b is unreachable" in diagnosis.explain(site, 1)
+
+
+@pytest.mark.parametrize("flag", ["--proxy=", "--key=", ""])
+def test_the_command_accepts_a_url_and_no_error_repeats_its_password(flag, tmp_path, capsys):
+    words = [f"{flag}http://anna:{ENCODED_PASSWORD}@127.0.0.1:3128", f"--workdir={tmp_path}"]
+    assert site_command.main(["site", *words]) == 2
+    error = capsys.readouterr().err
+    assert "s3cret" not in error and ("--proxy requires --sites" in error) == (flag == "--proxy=")
 
 
 def test_an_unreachable_or_unused_proxy_is_refused():
