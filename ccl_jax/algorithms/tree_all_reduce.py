@@ -9,7 +9,7 @@ The models therefore stay identical, and training equals that of a single model 
 batches, however the data are partitioned. This is the usual all-reduce of data centres (for example
 Goyal et al., arXiv:1706.02677), routed between neighbours. With weighted examples, n_i is their total
 weight. With `weighting="agents"`, n_i is 1 for every batch that is not empty. The running statistics of
-batch norm are averaged in the same message.
+batch norm are averaged in the same messages. `Round.tree_sum` divides a large sum among several trees.
 
 A step takes twice the depth of the tree in communication rounds and needs every agent. The method is
 therefore meant for few steps with large batches, and for an optimizer that makes good use of them.

@@ -14,6 +14,7 @@ from pathlib import Path
 from ccl_jax.names import look_up
 from experiments._tables import accuracy, sources, speed
 from experiments.benchmark import compression
+from experiments.benchmark.many_sites import command as many_sites
 from experiments.benchmark.slow_links import command as slow_links
 from experiments.study.outcome import Table
 from experiments.study.table_formats import markdown
@@ -30,6 +31,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "neighbors": speed.neighbors,
     "published": accuracy.published,
     "situations": accuracy.situations,
+    "many_sites": lambda path: many_sites.table(sources.read(path)),
     "slow_links": lambda path: slow_links.table(sources.read(path)),
     "steps": speed.steps,
 }

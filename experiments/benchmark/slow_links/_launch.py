@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,8 +37,11 @@ class Method(NamedTuple):
 
 
 def train(method: Method, seed: int, lr: float, max_steps: int, has_slow_links: bool) -> Record:
-    """Returns the record of a run. Its times and bytes start after the first step, which compiles."""
-    settings = {"method": method, "seed": seed, "lr": lr}
+    """Returns the record of a run. Its "seconds" and bytes start after the first step.
+
+    "start_seconds" is the time from the launch of the processes to the end of that step.
+    """
+    settings: Record = {"method": method, "seed": seed, "lr": lr}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         _write_task(folder, seed)
@@ -50,7 +54,8 @@ def train(method: Method, seed: int, lr: float, max_steps: int, has_slow_links: 
             python = os.environ.get("CCL_TORCH_PYTHON", python)
         interface = "cable" if has_slow_links else "lo"
         environment = os.environ | {"JAX_PLATFORMS": "cpu", "GLOO_SOCKET_IFNAME": interface}
-        workers = []
+        environment["XDG_CACHE_HOME"] = str(folder)  # No compiled program is cached yet.
+        workers, launched_at = [], time.monotonic()
         for rank, host in enumerate(hosts):
             command = [*host.prefix, python, "-P", _worker.__file__, str(folder), str(rank)]
             worker = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment)
@@ -60,7 +65,9 @@ def train(method: Method, seed: int, lr: float, max_steps: int, has_slow_links: 
             threading.Thread(target=_end_with, args=(worker, workers[0]), daemon=True).start()
 
         curve, sent = [], []
-        for step, seconds, loss in map(json.loads, workers[0].stdout or ()):
+        for step, seconds, loss, arrived_at in map(json.loads, workers[0].stdout or ()):
+            if step == 1:
+                settings["start_seconds"] = round(arrived_at - launched_at, 2)
             curve.append([step, round(seconds, 2), round(loss, 4) if math.isfinite(loss) else None])
             sent.append(sum(host.bytes_sent for host in hosts))
             if loss <= TARGET_LOSS or step >= max_steps:

@@ -1,4 +1,4 @@
-"""One site of the benchmark. The first site prints its step, time and validation loss as JSON lines.
+"""One site of the benchmark. The first site prints its progress as JSON lines.
 
     python -P _worker.py FOLDER RANK
 
@@ -39,10 +39,11 @@ class Reporter:
             self._wait_for(f"evaluated {step}", 1)
             return
         self._wait_for(f"arrived {step}", SITES - 1)
+        arrived_at = time.monotonic()
         if self._resumed_at is not None:
-            self._seconds += time.perf_counter() - self._resumed_at
-        print(json.dumps([step, self._seconds, float(evaluate())]), flush=True)
-        self._resumed_at = time.perf_counter()
+            self._seconds += arrived_at - self._resumed_at
+        print(json.dumps([step, self._seconds, float(evaluate()), arrived_at]), flush=True)
+        self._resumed_at = time.monotonic()
         (self._signals / f"evaluated {step}").write_text(".")
 
     def _wait_for(self, name: str, sites: int) -> None:

@@ -55,17 +55,25 @@ def _score(run: Record) -> tuple[int, float]:
 
 def table(records: Sequence[Record]) -> Table:
     """Returns the means of the timed runs."""
-    header = [*Method._fields, "rate", "runs", "steps", "MB sent", "seconds"]
+    header = [
+        *Method._fields,
+        "rate",
+        "runs",
+        "steps",
+        "MB sent",
+        "seconds after step 1",
+        "seconds from launch",
+    ]
     rows = []
     for method in METHODS:
         runs = [x for x in records if Method(*x["method"]) == method and x["seed"] != TUNING_SEED]
         if runs:
             bound = "" if all(run["has_reached_target"] for run in runs) else "over "
-            means = [
+            steps, megabytes, start, training = (
                 statistics.mean(run[key] for run in runs)
-                for key in ("steps", "megabytes", "seconds")
-            ]
-            cells = [f"{bound}{mean:,.0f}" for mean in means]
+                for key in ("steps", "megabytes", "start_seconds", "seconds")
+            )
+            cells = [f"{bound}{x:,.0f}" for x in (steps, megabytes, training, start + training)]
             rows.append([*method, f"{runs[0]['lr']:g}", str(len(runs)), *cells])
     return header, rows
 

@@ -35,8 +35,10 @@ def test_both_libraries_train_the_same_model_over_limited_links():
         pytest.importorskip("torch")
     methods = [("ccl_jax", "adamw", "none"), ("PyTorch", "adamw", "float16")]
     ours, theirs = (_launch.train(_launch.Method(*x), 0, 0.004, 5, True) for x in methods)
-    assert ours["curve"][0] == pytest.approx(theirs["curve"][0], abs=2e-4)
+    assert ours["start_seconds"] > 0 and ours["curve"][0] == pytest.approx(
+        theirs["curve"][0], abs=2e-4
+    )
     assert ours["loss"] == pytest.approx(theirs["loss"], abs=0.1)  # Their batches differ.
-    # Every byte passes the root's link, first inwards and then outwards.
-    assert ours["seconds"] > 0.9 * 8 * ours["megabytes"] / _launch.MEGABITS
+    # Each of the three sites sends a third of the bytes.
+    assert ours["seconds"] > 0.9 * 8 * ours["megabytes"] / 3 / _launch.MEGABITS
     assert ours["megabytes"] == pytest.approx(2 * theirs["megabytes"], rel=0.1)
