@@ -6,9 +6,10 @@ computes exactly what the real sites compute.
 """
 
 import abc
+import collections
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import networkx as nx
 import numpy as np
@@ -21,6 +22,8 @@ Edge = tuple[int, int]
 
 Outgoing = Mapping[Edge, tuple[Format, Any]]
 Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
+
+_Result = TypeVar("_Result")
 
 
 class Coding(NamedTuple):
@@ -77,7 +80,14 @@ class Exchange(abc.ABC):
       here: The sites in this process.
       members: The part of the graph that takes part in exact averages.
       tree: A spanning tree of the members with least depth.
+      has_all_members: Whether an operation is abandoned if a member is absent, so that it need not
+        search for the sites and paths that remain.
+      uses_old_messages: Whether models and validations must be sent as before format 7, because the
+        logs of a resumed run can hold such messages.
     """
+
+    has_all_members = False
+    uses_old_messages = False
 
     def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
         self.graph, self.here = graph, tuple(here)
@@ -119,20 +129,42 @@ class Exchange(abc.ABC):
     def all_gather(
         self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
     ) -> dict[int, Any]:
-        """Forwards one JSON value per site along the edges, and returns those of all reachable sites.
+        """Sends one JSON value per site to all others, and returns those of all reachable sites.
+
+        With `has_all_members`, each value reaches each site once, on a shortest path.
 
         Args:
           name: The name of the messages.
           values: The value of each site in this process.
           is_valid: Checks the structure of a value that arrives.
         """
-        numbers = set(map(str, self.graph))
+        if not self.has_all_members:
+            return self.flood(name, values, is_valid)
+        format = self._format_by_site(is_valid)
+        trees = {str(origin): Tree.of(self.members, origin) for origin in self.members}
+        known = {site: {str(site): values[site]} for site in self.here}
+        for distance in range(1, max(tree.height for tree in trees.values()) + 1):
+            # The origins of the values that travel from a sender to a receiver in this round.
+            origins: dict[Edge, list[str]] = collections.defaultdict(list)
+            for origin, tree in trees.items():
+                for receiver, sender in tree.parents.items():
+                    if tree.depths[receiver] == distance:
+                        origins[sender, receiver].append(origin)
+            outgoing = {
+                edge: (format, {key: x for key, x in known[edge[0]].items() if key in keys})
+                for edge in self.edges
+                if (keys := origins.get(edge))
+            }
+            incoming = {edge: format for edge in self.edges if edge[::-1] in origins}
+            for (site, _), news in self.swap(name, outgoing, incoming).items():
+                known[site] = news | known[site]
+        return _by_number(known[self.here[0]])
 
-        def is_valid_message(entries: Any) -> bool:
-            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
-            return is_by_site and all(map(is_valid, entries.values()))
-
-        format = Json(is_valid_message)
+    def flood(
+        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+    ) -> dict[int, Any]:
+        """Like `all_gather`, but forwards every value on every edge, since any site may be absent."""
+        format = self._format_by_site(is_valid)
         known = {site: {str(site): values[site]} for site in self.here}
         shared: dict[Edge, set[str]] = {edge: set() for edge in self.edges}
         # Absent sites can make the shortest path between two others as long as this.
@@ -146,8 +178,31 @@ class Exchange(abc.ABC):
             for edge, news in received.items():
                 shared[edge].update(news)
                 known[edge[0]] = news | known[edge[0]]
-        result = known[self.here[0]]
-        return {int(site): result[site] for site in sorted(result, key=int)}
+        return _by_number(known[self.here[0]])
+
+    def over_reachable_sites(
+        self, operation: Callable[[Tree], _Result], repeats: bool = True
+    ) -> _Result:
+        """Calls an operation with a spanning tree of the reachable sites, and returns its result.
+
+        Without `has_all_members`, sites can get different trees if one is lost meanwhile.
+
+        Args:
+          operation: Exchanges messages along the tree.
+          repeats: Whether to repeat the operation if a site is lost meanwhile. Without that, sites may
+            get different results, but never disagree on the number of messages.
+        """
+        if self.has_all_members:
+            return operation(Tree.of(self.members, min(self.members)))
+        graph = self._connected_graph()
+        while True:
+            root = min(nx.node_connected_component(graph, self.here[0]))
+            result = operation(Tree.of(graph, root))
+            if not repeats:
+                return result
+            before, graph = graph, self._connected_graph()
+            if nx.utils.edges_equal(before.edges, graph.edges):
+                return result
 
     def total(
         self,
@@ -165,22 +220,14 @@ class Exchange(abc.ABC):
           name: The name of the messages.
           values: The arrays of each site in this process.
           all_present: Whether no member can be absent, which saves the search for reachable sites.
-          repeats: Whether to repeat the sum if a site is lost meanwhile. Without that, sites may get
-            different partial sums, but never disagree on the number of messages.
+          repeats: See `over_reachable_sites`.
         """
         if all_present:
             tree = Tree.of(self.members, min(self.members))
             return self._total_over(tree, name, values, all_present)
-        graph = self._connected_graph()
-        while True:
-            tree = Tree.of(graph, min(nx.node_connected_component(graph, self.here[0])))
-            sums = self._total_over(tree, name, values, all_present)
-            if not repeats:
-                return sums
-            before, graph = graph, self._connected_graph()
-            # A site that is lost during the sum leaves the others with different partial sums.
-            if nx.utils.edges_equal(before.edges, graph.edges):
-                return sums
+        return self.over_reachable_sites(
+            lambda tree: self._total_over(tree, name, values, self.has_all_members), repeats
+        )
 
     def mean(
         self, name: str, values: Mapping[int, Sequence[np.ndarray]], **options: bool
@@ -254,6 +301,15 @@ class Exchange(abc.ABC):
             sums |= {site: arrays for (site, _), arrays in send_sums(down, expected=up).items()}
         return coding.decode(sums[self.here[0]])
 
+    def _format_by_site(self, is_valid: Callable[[Any], bool]) -> Json:
+        numbers = set(map(str, self.graph))
+
+        def is_valid_message(entries: Any) -> bool:
+            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
+            return is_by_site and all(map(is_valid, entries.values()))
+
+        return Json(is_valid_message)
+
     def _connected_graph(self) -> nx.Graph:
         """The edges that both of their ends currently use."""
 
@@ -272,6 +328,10 @@ class Exchange(abc.ABC):
             if other not in neighbors.get(one, ()) or one not in neighbors.get(other, ())
         )
         return graph
+
+
+def _by_number(entries: Mapping[str, Any]) -> dict[int, Any]:
+    return {int(site): entries[site] for site in sorted(entries, key=int)}
 
 
 def _sum_over_agents(x: np.ndarray) -> np.ndarray:
