@@ -42,6 +42,11 @@ def valid_sites(row: Row, metric: str) -> set[str]:
     return {site for site in row["sites"] if not {"loss", metric} & set(non_finite(row, site))}
 
 
+def has_finite_loss(entry: Mapping[str, Any] | None) -> bool:
+    """Whether a site with this entry has data, and its loss is finite."""
+    return entry is not None and bool(valid_sites({"sites": {"site": entry}}, "loss"))
+
+
 def non_finite(row: Row, site: str) -> list[str]:
     """Returns the names of a site's metrics whose mean is not finite."""
     names = row["sites"][site]["sums"]
@@ -111,18 +116,18 @@ def is_valid_row(value: Any) -> bool:
         isinstance(value, dict)
         and frames.has_fields({"pooled": {}} | value, {"step": int, "sites": dict, "pooled": dict})
         and all(map(is_valid_entry, value["sites"].values()))
-        and _are_numbers(value.get("pooled", {}))
+        and are_numbers(value.get("pooled", {}))
     )
 
 
 def is_valid_entry(value: Any) -> bool:
     """Whether a value from another site is None or a site's entry of any format."""
     if frames.has_fields(value, {"weight": float, "means": dict}):
-        return value["weight"] >= 0 and _are_numbers(value["means"])
+        return value["weight"] >= 0 and are_numbers(value["means"])
     return value is None or (
         frames.has_fields(value, {"sums": dict, "class_metrics": dict})
         and all(is_array(sums, (2, 3)) for sums in value["sums"].values())
-        and _are_numbers(value["class_metrics"])
+        and are_numbers(value["class_metrics"])
     )
 
 
@@ -134,5 +139,6 @@ def is_array(value: Any, shape: tuple[int, ...]) -> bool:
     return has_length and all(is_array(part, shape[1:]) for part in value)
 
 
-def _are_numbers(values: Mapping[str, Any]) -> bool:
+def are_numbers(values: Mapping[str, Any]) -> bool:
+    """Whether all values of a JSON object are floats or None."""
     return all(is_array(value, ()) for value in values.values())

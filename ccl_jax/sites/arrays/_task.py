@@ -18,7 +18,7 @@ from ccl_jax.sites.arrays import _description, _devices, _optimizers, _result, _
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
-from ccl_jax.sites.driver import bottleneck, recovery, reductions
+from ccl_jax.sites.driver import bottleneck, model_mean, recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
@@ -251,10 +251,13 @@ class ArrayTask(Task):
         leaves, structure = jax.tree.flatten(tree)
         if not leaves:
             return tree
-        # In float64, the mean of identical models is exactly that model.
-        precise = [x.astype(np.promote_types(x.dtype, np.float64)) for x in leaves]
-        means = self._exchange.mean("consensus model", {self._site: precise}, repeats=is_last)
-        typed = [mean.astype(x.dtype) for mean, x in zip(means, leaves, strict=True)]
+        exchange, name = self._exchange, "consensus model"
+        if exchange.uses_old_messages:
+            precise = [x.astype(np.promote_types(x.dtype, np.float64)) for x in leaves]
+            means = exchange.mean(name, {self._site: precise}, repeats=is_last)
+        else:
+            means = model_mean.mean(exchange, name, {self._site: leaves}, repeats=is_last)
+        typed = [mean.astype(x.dtype, copy=False) for mean, x in zip(means, leaves, strict=True)]
         return jax.tree.unflatten(structure, typed)
 
     def _start_validation(self, validation: Validation, step: int) -> None:

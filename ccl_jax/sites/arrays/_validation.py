@@ -5,22 +5,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import networkx as nx
 import numpy as np
 
 from ccl_jax import trees
 from ccl_jax._library import batching
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.sites.arrays import _early_stopping, _result, _scores, _step_logs
+from ccl_jax.sites.arrays import _result, _scores, _step_logs
 from ccl_jax.sites.arrays._data import HeldOutData
 from ccl_jax.sites.arrays._early_stopping import EarlyStopping, Plateau
+from ccl_jax.sites.arrays._old_sharing import OldSharing
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._scores import Criterion, Row
-from ccl_jax.sites.driver.step.exchange import Exchange
+from ccl_jax.sites.arrays._sharing import Best, Contribution, Sharing
+from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training import class_metrics
 from ccl_jax.training.recipe import RequiredDecay
 from ccl_jax.training.scorer import Scorer
-from ccl_jax.training.scores import pool
 
 VALIDATION_FILE = "validation.jsonl"
 
@@ -75,9 +77,11 @@ class Validation:
         batch_size: int,
     ) -> None:
         self._program, self.options = program, options
-        self._exchange, self._directory, self._reading = exchange, directory, reading
+        self._directory, self._reading = directory, reading
         self._names = {str(number): name for number, name in enumerate(names)}
         (self._site,) = exchange.here
+        # A site that keeps its scores to itself validates like the only site of a run.
+        self._exchange = exchange if options.is_shared else InMemory(nx.empty_graph([self._site]))
         self._scorer = _make_scorer(program, options, batch_size)
         objective, schedule = program.parts.objective, program.parts.schedule
         # Before format 6, the validation loss ignored these.
@@ -103,13 +107,16 @@ class Validation:
     def run(self, step: int, trained: PyTree, model_state: PyTree, is_last: bool) -> Verdict:
         """Validates a model with the other sites, and saves it if it is the best."""
         model = self._program.complete(trained, model_state)
-        reports = self._gather("validation", self._report(step, model), self._is_valid_report)
-        self._best = _scores.latest(self._migrated(x["best"]) for x in reports.values())
-        row = self._pool(step, reports)
+        pooled = self._sharing.pool(self._contribution(step, model))
+        self._best = self._migrated(pooled.best)
+        sites = {str(site): report["scores"] for site, report in pooled.reports.items()}
+        row = self._migrated({"step": step, "sites": sites, "pooled": pooled.class_metrics})
+        assert row is not None
         shown = self._describe(row)
         _step_logs.write_row(self._directory.path / VALIDATION_FILE, shown)
         criterion = self.options.criterion
-        if improves := _scores.improves(row, self._best, criterion):
+        improves = None if pooled.lacks_best else _scores.improves(row, self._best, criterion)
+        if improves:
             self._best = row
             self._save(model, row)
         stops = False
@@ -117,7 +124,7 @@ class Validation:
             is_finite = _scores.valid_sites(row, criterion.metric) == row["sites"].keys()
             stops = self._stopping.update(
                 step,
-                [Plateau(**report.get("plateau", {})) for report in reports.values()],
+                [Plateau(**report.get("plateau", {})) for report in pooled.reports.values()],
                 has_improved=self._best is not None and self._best["step"] >= step,
                 is_conclusive=improves is not None and is_finite and not is_last,
             )
@@ -128,22 +135,16 @@ class Validation:
         return self._stopping is not None and self._stopping.after(step).stops
 
     def share_best(self, like: tuple[PyTree, PyTree]) -> None:
-        """Passes the best model of one site to all others; `like` is any model of `run`."""
+        """Gives all sites the same best model; `like` is any model of `run`."""
         if not self.options.is_shared:
             return
-        own = self._saved_best()
-        held = self._gather("best validation", own, _scores.is_valid_row)
-        held = {site: self._migrated(row) for site, row in held.items()}
-        best = _scores.latest(held.values())
-        is_source = best is not None and self._site == min(k for k in held if held[k] == best)
         leaves, structure = jax.tree.flatten(like)
-        arrays = self._read_best(like) if is_source else list(map(np.zeros_like, leaves))
-        # A restarted site may answer differently than before, so the sum never depends on the answers.
-        values = {self._site: [*arrays, np.array(is_source, np.int32)]}
-        *sums, sources = self._exchange.total("best model", values)
-        # With different processors, a site can have the same scores and a slightly different model.
-        if best is not None and not is_source and sources == 1:
-            self._save(self._program.complete(*jax.tree.unflatten(structure, sums)), best)
+        own = None
+        if (row := self._saved_best()) is not None:
+            own = Best(row, _result.read_leaves(self._directory.path / _result.BEST_FILE, *like))
+        if (best := self._sharing.share_best(own, leaves)) is not None:
+            model = self._program.complete(*jax.tree.unflatten(structure, best.leaves))
+            self._save(model, self._migrated(best.row))
 
     def summary(self, step: int) -> dict[str, Any]:
         """Returns the entries of summary.json on the last and the best validation."""
@@ -153,31 +154,26 @@ class Validation:
             "best_validation": best and self._describe(best),
         }
 
-    def _report(self, step: int, model: Model) -> dict[str, Any]:
-        """Evaluates a model on this site's data, and returns the message for the other sites."""
-        report: dict[str, Any] = {"scores": None, "best": self._best}
+    @property
+    def _sharing(self) -> Sharing | OldSharing:
+        """The form of the messages is known only once the sites have agreed on the run."""
+        kind = OldSharing if self._exchange.uses_old_messages else Sharing
+        return kind(self._exchange, self._scorer.zeros().counts, self.options.metrics)
+
+    def _contribution(self, step: int, model: Model) -> Contribution:
+        """Evaluates a model on this site's data."""
+        report: dict[str, Any] = {"scores": None}
+        counts = {}
         if self._stopping is not None:
             report["plateau"] = self._stopping.after(step - 1)._asdict()
-        if (examples := self.options.data.examples) is None:
-            return report
-        with self._reading:
-            sums, counts, _ = self._scorer.totals(model, examples)
-        if sums["loss"].any():  # Otherwise all examples have the weight 0.
-            local = class_metrics.compute(counts, self.options.metrics)
-            report["scores"] = {"sums": sums, "class_metrics": local}
-            report |= {"counts": counts} if counts else {}
-        return plain(report)
-
-    def _pool(self, step: int, reports: Mapping[int, Any]) -> Row:
-        sites = {str(site): report["scores"] for site, report in reports.items()}
-        row = self._migrated({"step": step, "sites": sites})
-        assert row is not None
-        counts = [self._scorer.zeros().counts]
-        for site in sorted(_scores.valid_sites(row, "loss")):
-            if sent := reports[int(site)].get("counts"):
-                counts.append({name: np.array(values, float) for name, values in sent.items()})
-        pooled = class_metrics.compute(pool(counts), self.options.metrics)
-        return row | {"pooled": plain(pooled)}
+        if (examples := self.options.data.examples) is not None:
+            with self._reading:
+                sums, counts, _ = self._scorer.totals(model, examples)
+            if sums["loss"].any():  # Otherwise all examples have the weight 0.
+                local = class_metrics.compute(counts, self.options.metrics)
+                report["scores"] = plain({"sums": sums, "class_metrics": local})
+        is_counted = _scores.has_finite_loss(report["scores"])
+        return Contribution(report, counts if is_counted else {}, self._best, self._saved_best())
 
     def _describe(self, row: Row) -> dict[str, Any]:
         """Returns a validation in the form in which users see it."""
@@ -222,10 +218,6 @@ class Validation:
             ]
         return []
 
-    def _gather(self, name: str, value: Any, is_valid: Any) -> dict[int, Any]:
-        own = {self._site: value}
-        return self._exchange.all_gather(name, own, is_valid) if self.options.is_shared else own
-
     def _migrated(self, row: Row | None) -> Row | None:
         """A resumed run can receive messages that an earlier release has logged."""
         return _scores.migrated_row(row, self._has_same_loss)
@@ -233,30 +225,9 @@ class Validation:
     def _saved_best(self) -> Row | None:
         return self._migrated(_result.read_validation(self._directory.path / _result.BEST_FILE))
 
-    def _save(self, model: Model, row: Row) -> None:
+    def _save(self, model: Model, row: Row | None) -> None:
         path = self._directory.path / _result.BEST_FILE
         _result.save_model(path, *model, omitted=self._program.frozen_digests, validation=row)
-
-    def _read_best(self, like: tuple[PyTree, PyTree]) -> list[np.ndarray]:
-        return _result.read_leaves(self._directory.path / _result.BEST_FILE, *like)
-
-    def _is_valid_report(self, value: Any) -> bool:
-        return (
-            isinstance(value, dict)
-            and value.keys() - {"counts", "plateau"} == {"scores", "best"}
-            and _scores.is_valid_entry(value["scores"])
-            and _scores.is_valid_row(value["best"])
-            and ("plateau" not in value or _early_stopping.is_valid(value["plateau"]))
-            and ("counts" not in value or self._are_valid_counts(value["counts"]))
-        )
-
-    def _are_valid_counts(self, value: Any) -> bool:
-        expected = self._scorer.zeros().counts
-        return (
-            isinstance(value, dict)
-            and value.keys() == expected.keys()
-            and all(_scores.is_array(value[name], x.shape) for name, x in expected.items())
-        )
 
 
 def _make_scorer(program: UserProgram, options: ValidationOptions, site_size: int) -> Scorer:

@@ -12,6 +12,7 @@ from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models.finetuning import Model
 from ccl_jax.runs.directory import plain
+from ccl_jax.sites.driver import model_mean
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.training import evaluation, metrics
 
@@ -156,7 +157,9 @@ def mean_model(exchange: Exchange, name: str, models: Mapping[int, PyTree]) -> P
     """Returns the mean over all reachable agents, given leaves `[agents, ...]` for each site here."""
     leaves = {site: jax.tree.leaves(tree) for site, tree in models.items()}
     structure = jax.tree.structure(models[exchange.here[0]])
-    return jax.tree.unflatten(structure, exchange.mean(name, leaves))
+    if exchange.uses_old_messages:
+        return jax.tree.unflatten(structure, exchange.mean(name, leaves))
+    return jax.tree.unflatten(structure, model_mean.mean(exchange, name, leaves))
 
 
 def plain_by_site(values: Mapping[int, Any]) -> dict[int, Any]:
