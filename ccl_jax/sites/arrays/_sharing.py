@@ -119,12 +119,12 @@ class Sharing:
     def share_best(self, own: Best | None, like: Sequence[np.ndarray]) -> Best | None:
         """Passes one site's best model to the sites that lack it; returns it if this site is one."""
         format = Arrays(tuple(map(Spec.of, like)), is_optional=True)
+        latest = own
 
         def share_over(tree: Tree) -> None:
             nonlocal latest
             latest = self._share_over(tree, format, latest) or latest
 
-        latest = own
         self._exchange.over_reachable_sites(share_over)
         return None if latest is own else latest
 

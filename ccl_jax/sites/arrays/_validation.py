@@ -163,7 +163,7 @@ class Validation:
     def _contribution(self, step: int, model: Model) -> Contribution:
         """Evaluates a model on this site's data."""
         report: dict[str, Any] = {"scores": None}
-        counts = {}
+        counts: class_metrics.Counts = {}
         if self._stopping is not None:
             report["plateau"] = self._stopping.after(step - 1)._asdict()
         if (examples := self.options.data.examples) is not None:
