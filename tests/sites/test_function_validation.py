@@ -2,17 +2,22 @@
 
 import shutil
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen as nn
 from sklearn import metrics
 
 import ccl_jax
 from ccl_jax.sites.arrays import _scores
 from ccl_jax.sites.driver.neighbors import Neighbors
+from experiments.benchmark import _text_tasks
 from tests.sites.test_function_control import HELD_OUT, rows_of
 from tests.sites.test_function_scale import with_optimizer
 from tests.support.array_sites import (
+    RING,
     STEPS,
     Crash,
     X,
@@ -51,7 +56,7 @@ def test_sites_with_one_class_or_no_data_choose_by_the_pooled_auc(folder, sent):
     results = at_all_sites(lambda x: train(program, folder, x, validation=data[x], **options))
     best = max(rows_of(folder / "b/validation.jsonl"), key=lambda row: row["pooled"]["auc"])
     assert results[1].summary["best_validation"] == best
-    assert (best["local"], best["sites"]) == (None, 2) and "counts" in sent
+    assert (best["local"], best["sites"]) == (None, 2) and "counts" not in sent
     params, _ = ccl_jax.load_site_model(folder / "b/best.npz", mlp_params())
     logits, pooled = np.asarray(mlp(params, X)[1]), best["pooled"]
     auc = metrics.roc_auc_score(Y, logits[:, 1] - logits[:, 0])
@@ -86,6 +91,55 @@ def test_the_count_survives_a_restart_and_an_extension_starts_a_new_one(
     extended = at_all_sites(stopping_early, program, folder, steps=40)
     assert {(x["steps"], x["end_reason"]) for x in extended} == {(15, "early_stopping")}
     assert sent == {"scores", "best", "plateau"}
+
+
+def bytes_sent(summary):
+    return sum(link["sent"] for link in summary["measured_bytes"].values())
+
+
+class WithTable(nn.Module):
+    @nn.compact
+    def __call__(self, x, train=False):
+        table = self.variable("constants", "table", lambda: jnp.linspace(0, 1, 100_000))
+        x = nn.BatchNorm(use_running_average=not train)(x + table.value[:10])
+        return x, nn.Dense(2)(x)
+
+
+@pytest.mark.filterwarnings("ignore:.*statistics")
+@pytest.mark.parametrize("algorithm", ["tree-all-reduce", pytest.param("dsgd", marks=slow)])
+def test_a_constant_buffer_next_to_batch_statistics_is_never_sent(algorithm, folder):
+    variables = jax.jit(WithTable().init)(jax.random.key(0), X[:1])
+    model, params, model_state = ccl_jax.from_linen(WithTable(), variables)
+    _, step = ccl_jax.make_train_step(model, RING, algorithm, learning_rate=0.05)
+    options = {"model_state": model_state, "validation": (X, Y), "validate_every": 3}
+    results = at_all_sites(train, (step, params, (X, Y)), folder, **options)
+    table = variables["constants"]["table"]
+    mean = np.mean(
+        [x.state.model_state["batch_stats"]["BatchNorm_0"]["mean"][0] for x in results], 0
+    )
+    for (_, found), _, summary in results:
+        np.testing.assert_array_equal(found["constants"]["table"], table)
+        assert_close(found["batch_stats"]["BatchNorm_0"]["mean"], mean, atol=1e-7)
+        assert mean.any() and bytes_sent(summary) < table.nbytes / 2
+
+
+@slow
+def test_validation_adds_little_to_a_short_int4_run_of_the_gpt(folder):
+    model = _text_tasks.GPT(width=64)
+    rows = np.random.default_rng(0).integers(256, size=(60, 65))
+    data = (rows[:, :-1], rows[:, 1:])
+    _, step = ccl_jax.make_train_step(
+        model.apply,
+        RING,
+        "tree-all-reduce",
+        hyperparameters={"optimizer": optax.adam(0.001)},
+        loss_fn=_text_tasks.next_token_loss,
+        compression="int4",
+    )
+    program = (step, jax.jit(model.init)(jax.random.key(0), data[0][:1]), data)
+    options = {"validation": data, "validate_every": 50, "validation_metrics": ["auc", "macro_f1"]}
+    for _, _, summary in at_all_sites(train, program, folder, steps=100, batch_size=1, **options):
+        assert 1 <= bytes_sent(summary) / summary["bytes_sent_per_agent"] <= 1.1
 
 
 @slow
