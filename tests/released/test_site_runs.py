@@ -1,12 +1,15 @@
 """Interrupted runs of `train_at_site` from an earlier release resume, and end as they did there."""
 
 import concurrent.futures
+import shutil
 import tarfile
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 
+from ccl_jax.sites.driver.run_identity import OwnData
 from tests.released import compressed_program, site_program
 from tests.support import real_sites
 
@@ -72,6 +75,24 @@ def test_a_validated_run_of_f8f7ed5c_stops_at_the_same_step(method, steps, head,
         assert (summary["steps"], summary["end_reason"]) == (steps, "early_stopping")
         assert summary["best_validation"]["pooled"]["loss"] == pytest.approx(best_loss)
         assert summary["complete"] and not summary["restored_models"]
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("folder", ["f8f7ed5c"], indirect=True)
+def test_a_site_without_its_directory_rejoins_a_validated_gossip_run_of_f8f7ed5c(folder):
+    def train(name):
+        return site_program.train("qg-dsgdm-n", folder, name, False, **site_program.VALIDATION)
+
+    shutil.rmtree(folder / "qg-dsgdm-n/b")
+    # The archive has no keys, and with a new key a site cannot verify that its data are unchanged.
+    with (
+        mock.patch.object(OwnData, "check_joined"),
+        concurrent.futures.ThreadPoolExecutor(2) as pool,
+    ):
+        results = list(pool.map(train, "ab"))
+    for _, _, summary in results:
+        assert summary["validation"]["sites"] == 2 and not summary["result_from"]
+        assert not summary["sites_without_result"] and not summary["sites_with_other_consensus"]
 
 
 @pytest.mark.filterwarnings("ignore:Package versions have changed")

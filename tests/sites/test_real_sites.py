@@ -132,7 +132,14 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
     entry = max(rosters, key=len)[0]
-    assert entry.keys() == {"facts", "old_checkpoints", "salt", "keyed_digest", "certificate"}
+    assert entry.keys() == {
+        "facts",
+        "old_checkpoints",
+        "salt",
+        "keyed_digest",
+        "certificate",
+        "format",
+    }
     assert entry["facts"] == {
         "classes": ["digit 0", "digit 1", "digit 2"],
         "images": 40,

@@ -16,5 +16,6 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   recovery               which methods can continue without a site
   neighbors              failures during gossip
   group, replicas        failures during exact averages, and keeping the models identical
+  model_mean             the consensus model, without sending the arrays that sites share
   final_report, absences who took part in which steps
 """

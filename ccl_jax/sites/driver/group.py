@@ -80,6 +80,8 @@ class Group(Neighbors):
       is_formed: Whether that group is still in use.
     """
 
+    has_all_members = True
+
     def __init__(
         self,
         node: Node,
@@ -123,7 +125,7 @@ class Group(Neighbors):
         neighbors = self._enter_view()
         view, history = self.membership.view, self.membership.history
         own = Offer(step, checksum, released, view, history, neighbors, self._min_sites)
-        gathered = self.all_gather("regroup", {self._node.site: own._asdict()}, _is_valid_offer)
+        gathered = self.flood("regroup", {self._node.site: own._asdict()}, _is_valid_offer)
         offers = {site: Offer(**fields) for site, fields in gathered.items()}
         # A site without a state has forgotten which private steps it has released to the absent sites.
         counted = [x for x in offers.values() if x.step != START or not is_private]

@@ -30,6 +30,7 @@ _ENTRY_TYPES: dict[str, type] = {
     "salt": str,
     "keyed_digest": str,
     "certificate": str,
+    "format": int,  # Since format 7.
 }
 
 Entries = Sequence[Mapping[str, Any]]
@@ -102,10 +103,16 @@ def resumed_record(
 def is_valid_entry(entry: Any, is_valid_facts: IsValid) -> bool:
     """Whether a value from another site could be the `entry` of an `OwnData`."""
     return (
-        frames.has_fields(entry, _ENTRY_TYPES)
+        isinstance(entry, dict)
+        and frames.has_fields({"format": 0} | entry, _ENTRY_TYPES)
         and is_valid_facts(entry["facts"])
         and all(type(step) is int for step in entry["old_checkpoints"])
     )
+
+
+def began_before_format_7(roster: Entries) -> bool:
+    """Unlike a run directory, the roster also tells this to a site that rejoins without its files."""
+    return any("format" not in entry for entry in roster)
 
 
 class OwnData:
@@ -139,6 +146,7 @@ class OwnData:
             "salt": salt,
             "keyed_digest": self._keyed_digest(salt),
             "certificate": identity.fingerprint(connection.entries[connection.site].certificate),
+            "format": formats.FORMAT,
         }
 
     def check_resumed(self, record: SiteRecord) -> None:

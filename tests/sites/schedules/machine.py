@@ -22,7 +22,7 @@ from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
 from ccl_jax.sites.arrays import _description, _function
-from ccl_jax.sites.driver import ending, fingerprints, group, protocols, replicas, start
+from ccl_jax.sites.driver import ending, fingerprints, group, model_mean, protocols, replicas, start
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
@@ -259,7 +259,7 @@ def _install_observers(patch):
         truth.rejoined_at[self.here[0]].add(self.links[neighbor].first_step)
 
     def observe_models(exchange, name, own):
-        if name in ("consensus model", "final merge"):
+        if isinstance(exchange, Neighbors):  # The verdict also runs simulations.
             truth = current.truth_of(exchange.process.roster.run_id)
             leaves = jax.tree.leaves(own[exchange.here[0]])
             truth.final_models[local.life.name].append([x[0] for x in leaves])
@@ -280,7 +280,7 @@ def _install_observers(patch):
     patch.setattr(Neighbors, "_receive_all", observe_messages)
     _before(patch, Neighbors, "skip_ahead", observe_skip)
     _before(patch, link.Link, "rejoin", lambda *_: _observe_rejoin())
-    _before(patch, Neighbors, "mean", observe_models)
+    _before(patch, model_mean, "mean", observe_models)
     _before(patch, group.Group, "form", observe_regrouping)
     _before(patch, site_step.SiteStep, "__call__", observe_attempt)
     _before(patch, link.Link, "send", observe_gradient)

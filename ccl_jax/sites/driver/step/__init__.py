@@ -5,5 +5,6 @@ stages           splits a JAX function at the points where it communicates
 round            the `Round` that marks these points
 routing          the rows of a message that each neighbour receives
 exchange         the interface that moves messages, and sums over all sites
+sweeps           messages up and down a spanning tree
 compressed_sums  the encoding of those sums
 """
