@@ -94,6 +94,11 @@ class Group(Neighbors):
         self._gives_up, self._min_sites = min_sites is not None, int(min_sites or len(graph))
         self._view, self._has_changed_view = 0, False
 
+    @property
+    def has_all_members(self) -> bool:
+        """A group regroups if a member is absent, but old messages made no use of that."""
+        return not self.uses_old_messages
+
     def to_notes(self, step: int) -> dict[str, Any]:
         """Returns the group for the checkpoint of a step."""
         can_repeat = self.is_formed and step >= self.membership.first_step
@@ -123,7 +128,7 @@ class Group(Neighbors):
         neighbors = self._enter_view()
         view, history = self.membership.view, self.membership.history
         own = Offer(step, checksum, released, view, history, neighbors, self._min_sites)
-        gathered = self.all_gather("regroup", {self._node.site: own._asdict()}, _is_valid_offer)
+        gathered = self.flood("regroup", {self._node.site: own._asdict()}, _is_valid_offer)
         offers = {site: Offer(**fields) for site, fields in gathered.items()}
         # A site without a state has forgotten which private steps it has released to the absent sites.
         counted = [x for x in offers.values() if x.step != START or not is_private]

@@ -5,6 +5,7 @@ stages           splits a JAX function at the points where it communicates
 round            the `Round` that marks these points
 routing          the rows of a message that each neighbour receives
 exchange         the interface that moves messages, and the collectives around training
+sweeps           messages up and down a spanning tree
 sums             the sums of a step, whose parts travel along several trees at once
 compressed_sums  the encoding of those parts
 """

@@ -6,9 +6,10 @@ computes exactly what the real sites compute.
 """
 
 import abc
+import collections
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import networkx as nx
 import numpy as np
@@ -19,22 +20,11 @@ from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 Edge = tuple[int, int]
 """A site in this process, and one of its neighbours."""
 
+ArraysBySite = Mapping[int, Sequence[np.ndarray]]
 Outgoing = Mapping[Edge, tuple[Format, Any]]
 Receive = Callable[[Mapping[Edge, Format]], dict[Edge, Any]]
 
-
-class Coding(NamedTuple):
-    """The form in which the partial sums and the total of a sum are sent.
-
-    Attributes:
-      format: The format of a message.
-      encode: `encode(site, sums)` returns the arrays of a site's message.
-      decode: Converts the arrays of a message to sums.
-    """
-
-    format: Arrays
-    encode: Callable[[int, list[np.ndarray]], list[np.ndarray]] = lambda site, sums: sums
-    decode: Callable[[list[np.ndarray]], list[np.ndarray]] = lambda message: message
+_Result = TypeVar("_Result")
 
 
 class Tree(NamedTuple):
@@ -77,6 +67,8 @@ class Exchange(abc.ABC):
       here: The sites in this process.
       members: The part of the graph that takes part in exact averages.
       tree: A spanning tree of the members with least depth.
+      uses_old_messages: Whether sums, models and validations must be sent as before format 7, because
+        the logs of a resumed run can hold such messages.
     """
 
     uses_old_messages = False
@@ -88,6 +80,11 @@ class Exchange(abc.ABC):
     def set_members(self, members: nx.Graph) -> None:
         """Restricts exact averages to a connected part of the graph."""
         self.members, self.tree = members, Tree.of(members, centre(members))
+
+    @property
+    def has_all_members(self) -> bool:
+        """Whether an absent member ends an operation, which thus need not search for the others."""
+        return False
 
     @property
     def edges(self) -> list[Edge]:
@@ -121,20 +118,42 @@ class Exchange(abc.ABC):
     def all_gather(
         self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
     ) -> dict[int, Any]:
-        """Forwards one JSON value per site along the edges, and returns those of all reachable sites.
+        """Sends one JSON value per site to all others, and returns those of all reachable sites.
+
+        With `has_all_members`, each value reaches each site once, on a shortest path.
 
         Args:
           name: The name of the messages.
           values: The value of each site in this process.
           is_valid: Checks the structure of a value that arrives.
         """
-        numbers = set(map(str, self.graph))
+        if not self.has_all_members:
+            return self.flood(name, values, is_valid)
+        format = self._format_by_site(is_valid)
+        trees = {str(origin): Tree.of(self.members, origin) for origin in self.members}
+        known = {site: {str(site): values[site]} for site in self.here}
+        for distance in range(1, max(tree.height for tree in trees.values()) + 1):
+            # The origins of the values that travel from a sender to a receiver in this round.
+            origins: dict[Edge, list[str]] = collections.defaultdict(list)
+            for origin, tree in trees.items():
+                for receiver, sender in tree.parents.items():
+                    if tree.depths[receiver] == distance:
+                        origins[sender, receiver].append(origin)
+            outgoing = {
+                edge: (format, {key: x for key, x in known[edge[0]].items() if key in keys})
+                for edge in self.edges
+                if (keys := origins.get(edge))
+            }
+            incoming = {edge: format for edge in self.edges if edge[::-1] in origins}
+            for (site, _), news in self.swap(name, outgoing, incoming).items():
+                known[site] = news | known[site]
+        return _by_number(known[self.here[0]])
 
-        def is_valid_message(entries: Any) -> bool:
-            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
-            return is_by_site and all(map(is_valid, entries.values()))
-
-        format = Json(is_valid_message)
+    def flood(
+        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+    ) -> dict[int, Any]:
+        """Like `all_gather`, but forwards every value on every edge, since any site may be absent."""
+        format = self._format_by_site(is_valid)
         known = {site: {str(site): values[site]} for site in self.here}
         shared: dict[Edge, set[str]] = {edge: set() for edge in self.edges}
         # Absent sites can make the shortest path between two others as long as this.
@@ -148,113 +167,87 @@ class Exchange(abc.ABC):
             for edge, news in received.items():
                 shared[edge].update(news)
                 known[edge[0]] = news | known[edge[0]]
-        result = known[self.here[0]]
-        return {int(site): result[site] for site in sorted(result, key=int)}
+        return _by_number(known[self.here[0]])
 
-    def total(
-        self,
-        name: str,
-        values: Mapping[int, Sequence[np.ndarray]],
-        *,
-        all_present: bool = False,
-        repeats: bool = True,
-    ) -> list[np.ndarray]:
+    def over_reachable_sites(
+        self, operation: Callable[[Tree], _Result], repeats: bool = True
+    ) -> _Result:
+        """Calls an operation with a spanning tree of the reachable sites, and returns its result.
+
+        Without `has_all_members`, sites can get different trees if one is lost meanwhile.
+
+        Args:
+          operation: Exchanges messages along the tree.
+          repeats: Whether to repeat the operation if a site is lost meanwhile. Without that, sites may
+            get different results, but never disagree on the number of messages.
+        """
+        if self.has_all_members:
+            return operation(Tree.of(self.members, min(self.members)))
+        graph = self._connected_graph()
+        while True:
+            root = min(nx.node_connected_component(graph, self.here[0]))
+            result = operation(Tree.of(graph, root))
+            if not repeats:
+                return result
+            before, graph = graph, self._connected_graph()
+            if nx.utils.edges_equal(before.edges, graph.edges):
+                return result
+
+    def total(self, name: str, values: ArraysBySite, repeats: bool = True) -> list[np.ndarray]:
         """Sums arrays over all reachable sites, up a spanning tree and back down.
 
-        Each edge of the tree carries the arrays once in each direction.
+        Unlike the sums of a training step, this one can continue without a site.
 
         Args:
           name: The name of the messages.
           values: The arrays of each site in this process.
-          all_present: Whether no member can be absent, which saves the search for reachable sites.
-          repeats: Whether to repeat the sum if a site is lost meanwhile. Without that, sites may get
-            different partial sums, but never disagree on the number of messages.
+          repeats: See `over_reachable_sites`.
         """
-        if all_present:
-            tree = Tree.of(self.members, min(self.members))
-            return self._total_over(tree, name, values, all_present)
-        graph = self._connected_graph()
-        while True:
-            tree = Tree.of(graph, min(nx.node_connected_component(graph, self.here[0])))
-            sums = self._total_over(tree, name, values, all_present)
-            if not repeats:
-                return sums
-            before, graph = graph, self._connected_graph()
-            # A site that is lost during the sum leaves the others with different partial sums.
-            if nx.utils.edges_equal(before.edges, graph.edges):
-                return sums
+        return self.over_reachable_sites(lambda tree: self._total_over(tree, name, values), repeats)
 
-    def mean(
-        self, name: str, values: Mapping[int, Sequence[np.ndarray]], **options: bool
-    ) -> list[np.ndarray]:
+    def mean(self, name: str, values: ArraysBySite, repeats: bool = True) -> list[np.ndarray]:
         """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
-        sums = {}
-        for site, arrays in values.items():
-            precise = (x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays)
-            sums[site] = [*map(_sum_over_agents, precise), np.array(len(arrays[0]), np.int32)]
-        *totals, count = self.total(name, sums, **options)
-        pairs = zip(totals, values[self.here[0]], strict=True)
-        return [np.asarray(total / int(count), x.dtype) for total, x in pairs]
+        return mean_over_agents(values, lambda sums: self.total(name, sums, repeats))
 
-    def tree_sum(
-        self,
-        name: str,
-        values: Mapping[int, Sequence[np.ndarray]],
-        coding: Coding | None = None,
-    ) -> list[np.ndarray]:
-        """Sums arrays `[agents, ...]` over the agents of all members, along `tree`.
-
-        Each site encodes the sums of its subtree once. The root's message travels down unchanged.
-        """
-        sums = {site: list(map(_sum_over_agents, arrays)) for site, arrays in values.items()}
-        return self._total_over(self.tree, name, sums, all_present=True, coding=coding)
-
-    def _total_over(
-        self,
-        tree: Tree,
-        name: str,
-        values: Mapping[int, Sequence[np.ndarray]],
-        all_present: bool,
-        coding: Coding | None = None,
-    ) -> list[np.ndarray]:
+    def _total_over(self, tree: Tree, name: str, values: ArraysBySite) -> list[np.ndarray]:
         # Sites that may disagree about who is absent must still agree on the messages. They send one
         # on every edge in every swap, and most of these are empty.
-        height = tree.height if all_present else len(self.graph) - 1
+        height = tree.height if self.has_all_members else len(self.graph) - 1
         sums = {site: list(values[site]) for site in self.here}
-        coding = coding or Coding(Arrays(tuple(map(Spec.of, sums[self.here[0]]))))
-        format = dataclasses.replace(coding.format, is_optional=True)
+        format = Arrays(tuple(map(Spec.of, sums[self.here[0]])), is_optional=True)
 
         def at(depth: int) -> list[int]:
             return [site for site in self.here if tree.depths[site] == depth]
 
-        def encode_at(depth: int) -> None:
-            sums.update({site: coding.encode(site, sums[site]) for site in at(depth)})
-
         def send_sums(edges: list[Edge], expected: list[Edge]) -> dict[Edge, list[np.ndarray]]:
             outgoing: dict[Edge, Any] = {edge: (format, sums[edge[0]]) for edge in edges}
-            if not all_present:
-                outgoing, expected = (
-                    dict.fromkeys(self.edges, (format, None)) | outgoing,
-                    self.edges,
-                )
+            if not self.has_all_members:
+                outgoing = dict.fromkeys(self.edges, (format, None)) | outgoing
+                expected = self.edges
             received = self.swap(name, outgoing, dict.fromkeys(expected, format))
             return {edge: arrays for edge, arrays in received.items() if arrays is not None}
 
         to_children: list[Edge] = []
         for depth in range(height, 0, -1):
-            encode_at(depth)
             up = [edge for site in at(depth) for edge in tree.up(site)]
             down = [edge for site in at(depth - 1) for edge in tree.down(site)]
-            for edge, message in send_sums(up, expected=down).items():
-                arrays = coding.decode(message)
-                sums[edge[0]] = [_add(*pair) for pair in zip(sums[edge[0]], arrays, strict=True)]
+            for edge, arrays in send_sums(up, expected=down).items():
+                sums[edge[0]] = list(map(add_received, sums[edge[0]], arrays))
                 to_children.append(edge)
-        encode_at(0)
         for depth in range(height):
             down = [edge for edge in to_children if tree.depths[edge[0]] == depth]
             up = [edge for site in at(depth + 1) for edge in tree.up(site)]
             sums |= {site: arrays for (site, _), arrays in send_sums(down, expected=up).items()}
-        return coding.decode(sums[self.here[0]])
+        return sums[self.here[0]]
+
+    def _format_by_site(self, is_valid: Callable[[Any], bool]) -> Json:
+        numbers = set(map(str, self.graph))
+
+        def is_valid_message(entries: Any) -> bool:
+            is_by_site = isinstance(entries, dict) and entries.keys() <= numbers
+            return is_by_site and all(map(is_valid, entries.values()))
+
+        return Json(is_valid_message)
 
     def _connected_graph(self) -> nx.Graph:
         """The edges that both of their ends currently use."""
@@ -276,13 +269,31 @@ class Exchange(abc.ABC):
         return graph
 
 
-def _sum_over_agents(x: np.ndarray) -> np.ndarray:
+def _by_number(entries: Mapping[str, Any]) -> dict[int, Any]:
+    return {int(site): entries[site] for site in sorted(entries, key=int)}
+
+
+def sum_over_agents(x: np.ndarray) -> np.ndarray:
+    """Sums over the first axis, without a copy if there is one agent."""
     return x.reshape(x.shape[1:]) if len(x) == 1 else np.asarray(x.sum(axis=0, dtype=x.dtype))
 
 
-def _add(own: np.ndarray, received: np.ndarray) -> np.ndarray:
-    """Reuses the memory of the message, to which nothing else refers."""
-    return np.add(own, received, out=received if received.flags.writeable else None)
+def mean_over_agents(
+    values: ArraysBySite, total: Callable[[ArraysBySite], list[np.ndarray]]
+) -> list[np.ndarray]:
+    """Averages arrays `[agents, ...]` with a function that sums over sites."""
+    sums = {}
+    for site, arrays in values.items():
+        precise = (x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays)
+        sums[site] = [*map(sum_over_agents, precise), np.array(len(arrays[0]), np.int32)]
+    *totals, count = total(sums)
+    pairs = zip(totals, next(iter(values.values())), strict=True)
+    return [np.asarray(x / int(count), like.dtype) for x, like in pairs]
+
+
+def add_received(own: np.ndarray, received: np.ndarray) -> np.ndarray:
+    """Returns the sum in the memory of the message, to which nothing else refers."""
+    return np.asarray(np.add(own, received, out=received if received.flags.writeable else None))
 
 
 class InMemory(Exchange):

@@ -6,7 +6,7 @@ their neighbours at other sites. A neighbouring site receives only the rows that
 
 import dataclasses
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 import networkx as nx
@@ -16,7 +16,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
-from ccl_jax.sites.driver.step.exchange import Edge, Exchange
+from ccl_jax.sites.driver.step.exchange import ArraysBySite, Edge, Exchange
 from ccl_jax.sites.driver.step.sums import Sums
 
 ANY_ROUND = -1
@@ -24,7 +24,6 @@ ANY_ROUND = -1
 
 Index = tuple[np.ndarray, ...]
 Entries = dict[tuple[int, ...], np.ndarray]
-ArraysBySite = Mapping[int, Sequence[np.ndarray]]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,9 +17,14 @@ from ccl_jax import graphs, network
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.compressed_sums import Coding, TileCompression
-from ccl_jax.sites.driver.step.exchange import Edge, Exchange
-
-ArraysBySite = Mapping[int, Sequence[np.ndarray]]
+from ccl_jax.sites.driver.step.exchange import (
+    ArraysBySite,
+    Edge,
+    Exchange,
+    add_received,
+    mean_over_agents,
+    sum_over_agents,
+)
 
 
 class Attachment(NamedTuple):
@@ -138,24 +143,6 @@ class Sums:
         ]
 
 
-def sum_over_agents(x: np.ndarray) -> np.ndarray:
-    """Sums over the first axis, without a copy if there is one agent."""
-    return x.reshape(x.shape[1:]) if len(x) == 1 else np.asarray(x.sum(axis=0, dtype=x.dtype))
-
-
-def mean_over_agents(
-    values: ArraysBySite, total: Callable[[ArraysBySite], list[np.ndarray]]
-) -> list[np.ndarray]:
-    """Averages arrays `[agents, ...]` with a function that sums over sites."""
-    sums = {}
-    for site, arrays in values.items():
-        precise = (x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays)
-        sums[site] = [*map(sum_over_agents, precise), np.array(len(arrays[0]), np.int32)]
-    *totals, count = total(sums)
-    pairs = zip(totals, next(iter(values.values())), strict=True)
-    return [np.asarray(x / int(count), like.dtype) for x, like in pairs]
-
-
 def _sum_part(
     exchange: Exchange,
     name: str,
@@ -190,7 +177,7 @@ def _sum_part(
             keep_error(site, decode(messages[site]))
         yield
         for (site, _), message in receive(dict.fromkeys(down(depth - 1), format)).items():
-            sums[site] = list(map(_add, sums[site], decode(message)))
+            sums[site] = list(map(add_received, sums[site], decode(message)))
 
     results = [segment.of(totals) for segment in segments]
     messages = {site: encode(sums[site]) for site in at(0)}
@@ -208,11 +195,6 @@ def _sum_part(
         if depth < height:
             received = receive(dict.fromkeys(up(depth + 1), format))
             messages = {site: message for (site, _), message in received.items()}
-
-
-def _add(own: np.ndarray, received: np.ndarray) -> np.ndarray:
-    """Reuses the memory of the message, to which nothing else refers."""
-    return np.asarray(np.add(own, received, out=received if received.flags.writeable else None))
 
 
 def _copy(sources: list[np.ndarray], targets: list[np.ndarray]) -> list[np.ndarray]:
