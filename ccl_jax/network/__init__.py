@@ -15,6 +15,7 @@ from ccl_jax.network._links import (
     Links,  # noqa: F401
     graph_rows,  # noqa: F401
 )
+from ccl_jax.network._outline import OutlineNetwork  # noqa: F401
 from ccl_jax.network._piecewise import Piecewise  # noqa: F401
 
 __all__ = ["Faults", "Memory", "Message", "Network", "Round", "Traffic"]

@@ -1,0 +1,46 @@
+"""A network that skips the arithmetic of compression, for steps that are traced and never run."""
+
+from typing import Any
+
+import jax
+
+from ccl_jax.network.memory import Memory
+from ccl_jax.network.network import Network
+from ccl_jax.network.round import Leaves, Round
+
+PyTree = Any
+
+
+class OutlineNetwork(Network):
+    """Has the messages and the memory of another network, but its values and byte counts are wrong.
+
+    A compressor needs a trace of the model to find its layers, and many operations for each array. It
+    changes no shape, and its name identifies it, so neither shapes nor fingerprints need that work.
+    """
+
+    def __init__(self, network: Network) -> None:
+        vars(self).update(vars(network))
+        self.sizes = {}
+
+    def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
+        return _OutlineRound(self, step, memory)
+
+
+class _Unchanged:
+    """A compressor that does nothing."""
+
+    def __call__(self, tree: PyTree, lead: int) -> PyTree:
+        return tree
+
+    def message_bytes(self, tree: PyTree, lead: int) -> int:
+        return 0
+
+
+class _OutlineRound(Round):
+    def _fit_compressor(self, tree: PyTree, lead: int, in_pieces: bool = True) -> Any:
+        return _Unchanged()
+
+    def _sum(
+        self, name: str, exact: Leaves, lossy: Leaves, compressor: Any
+    ) -> tuple[Leaves, Leaves]:
+        return exact | lossy, lossy
