@@ -433,7 +433,9 @@ class Round:
         totals, new_errors = self._sum(name, exact, optax.tree.add(lossy, errors), compressor)
         if lossy and not self._measuring:
             # An optimizer may skip a non-finite sum, whose errors must not enter later ones.
-            is_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy]).all()
+            are_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy])
+            # XLA would repeat `all` for every leaf, which makes the compilation time quadratic.
+            is_finite = are_finite[are_finite.argmin()]
             self._new[name] = trees.where(self.active & is_finite, new_errors, errors)
         return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
 
