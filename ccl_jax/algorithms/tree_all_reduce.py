@@ -87,6 +87,7 @@ def tree_all_reduce(
     base.choice("weighting", weighting, _exact.WEIGHTINGS)
     _named_optimizers.check_ranges(NAME, options)
     for_step = _named_optimizers.make(optimizer, options, **OWN_OPTIMIZERS)
+    needs_loss: bool | None = None
 
     def init(params: PyTree, comm: Round) -> TreeState:
         transform = for_step(params, comm, 1.0)
@@ -101,7 +102,9 @@ def tree_all_reduce(
         return params, state, None
 
     def average(grads: PyTree, comm: Round) -> tuple[PyTree, jax.Array | None]:
-        needs_loss = _optax.needs_loss(for_step(grads, comm, 1.0), grads)
+        nonlocal needs_loss
+        if needs_loss is None:  # The answer takes a trace of the optimizer, and never changes.
+            needs_loss = _optax.needs_loss(for_step(grads, comm, 1.0), grads)
         losses = _optax.losses_of(comm) if needs_loss else None
         weights = _exact.agent_weights(weighting, comm.batch_weights)
         return _exact.mean_along_tree(comm, "gradients", grads, weights, losses)
