@@ -18,6 +18,7 @@ from ccl_jax import algorithms, privacy, training, trees
 from ccl_jax.devices import hosts
 from ccl_jax.losses import Batch
 from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.network import OutlineNetwork
 from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
@@ -261,7 +262,8 @@ class ImageTask(Training, Task):
         arrays: list[Any] = [jax.ShapeDtypeStruct(*form) for form in forms]
         batch = privacy.with_noise_key(Batch(*arrays), self.feed.item)
         frozen = run.kind.step_arguments(self.feed.constants)
-        step = fingerprints.of_function(trainer.make_step(run), state, batch, *frozen)
+        outline = dataclasses.replace(run, network=OutlineNetwork(run.network))
+        step = fingerprints.of_function(trainer.make_step(outline), state, batch, *frozen)
         # A site with too many images to cache a backbone's outputs has other inputs and another step.
         name = f"the computation of a step on inputs {list(shape)}"
         return fingerprints.of_state(trees.map_stacked(lambda x: x[:1], state)) | {name: step}
