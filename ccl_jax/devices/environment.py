@@ -6,6 +6,8 @@ import hashlib
 import os
 import platform
 import sys
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +26,18 @@ _CANNOT_TRAIN: dict[str, dict[Any, Any]] = {
 # JAX's settings that `keep_programs` has changed: name -> (value before, value that it set).
 _changed: dict[str, tuple[Any, Any]] = {}
 
+_FLAG = "--compile_cache"
+
 # Ends the names of entries that begin with a sum of what follows.
 _SUMMED = "-sha256"
+
+# JAX does not cache programs that compile faster, unless the user has changed this default.
+_DEFAULT_MIN_COMPILE_SECONDS = 1.0
+
+# Threads share JAX's settings. The first in `caching_programs` sets them, and the last restores them.
+_caching_lock = threading.Lock()
+_caching_calls = 0
+_caching_settings = contextlib.ExitStack()
 
 
 def check_jax() -> None:
@@ -123,6 +135,27 @@ def keep_programs(folder: str | None) -> None:
     compilation_cache.reset_cache()
 
 
+@contextlib.contextmanager
+def caching_programs() -> Iterator[None]:
+    """Caches compiled programs inside the context, which several threads may enter.
+
+    The folder is JAX's own if one is set, and otherwise the user's cache. A disabled cache stays
+    disabled. Unlike `keep_programs`, this leaves JAX's settings as they were.
+    """
+    global _caching_calls
+    with _caching_lock:
+        if not _caching_calls:
+            _caching_settings.enter_context(_with_cache_settings())
+        _caching_calls += 1
+    try:
+        yield
+    finally:
+        with _caching_lock:
+            _caching_calls -= 1
+            if not _caching_calls:
+                _caching_settings.close()
+
+
 def cache(folder: str | None) -> Path | None:
     """Where a run can keep what takes long to compute.
 
@@ -150,6 +183,36 @@ def compile_everywhere() -> None:
         compilation_cache.reset_cache()
 
 
+@contextlib.contextmanager
+def _with_cache_settings() -> Iterator[None]:
+    """Applies and restores the settings of `caching_programs`."""
+    before, option = dict(jax.config.values), "JAX_COMPILATION_CACHE_DIR"
+    folder = before["jax_compilation_cache_dir"]
+    if folder is None and before["jax_enable_compilation_cache"]:
+        folder = _user_cache()
+    if not folder or not before["jax_enable_compilation_cache"]:
+        yield
+        return
+    settings: dict[str, Any] = {
+        "jax_compilation_cache_dir": folder,
+        "jax_enable_compilation_cache": _usable(folder, option),
+    }
+    if before["jax_persistent_cache_min_compile_time_secs"] == _DEFAULT_MIN_COMPILE_SECONDS:
+        settings["jax_persistent_cache_min_compile_time_secs"] = 0
+    for name, value in settings.items():
+        jax.config.update(name, value)
+    _check_entries(True, option)
+    compilation_cache.reset_cache()
+    try:
+        yield
+    finally:
+        for name, value in settings.items():
+            if getattr(jax.config, name) == value:  # Otherwise, the user has changed it since.
+                jax.config.update(name, before[name])
+        _check_entries("jax_compilation_cache_dir" in _changed)
+        compilation_cache.reset_cache()
+
+
 def _set(name: str, value: Any) -> None:
     _changed[name] = getattr(jax.config, name), value
     jax.config.update(name, value)
@@ -163,7 +226,7 @@ def _undo() -> None:
     _changed.clear()
 
 
-def _usable(folder: str) -> bool:
+def _usable(folder: str, option: str = _FLAG) -> bool:
     """Whether programs can be read from a folder, which is made if need be; warns if none is kept."""
     if "://" in folder:  # Storage that only JAX knows.
         return True
@@ -171,19 +234,19 @@ def _usable(folder: str) -> bool:
         Path(folder).mkdir(parents=True, exist_ok=True)
         os.listdir(folder)
     except OSError as error:
-        _warn(folder, error.strerror)
+        _warn(folder, error.strerror, option)
         return False
     if not os.access(folder, os.W_OK | os.X_OK):
-        _warn(folder, "no permission to write")
+        _warn(folder, "no permission to write", option)
     return True
 
 
 @functools.cache
-def _warn(folder: str, reason: str | None) -> None:
+def _warn(folder: str, reason: str | None, option: str) -> None:
     """Says it once: there may be many programs, and many runs."""
     print(
         f"warning: The compilation cache in {folder} cannot be written ({reason}), so later runs will "
-        "recompile. Set --compile_cache to another folder.",
+        f"recompile. Set {option} to another folder.",
         file=sys.stderr,
     )
 
@@ -207,7 +270,7 @@ def _user_cache() -> str | None:
     return str(folder) if os.access(folder, os.W_OK | os.X_OK) else None
 
 
-def _check_entries(ours: bool) -> None:
+def _check_entries(ours: bool, option: str = _FLAG) -> None:
     """Lets a damaged entry be thrown away, so that its program is compiled and kept again.
 
     JAX does not look: a changed bit in an entry can crash it, and a file that is there, even an empty
@@ -216,16 +279,17 @@ def _check_entries(ours: bool) -> None:
 
     Args:
       ours: Whether the folder is one that `keep_programs` has chosen; others stay as JAX has them, too.
+      option: The name by which a warning tells the user to choose another folder.
     """
     with contextlib.suppress(ImportError):
         from jax._src import compilation_cache as inside
         from jax._src.lru_cache import LRUCache
 
-        setattr(inside, "LRUCache", _checked(LRUCache) if ours else LRUCache)  # noqa: B010
+        setattr(inside, "LRUCache", _checked(LRUCache, option) if ours else LRUCache)  # noqa: B010
 
 
 @functools.cache
-def _checked(cache: type) -> type:
+def _checked(cache: type, option: str) -> type:
     """JAX's cache with sums."""
 
     class Checked(cache):
@@ -246,7 +310,7 @@ def _checked(cache: type) -> type:
                 super().put(key + _SUMMED, hashlib.sha256(value).digest() + value)
             except OSError as error:
                 self._remove(key)  # A full disk leaves the beginning of it.
-                _warn(str(self.path), error.strerror)
+                _warn(str(self.path), error.strerror, option)
 
         def _remove(self, key: str) -> None:
             with contextlib.suppress(OSError):

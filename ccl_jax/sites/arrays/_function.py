@@ -11,6 +11,7 @@ import numpy as np
 
 from ccl_jax import _messages, ranges
 from ccl_jax._library import step_parts
+from ccl_jax.devices import environment
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import labels, site_file
@@ -88,6 +89,9 @@ def train_at_site(
     Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
     `steps`, it extends a finished run, and all sites may then pass another learning rate or schedule.
     docs/sites.md describes the setup, failures, and the messages that leave a site.
+
+    Compiled programs are cached in JAX's `jax_compilation_cache_dir` if that is set, and otherwise in
+    ~/.cache/ccl_jax, so a restart is faster. `JAX_ENABLE_COMPILATION_CACHE=false` disables the cache.
 
     Args:
       step: The step from `make_train_step`.
@@ -212,7 +216,11 @@ def train_at_site(
     parts = _description.with_stored_rules(parts, _description.read(directory))
     placement = Placement(initial.params, isinstance(initial, TrainState), devices)
     model_bytes = sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(initial.params))
-    with placement.as_context(), _allocator.returning_large_buffers(model_bytes):
+    with (
+        environment.caching_programs(),
+        placement.as_context(),
+        _allocator.returning_large_buffers(model_bytes),
+    ):
         with _checks.explaining_agents_axis(initial, topology.agents):
             program = UserProgram(
                 parts, initial, connection.site, own_data.example, steps, placement
