@@ -63,7 +63,7 @@ def with_fast_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
         def traced(*args: Any) -> Any:
             return fn(*args)
 
-        if lowering.platform() == "cpu" and _has_plain_convolution(jax.make_jaxpr(traced)(*args)):
+        if lowering.uses_cpu_kernels() and _has_plain_convolution(jax.make_jaxpr(traced)(*args)):
             return with_own_convolutions(traced)(*args)
         return fn(*args)
 

@@ -24,7 +24,7 @@ from ccl_jax._library.parameters import Layout
 from ccl_jax._library.sharding import ShardedStep
 from ccl_jax.algorithms import Algorithm, Method, optimizers
 from ccl_jax.losses import needs
-from ccl_jax.network import Network, device_blocks
+from ccl_jax.network import Network, OutlineNetwork, device_blocks
 from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import FunctionalModel, custom_loss, example_weights, gradient_noise
 from ccl_jax.training.known_problems import Choices
@@ -112,15 +112,23 @@ class StepParts:
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
 
-    def with_fixed_rate(self) -> "StepParts":
-        """Returns the parts without their learning rate, or without the optimizer that contains it."""
+    def for_fingerprint(self) -> "StepParts":
+        """Returns the parts without the arithmetic of compression, and without their learning rate.
+
+        An Optax optimizer contains its learning rate, so it is omitted as well.
+        """
         algorithm, options = self.algorithm, self.hyperparameters
         if self.method is not None and "optimizer" in options and self.optimizer is not None:
             algorithm = self.method.make(**{**options, "optimizer": optax.identity()})
         elif self.optimizer is not None:
             gossip_rate = options.get("gossip_rate", 1.0)
             algorithm = optimizers._from_transformation(optax.identity(), gossip_rate)
-        return dataclasses.replace(self, algorithm=algorithm, schedule=optax.constant_schedule(1.0))
+        return dataclasses.replace(
+            self,
+            algorithm=algorithm,
+            network=OutlineNetwork(self.network),
+            schedule=optax.constant_schedule(1.0),
+        )
 
     def check_model(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> None:
         """Checks the shapes of one agent's `(params, model_state)` and inputs, and issues warnings."""
@@ -130,8 +138,14 @@ class StepParts:
         agents = self.network.topology.agents
         step_warnings.of_model(self.choices, self.model, layout, variables, inputs, agents)
 
-    def start(self, variables: tuple[PyTree, PyTree], inputs: PyTree, key: jax.Array) -> TrainState:
-        """Returns the result of `init` without its checks; `inputs` holds only shapes."""
+    def start(
+        self,
+        variables: tuple[PyTree, PyTree],
+        inputs: PyTree,
+        key: jax.Array,
+        with_memory: bool = True,
+    ) -> TrainState:
+        """Returns the result of `init` without its checks; `_start_state` documents the arguments."""
         params, model_state = variables
         layout = Layout(params, self.trainable)
         state = _start_state(
@@ -143,6 +157,7 @@ class StepParts:
             inputs,
             key,
             self.gossip_batch_stats,
+            with_memory,
         )
         return layout.for_user(state, trees.stack(params, self.network.topology.agents))
 
@@ -257,9 +272,10 @@ class StepParts:
 
     def _check_mask(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
         """Warns if the padding of a batch affects the result."""
-        if batch.mask.shape in self._checked_masks:  # The step may run without jit.
+        # The step may run without jit, and a site traces it for all agents and for one.
+        if batch.mask.shape[1:] in self._checked_masks:
             return
-        self._checked_masks.add(batch.mask.shape)
+        self._checked_masks.add(batch.mask.shape[1:])
         loss_fn, is_private = self.objective.loss_fn, self.objective.privacy is not None
         if not is_private:
             step_warnings.of_mask(self.choices)

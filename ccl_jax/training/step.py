@@ -26,7 +26,7 @@ from ccl_jax.algorithms import (
 )
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
-from ccl_jax.network import Memory, Network, Round, Traffic
+from ccl_jax.network import Memory, Network, OutlineNetwork, Round, Traffic
 from ccl_jax.training import batch_statistics, example_weights, private_step, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
@@ -194,11 +194,13 @@ def _start_state(
     inputs: PyTree,
     key: jax.Array,
     gossip_batch_stats: bool,
+    with_memory: bool = True,
 ) -> TrainState:
     """The state before the first step, as a pure function.
 
     All agents start from `variables`, one agent's (params, model_state). Only the shapes and dtypes of
-    `inputs`, one agent's batch, are used.
+    `inputs`, one agent's batch, are used. Unless `with_memory`, the network's memory is empty, which
+    suffices to trace a step.
     """
     agents, network = network.topology.agents, network.whole()
     objective = objective.on(network)
@@ -219,19 +221,50 @@ def _start_state(
     state = TrainState(jnp.int32(0), params, model_state, algorithm_state, kept, Memory(), key)
 
     memory = Memory()
-    if network.remembers:
-        # Tracing one step, without running it, gives the shapes of the channels' memory.
-        schedule = optax.constant_schedule(0.0)
-        plain = dataclasses.replace(objective, privacy=None)  # It sends the same messages.
-        if plain.loss_fn is not None:  # The targets that it takes are not known yet.
-            plain = dataclasses.replace(plain, loss_fn=lambda _, labels: jnp.zeros(labels.shape))
-        step = make_step(
-            model, algorithm, network, plain, schedule, gossip_batch_stats=gossip_batch_stats
-        )
-        one_batch = Batch(inputs, *_shapes_of_labels_and_mask(inputs))
-        batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), one_batch)
-        memory = jax.eval_shape(step, state, batch)[0].memory
+    if with_memory and network.remembers:
+        parts = (model, algorithm, network, objective)
+        memory = _memory_shapes(*parts, state, inputs, gossip_batch_stats)
     return state._replace(memory=Memory.before(memory))
+
+
+def _memory_shapes(
+    model: FunctionalModel,
+    algorithm: Algorithm,
+    network: Network,
+    objective: Objective,
+    state: TrainState,
+    inputs: PyTree,
+    gossip_batch_stats: bool,
+) -> Memory:
+    """Returns the shapes of the network's memory, by tracing a step that sends the same messages.
+
+    Tracing takes seconds for a deep model, so this step omits the work on which no message's shape
+    depends: the backward pass, compression, privacy, and an optimizer that follows an exact mean.
+    """
+
+    def train(params: PyTree, *arguments: PyTree) -> Any:
+        return model.train(jax.lax.stop_gradient(params), *arguments)
+
+    if isinstance(update := algorithm.update, ExactUpdate):
+        only_average = ExactUpdate(update.average, lambda grads, params, own, *_: (params, own))
+        algorithm = algorithm._replace(update=only_average)
+    objective = dataclasses.replace(objective, privacy=None)
+    if objective.loss_fn is not None:  # The targets that it takes are not known yet.
+        objective = dataclasses.replace(
+            objective, loss_fn=lambda _, labels: jnp.zeros(labels.shape)
+        )
+    step = make_step(
+        dataclasses.replace(model, train=train),
+        algorithm,
+        OutlineNetwork(network),
+        objective,
+        optax.constant_schedule(0.0),
+        gossip_batch_stats=gossip_batch_stats,
+    )
+    agents, one_batch = network.topology.agents, Batch(inputs, *_shapes_of_labels_and_mask(inputs))
+    batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((agents, *x.shape), x.dtype), one_batch)
+    with models.plain_layers():
+        return jax.eval_shape(step, state, batch)[0].memory
 
 
 def _lazy_matrix_axes(model: FunctionalModel, *arguments: PyTree) -> Callable[[], Any]:

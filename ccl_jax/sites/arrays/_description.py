@@ -218,19 +218,20 @@ def _computations(program: UserProgram) -> dict[str, Any]:
     model_state, inputs, targets, mask = trees.shapes_of_one(shapes)
     model = Model(program.layout.shapes, model_state)
     # The whole step comes first, because it explains wrong shapes.
-    fixed_rate = parts.with_fixed_rate()
-    state = jax.eval_shape(lambda model: fixed_rate.start(model, inputs, key), model)
+    fixed_rate = parts.for_fingerprint()
+    state = jax.eval_shape(
+        lambda model: fixed_rate.start(model, inputs, key, with_memory=False), model
+    )
     agents = parts.network.topology.agents
     stacked = jax.tree.map(lambda x: x.update(shape=(agents, *x.shape[1:])), batch)
     whole = fingerprints.of_function(fixed_rate.step, state, stacked)
-    forward = (parts.model.train, *model, inputs, key)
+    forward, (outputs, _) = fingerprints.with_shapes(parts.model.train, *model, inputs, key)
     named = {
-        "model_function": fingerprints.of_function(*forward),
+        "model_function": forward,
         _RATE: fingerprints.of_function(parts.schedule, state.step),
         _OPTIMIZER: _of_optimizer(parts.optimizer, trees.shapes_of_one(program.shapes.params)),
     }
     if (loss_fn := parts.objective.loss_fn) is not None:
-        outputs = jax.eval_shape(*forward)[0]
         named["loss_fn"] = fingerprints.of_function(
             lambda *arguments: custom_loss.call(loss_fn, *arguments), outputs, targets, mask
         )

@@ -1,5 +1,6 @@
 """Examines a user's Optax optimizer, and carries its state over to another learning rate."""
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -39,19 +40,18 @@ def has_rate_zero(parts: StepParts, state: TrainState, first: int, end: int) -> 
     if not any(map(_is_schedule, jax.tree.leaves(state.algorithm, is_leaf=_is_schedule))):
         return False
 
-    @jax.jit
-    def largest_update(params: PyTree, count: jax.Array) -> jax.Array:
-        return jnp.stack(
-            [
-                abs(x).max(initial=0).astype(float)
-                for x in _first_updates(optimizer, params, 1.0, count)
-            ]
-        ).max()
+    @functools.partial(jax.jit, static_argnums=2)
+    def largest_update(params: PyTree, count: jax.Array, leaves: int | None) -> jax.Array:
+        updates = _first_updates(optimizer, params, 1.0, count)[:leaves]
+        return jnp.stack([abs(x).max(initial=0).astype(float) for x in updates]).max()
 
-    def largest_between(start: int, stop: int) -> float:
+    def largest_between(start: int, stop: int, leaves: int | None = None) -> float:
         counts = np.linspace(start, stop - 1, _PROBED_STEPS).astype(np.int32)
-        return max(float(largest_update(state.params, count)) for count in counts)
+        return max(float(largest_update(state.params, count, leaves)) for count in counts)
 
+    # Usually the first leaf shows that the run still learns, and its update compiles much faster.
+    if largest_between(first, end, 1) > _ROUNDING * largest_between(0, max(1, first), 1):
+        return False
     # The first update of a wrapper such as `optax.MultiSteps` is always 0, which shows nothing.
     peak = largest_between(0, max(1, first))
     return peak > 0 and largest_between(first, end) <= _ROUNDING * peak

@@ -81,7 +81,9 @@ class UserProgram:
             self.layout = Layout(self.initial.params, parts.trainable)
             frozen = self.layout.frozen(self.initial.params)
         self.frozen = jax.device_put(frozen, self.layout.frozen(self.placement.params))
-        self._dtypes = jax.eval_shape(self._own_part, self.initial, site)
+        # With jit, the trace that gives the shapes is reused to build the state.
+        self._traced_own_part = jax.jit(self._own_part, inline=True)
+        self._dtypes = jax.eval_shape(self._traced_own_part, self.initial, site)
         self.shapes = self._with_shardings(jax.eval_shape(_for_driver, self._dtypes))
         self.model_state_shapes = self._dtypes.model_state
         self._shardings = jax.tree.map(lambda x: x.sharding, _without_key(self.shapes))
@@ -186,14 +188,17 @@ class UserProgram:
         return self.placed(state._replace(key=self._key))
 
     def _start(self, initial: Model | TrainState, site: jax.Array) -> TrainState:
-        state = _for_driver(self._own_part(initial, site))
+        state = _for_driver(self._traced_own_part(initial, site))
         return self._constrained(state) if isinstance(initial, Model) else state
 
     def _own_part(self, initial: Model | TrainState, site: jax.Array) -> TrainState:
         """Under `jax.jit`, the rows of the other agents are never computed."""
         state = self.state_of_all_sites(initial) if isinstance(initial, Model) else initial
-        own = trees.map_stacked(lambda x: jax.lax.dynamic_slice_in_dim(x, site, 1), state)
-        return self.layout.for_algorithm(own)
+
+        def own_row(x: jax.Array) -> jax.Array:
+            return jax.lax.dynamic_slice_in_dim(x, site, 1, allow_negative_indices=False)
+
+        return self.layout.for_algorithm(trees.map_stacked(own_row, state))
 
     def _placed(self, model: Model) -> Model:
         return jax.device_put(model, Model(self.placement.params, self.placement.sharding_of(())))

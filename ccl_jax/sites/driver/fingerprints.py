@@ -5,6 +5,8 @@ round differently, so floating-point values enter only a few random projections,
 a tolerance.
 """
 
+import contextlib
+import functools
 import hashlib
 import importlib.metadata
 import math
@@ -85,9 +87,19 @@ def of_state(state: TrainState) -> dict[str, Fingerprint]:
 
 def of_function(function: Callable[..., Any], *arguments: PyTree) -> Fingerprint:
     """Returns a fingerprint of the operations and constants of a function, on any kind of device."""
-    with lowering.compiled_for("cpu"), models.plain_layers():
+    return with_shapes(function, *arguments)[0]
+
+
+def with_shapes(function: Callable[..., Any], *arguments: PyTree) -> tuple[Fingerprint, PyTree]:
+    """Returns `of_function`, and the shapes of the function's results."""
+    # JAX traces its own functions again in each new context, so none is entered without need.
+    is_cpu = lowering.platform() == "cpu"
+    as_on_cpu = contextlib.nullcontext() if is_cpu else lowering.compiled_for("cpu")
+    with as_on_cpu, models.plain_layers():
         # The wrapper prevents the use of a cached trace, whose constants may have changed since.
-        return of_values(_contents(jax.make_jaxpr(lambda *args: function(*args))(*arguments)))
+        trace = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)
+        program, shapes = trace(*arguments)
+    return of_values(_contents(program)), shapes
 
 
 def _contents(program: core.Jaxpr | core.ClosedJaxpr) -> Iterator[Any]:
@@ -134,6 +146,18 @@ def _split(value: Any) -> tuple[str, list[float]]:
     if jnp.issubdtype(value.dtype, jax.dtypes.prng_key):
         value = jax.random.key_data(value)
     array = np.asarray(value)
+    if array.ndim:
+        return _split_array(array)
+    return _split_scalar(array.tobytes(), array.dtype)
+
+
+@functools.lru_cache(maxsize=1024)
+def _split_scalar(data: bytes, dtype: np.dtype) -> tuple[str, list[float]]:
+    """A traced step has thousands of literals, but few different ones."""
+    return _split_array(np.frombuffer(data, dtype).reshape(()))
+
+
+def _split_array(array: np.ndarray) -> tuple[str, list[float]]:
     form = f"{array.dtype}{array.shape}"
     if not jnp.issubdtype(array.dtype, jnp.inexact):
         return form + digest([array]), []
