@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ccl_jax import Faults, graphs
-from ccl_jax.network import Memory, Network
+from ccl_jax.network import Memory, Network, OutlineNetwork
 from ccl_jax.network.compression import INT8
 
 CHAIN = graphs.make("chain", 5)
@@ -57,3 +57,15 @@ def test_partial_sums_are_compressed_with_error_feedback(float64):
         np.testing.assert_allclose(lossy, [expected] * 5, atol=1e-12)
         np.testing.assert_allclose(exact, [x[:, :2].sum(axis=0)] * 5, atol=1e-12)
         assert comm.traffic().bytes_sent()[0] == 2 * 8 + 50 + 4
+
+
+def test_the_check_for_finite_totals_is_not_compiled_again_for_each_leaf():
+    def errors(tree):
+        comm = OutlineNetwork(Network(CHAIN, compressor=INT8)).round(0)
+        comm.tree_sum("x", tree, compress=True)
+        return comm.memory()
+
+    leaves = 20
+    program = jax.jit(errors).lower([jnp.ones((5, 300))] * leaves).compile().as_text()
+    # One conjunction for each pair of leaves would make 400.
+    assert program.count(" and(") < 10 * leaves
