@@ -1,6 +1,8 @@
 """Before its first step, a site traces little, and after a restart it compiles nothing."""
 
 import concurrent.futures
+import contextlib
+import gc
 import threading
 
 import jax
@@ -12,7 +14,7 @@ from ccl_jax._library import loss_checks, step_parts
 from ccl_jax.devices import environment
 from ccl_jax.network import low_bit
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites.arrays import _optimizers
+from ccl_jax.sites.arrays import _garbage, _optimizers
 from tests.support.array_sites import RING, X, Y, at_all_sites, classifier, mlp, mlp_params, train
 
 
@@ -170,3 +172,17 @@ def test_the_learning_rate_is_zero_only_if_it_is_for_every_parameter(hidden_step
     )
     step, state, _ = classifier(learning_rate=None, hyperparameters={"optimizer": optimizer})
     assert _optimizers.has_rate_zero(step_parts.of(step), state, 6, 12) == is_zero
+
+
+def test_overlapping_sites_restore_the_threshold_of_the_garbage_collector():
+    before, first, second = gc.get_threshold(), contextlib.ExitStack(), contextlib.ExitStack()
+    gc.set_threshold(700, 10, 10)
+    try:
+        first.enter_context(_garbage.collecting_rarely())
+        second.enter_context(_garbage.collecting_rarely())
+        assert gc.get_threshold()[0] > 700
+        first.close()
+        second.close()
+        assert gc.get_threshold() == (700, 10, 10)
+    finally:
+        gc.set_threshold(*before)

@@ -15,7 +15,7 @@ from ccl_jax.devices import environment
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import labels, site_file
-from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _task
+from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _garbage, _task
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
@@ -221,7 +221,7 @@ def train_at_site(
         placement.as_context(),
         _allocator.returning_large_buffers(model_bytes),
     ):
-        with _checks.explaining_agents_axis(initial, topology.agents):
+        with _garbage.collecting_rarely(), _checks.explaining_agents_axis(initial, topology.agents):
             program = UserProgram(
                 parts, initial, connection.site, own_data.example, steps, placement
             )
@@ -292,7 +292,8 @@ def _run(
             log.note(f"{directory.path} has already finished; this is its result.")
             return site.finish_again(summary), None
         names = [entry.name for entry in connection.entries]
-        task = _task.ArrayTask(program, data, options, names, site.neighbors, directory, log)
+        with _garbage.collecting_rarely():
+            task = _task.ArrayTask(program, data, options, names, site.neighbors, directory, log)
         if record is None:
             directory.write_json(_description.PROGRAM_FILE, description)
         with site.joined(own, task.for_sites):
