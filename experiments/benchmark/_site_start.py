@@ -69,8 +69,8 @@ def _make_step(options: argparse.Namespace) -> Callable[..., Any]:
         "gossip": {"algorithm": adam},
     }[options.method]
     graph = ccl_jax.graphs.make("ring", options.sites)
-    arguments = method | {"compression": options.compression, "loss_fn": _next_token_loss}
-    return ccl_jax.make_train_step(Transformer(options.layers).apply, graph, **arguments)[1]
+    method |= {"compression": options.compression, "loss_fn": _next_token_loss}
+    return ccl_jax.make_train_step(Transformer(options.layers).apply, graph, **method)[1]
 
 
 def _count_time(owner: Any, name: str, seconds: Seconds, phase: str) -> None:
