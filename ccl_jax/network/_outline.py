@@ -4,9 +4,10 @@ from typing import Any
 
 import jax
 
+from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.network import Network
-from ccl_jax.network.round import Leaves, Round
+from ccl_jax.network.round import Round
 
 PyTree = Any
 
@@ -41,6 +42,6 @@ class _OutlineRound(Round):
         return _Unchanged()
 
     def _sum(
-        self, name: str, exact: Leaves, lossy: Leaves, compressor: Any
+        self, name: str, exact: Leaves, tiles: Leaves, division: Division
     ) -> tuple[Leaves, Leaves]:
-        return exact | lossy, lossy
+        return exact | tiles, tiles

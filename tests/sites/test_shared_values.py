@@ -29,7 +29,7 @@ class Queues(Exchange):
 
     def __init__(self, graph, site, queues, is_group, absent):
         super().__init__(graph, [site])
-        self.has_all_members, self._queues, self._absent = is_group, queues, absent
+        self._is_group, self._queues, self._absent = is_group, queues, absent
         self.sent, self.rounds = [], 0
 
     def is_connected(self, edge):
