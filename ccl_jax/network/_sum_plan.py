@@ -19,7 +19,7 @@ from ccl_jax.network._piecewise import Piecewise
 
 # Each message costs processor time and about 150 bytes of headers, so small sums use fewer of them.
 _MIN_SHARE_BYTES = 2 << 10
-_MIN_PART_BYTES = 16 << 10
+_MIN_PART_BYTES = 32 << 10
 _ENOUGH_PARTS = 16
 
 

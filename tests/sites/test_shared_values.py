@@ -32,6 +32,10 @@ class Queues(Exchange):
         self._is_group, self._queues, self._absent = is_group, queues, absent
         self.sent, self.rounds = [], 0
 
+    @property
+    def has_all_members(self):
+        return self._is_group
+
     def is_connected(self, edge):
         return edge[1] not in self._absent
 

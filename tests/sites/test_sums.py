@@ -103,7 +103,7 @@ def test_an_exact_sum_takes_twice_the_radius_and_the_reported_bytes(name):
     sent = [exchange.bytes[site] for site in sorted(graph)]
     assert sent == simulate(graph, arrays)[2].tolist()
     size = sum(x[0].nbytes for x in arrays)
-    assert exchange.largest < size / 8, (
+    assert exchange.largest < size / 4, (
         "A site would wait for most of the sum before it forwards any."
     )
     if name in EVEN_GRAPHS:

@@ -73,7 +73,7 @@ def receive(sent_frames, format=DENSE):
         raise Starved
 
     link = Link("peer")
-    link.changed.wait = lambda timeout: None
+    link._has_arrived.wait = lambda timeout: None
     for frame in sent_frames:
         if isinstance(chunk := frames.decode(frame), frames.Chunk):
             link.deliver(chunk, None)

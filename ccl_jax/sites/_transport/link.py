@@ -62,7 +62,7 @@ class Link:
 
     Attributes:
       name: The neighbour's name.
-      changed: Notified whenever the link changes.
+      changed: Notified whenever the link changes, except by the arrival of a chunk.
       connection: The current connection, or None.
       outages: The time that was lost since the neighbour last completed a step.
       timer: Measures the link.
@@ -89,7 +89,10 @@ class Link:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.changed = threading.Condition()
+        lock = threading.RLock()
+        self.changed = threading.Condition(lock)
+        # A chunk wakes only the training thread, and not the thread that sends.
+        self._has_arrived = threading.Condition(lock)
         self.connection: Any = None
         self.outages = Outages()
         self.timer = LinkTimer()
@@ -412,7 +415,7 @@ class Link:
             if chunk.key.step > max(self.last_step_received, self.first_step):
                 self.outages.reset()
             self.last_step_received = max(self.last_step_received, chunk.key.step)
-            self.changed.notify_all()
+            self._has_arrived.notify_all()
 
     def _follow_request(self) -> None:
         """Sends from the position that the neighbour has named, if that is valid in this view."""
@@ -449,7 +452,7 @@ class Link:
         with self.changed:
             if not self._inbox:
                 began = time.monotonic()
-                self.changed.wait(_POLL_SECONDS)
+                self._has_arrived.wait(_POLL_SECONDS)
                 self.timer.blocked_seconds += time.monotonic() - began
             while self._inbox:
                 chunk = self._inbox[0]

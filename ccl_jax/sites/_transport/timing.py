@@ -1,6 +1,6 @@
 """Measures a link, and collects the times that the sites report. Training never depends on either.
 
-In about one step per second, a PING frame follows each message. The neighbour's connection thread
+In some steps, a PING frame follows each message. The neighbour's connection thread
 answers with a PONG, even while that site computes. This separates a slow link from a slow neighbour, and
 needs no common clock.
 """
@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from ccl_jax.sites._transport import frames
 
-_SAMPLE_INTERVAL_SECONDS = 1.0
+# A timed message takes three frames instead of one, so timed steps are at least this far apart.
+_SAMPLE_INTERVAL_SECONDS, _SAMPLE_INTERVAL_STEPS = 1.0, 10
 _KEPT_SAMPLES = 100
 
 # Messages below this share of the largest recent one, such as checksums, are not timed. Their time is
@@ -61,7 +62,7 @@ class LinkTimer:
         self._sample: _Sample | None = None
         self._step: int | None = None
         self._is_due = False
-        self._steps_with_messages = 0
+        self._steps_with_messages = self._next_sample_step = 0
         self._bytes_by_name: collections.Counter[int] = collections.Counter()
         self._largest_of_steps = collections.deque([0], maxlen=2)
         self._began_at: float | None = None
@@ -78,8 +79,10 @@ class LinkTimer:
         """Records that a message starts to leave; `name` is the checksum of its name."""
         now, largest = time.monotonic(), self._largest_of_steps
         if step != self._step:
-            self._step, self._sample, self._is_due = step, None, now >= self._next_sample_at
+            self._step, self._sample = step, None
             self._steps_with_messages += self.is_on
+            has_waited = self._steps_with_messages >= self._next_sample_step
+            self._is_due = has_waited and now >= self._next_sample_at
             largest.append(0)
         largest[-1] = max(largest[-1], size)
         self._bytes_by_name[name] += size * self.is_on
@@ -87,6 +90,7 @@ class LinkTimer:
             return
         if self._sample is None:
             self._sample, self._next_sample_at = _Sample(), now + _SAMPLE_INTERVAL_SECONDS
+            self._next_sample_step = self._steps_with_messages + _SAMPLE_INTERVAL_STEPS
             self._samples.append(self._sample)
         self._sample.unconfirmed += 1
         self._sample.size += size

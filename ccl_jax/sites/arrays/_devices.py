@@ -96,18 +96,31 @@ def with_agents_axis(x: jax.Array) -> jax.Array | np.ndarray:
     return jax.make_array_from_single_device_arrays((1, *x.shape), sharding, _views(x, None))
 
 
-def surviving_donation(x: Any) -> Any:
-    """Returns an equal array that stays valid if `x` is donated to a compiled function.
+def surviving_donation(tree: PyTree) -> PyTree:
+    """Returns equal arrays that stay valid if `tree` is donated to a compiled function.
 
-    On a CPU it is a view. XLA does not overwrite memory to which NumPy refers, so a copy is made only if
-    the view is still in use at that time. On an accelerator it is a copy.
+    On a CPU they are views. XLA does not overwrite memory to which NumPy refers, so a copy is made only
+    if the view is still in use at that time. On an accelerator they are copies.
     """
-    if not isinstance(x, jax.Array):
-        return x
-    is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-    if is_key or not x.ndim or any(device.platform != "cpu" for device in x.devices()):
-        return x.copy()
-    return jax.make_array_from_single_device_arrays(x.shape, x.sharding, _views(x, ...))
+    leaves, structure = jax.tree.flatten(tree)
+    whole = {}
+    for k, x in enumerate(leaves):
+        if not isinstance(x, jax.Array):
+            continue
+        is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+        devices = x.sharding.device_set
+        if is_key or not x.ndim or any(device.platform != "cpu" for device in devices):
+            leaves[k] = x.copy()
+        elif len(devices) == 1:
+            whole[k] = x
+        else:
+            leaves[k] = jax.make_array_from_single_device_arrays(
+                x.shape, x.sharding, _views(x, ...)
+            )
+    # This runs after every step, and one call for all arrays is several times faster than one for each.
+    shardings = {k: x.sharding for k, x in whole.items()}
+    views = jax.device_put({k: np.asarray(x) for k, x in whole.items()}, shardings, may_alias=True)
+    return structure.unflatten([views.get(k, x) for k, x in enumerate(leaves)])
 
 
 def _views(x: jax.Array, index: Any) -> list[jax.Array]:

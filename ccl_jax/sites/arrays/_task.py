@@ -160,7 +160,7 @@ class ArrayTask(Task):
         if self._options.on_step is None:
             return
         if self._program.program.donates:  # The callback may keep any array.
-            state = jax.tree.map(_devices.surviving_donation, state)
+            state = _devices.surviving_donation(state)
         try:
             self._options.on_step(self._program.for_user(state), metrics)
         except _result.StopTraining as request:

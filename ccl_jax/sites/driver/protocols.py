@@ -198,7 +198,8 @@ class GroupProtocol(LinkProtocol):
         return self._task.step.network.local_steps
 
     def _may_abandon(self, step: int) -> bool:
-        return super()._may_abandon(step) or (self.needs_whole_logs and self._has_exchange(step))
+        may_compare = self._has_exchange(step) and self._verifier.may_compare_after(step + 1)
+        return super()._may_abandon(step) or (self.needs_whole_logs and may_compare)
 
     def _has_exchange(self, step: int) -> bool:
         is_last = self._task.ends_with_exchange and step + 1 == self._task.steps

@@ -130,11 +130,15 @@ class Verifier:
         self._has_difference = False
         self._task.step.sums.attachment = Attachment(own, check)
 
+    def may_compare_after(self, step: int) -> bool:
+        """Whether `after_exchange` may send messages after this number of steps."""
+        return self._group.uses_old_messages or step % self._steps_per_comparison == 0
+
     def after_exchange(self, state: TrainState) -> TrainState:
         """Returns the state with the parent's model, if that differs and a restoration is due."""
         if self._group.uses_old_messages:
             return self._restore(state, self._children, is_last=False)
-        if self._has_difference and int(state.step) % self._steps_per_comparison == 0:
+        if self._has_difference and self.may_compare_after(int(state.step)):
             return self._restore(state, self._differing_children(checksum(state)), is_last=False)
         return state
 
