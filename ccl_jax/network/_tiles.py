@@ -47,9 +47,11 @@ class Tiling(NamedTuple):
 
     def split(self, x: jax.Array) -> jax.Array:
         """Returns an array `[agents, ...]` as `[agents, tiles, *tile]`."""
-        agents, rank = len(x), len(self.tile)
+        x, agents, rank = self.layout.split(x, lead=1), len(x), len(self.tile)
+        if self.count == 1:  # Most arrays are one tile, and each further operation is slow to trace.
+            return x.reshape(agents, 1, *self.tile)
         padding = [(0, new - old) for new, old in zip(self._padded, self._stacked, strict=True)]
-        x = jnp.pad(self.layout.split(x, lead=1), [(0, 0), *padding])
+        x = jnp.pad(x, [(0, 0), *padding])
         x = x.reshape(
             agents, *(n for pair in zip(self._grid, self.tile, strict=True) for n in pair)
         )
@@ -59,6 +61,8 @@ class Tiling(NamedTuple):
     def join(self, tiles: jax.Array, shape: Shape) -> jax.Array:
         """The inverse of `split`, for an array of the given shape."""
         agents, rank = len(tiles), len(self.tile)
+        if self.count == 1:
+            return self.layout.join(tiles, shape, lead=1)
         x = tiles.reshape(agents, *self._grid, *self.tile)
         x = x.transpose(0, *(axis for k in range(1, rank + 1) for axis in (k, k + rank)))
         x = x.reshape(agents, *self._padded)[:, *map(slice, self._stacked)]

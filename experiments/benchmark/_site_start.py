@@ -27,7 +27,7 @@ import optax
 from flax import linen as nn
 
 import ccl_jax
-from ccl_jax.network import low_bit
+from ccl_jax.sites.driver.step.compressed_sums import TileCompression
 from ccl_jax.sites.driver.step.site_step import SiteStep
 
 _SYMBOLS, _LENGTH, _WIDTH, _BATCH_SIZE, _STEPS = 128, 32, 48, 32, 120
@@ -97,8 +97,7 @@ def _run_site(options: argparse.Namespace) -> None:
     step = _make_step(options)
     seconds["model"] = time.process_time() - seconds["imports"]
     _count_time(SiteStep, "__init__", seconds, "step")
-    for name in ("encode", "decode"):
-        _count_time(low_bit, name, seconds, "codec")
+    _count_time(TileCompression, "compile", seconds, "codec")
 
     def report(*_: Any) -> None:
         total = time.process_time()

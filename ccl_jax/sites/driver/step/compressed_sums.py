@@ -1,9 +1,10 @@
 """The messages that carry the parts of a sum, with or without compression."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -12,6 +13,9 @@ from ccl_jax.network import Layout, Piecewise, low_bit
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport.formats import Arrays, Spec
+
+# On a CPU, these halve the seconds that the codec compiles for each shape, and do not slow it down.
+_CPU_OPTIONS = {"xla_cpu_use_fusion_emitters": False, "xla_backend_optimization_level": 1}
 
 Convert = Callable[[list[np.ndarray]], list[np.ndarray]]
 
@@ -81,15 +85,15 @@ def _as_bytes(
     codec: Codec, layouts: tuple[Layout, ...], tiles: tuple[Spec, ...], exact: tuple[Spec, ...]
 ) -> Coding:
     """Sends two arrays for each tile: its gains and its packed codes."""
-    lossy = len(tiles)
+    lossy, (encode_tile, decode_tile) = len(tiles), _compiled_codec()
 
     def encode(sums: list[np.ndarray]) -> list[np.ndarray]:
-        encoded = [low_bit.encode(sums[k], codec.bits, layouts[k]) for k in range(lossy)]
+        encoded = [encode_tile(sums[k], codec.bits, layouts[k]) for k in range(lossy)]
         return [np.asarray(x) for pair in encoded for x in pair] + sums[lossy:]
 
     def decode(message: list[np.ndarray]) -> list[np.ndarray]:
         decoded = [
-            low_bit.decode(*message[2 * k : 2 * k + 2], tiles[k].shape, codec.bits, layouts[k])
+            decode_tile(*message[2 * k : 2 * k + 2], tiles[k].shape, codec.bits, layouts[k])
             for k in range(lossy)
         ]
         return [np.asarray(x) for x in decoded] + message[2 * lossy :]
@@ -100,6 +104,19 @@ def _as_bytes(
         for x in low_bit.encoded_shapes(layout, tile.dtype, codec.bits)
     ]
     return Coding(Arrays((*specs, *exact)), encode, decode)
+
+
+@functools.cache
+def _compiled_codec() -> tuple[Callable[..., Any], Callable[..., Any]]:
+    """Returns `low_bit.encode` and `low_bit.decode`, with `_CPU_OPTIONS` if XLA accepts them."""
+    if jax.default_backend() == "cpu":
+        jit = functools.partial(jax.jit, compiler_options=_CPU_OPTIONS)
+        with contextlib.suppress(jax.errors.JaxRuntimeError):
+            jit(lambda: 0).lower().compile()
+            return jit(low_bit.encode, static_argnums=(1, 2)), jit(
+                low_bit.decode, static_argnums=(2, 3, 4)
+            )
+    return low_bit.encode, low_bit.decode
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))
