@@ -24,6 +24,8 @@
                           stacked weights are compressed piece by piece, with the same stored state;
                           earlier gossip runs keep whole arrays (`compresses_pieces`), and sites discard
                           logged compressed sums of checkpoints whose site.json has no `format`;
+                          roster entries have `format`; runs at real sites without it keep their
+                          messages for sums, checksums, validations and means (`uses_old_messages`);
                           study records have `is_rerun`, `finished` and `shared_code` in `made_with`, and
                           checksums of the syntax of code, including the package's; plan.json has
                           `equivalents` and `kept_runs`. experiments/study also reads files without them
