@@ -21,6 +21,9 @@ from ccl_jax.network._piecewise import Piecewise
 _MIN_SHARE_BYTES = 2 << 10
 _MIN_PART_BYTES = 32 << 10
 _ENOUGH_PARTS = 16
+# If a root receives from many sites at once, TCP serves some connections late. With smaller parts, the
+# link is idle for less time while the root waits for them.
+_ENOUGH_PARTS_AT_DEPTH_1 = 64
 
 
 class Summand(NamedTuple):
@@ -78,7 +81,9 @@ def make_plan(trees: Sequence[SpanningTree], summands: Sequence[Summand]) -> Pla
     total_bytes = sum(units * unit_bytes for units, unit_bytes in summands)
     count = min(max(total_bytes // _MIN_SHARE_BYTES, 1), len(trees))
     parts_per_tree = total_bytes // count // _MIN_PART_BYTES
-    parts = count * min(max(parts_per_tree, 1), math.ceil(_ENOUGH_PARTS / count))
+    is_dense = trees[0].depth == 1 and trees[0].degrees.max() > 2
+    enough = _ENOUGH_PARTS_AT_DEPTH_1 if is_dense else _ENOUGH_PARTS
+    parts = count * min(max(parts_per_tree, 1), math.ceil(enough / count))
     cuts = np.arange(parts + 1) * total_bytes // parts
     bounds, start = np.zeros((len(summands), parts + 1), np.int64), 0
     for row, (units, unit_bytes) in zip(bounds, summands, strict=True):
