@@ -4,9 +4,9 @@ Each tile is compressed on its own. The tiles of an array have one shape, so tha
 compiled once for all of them. They are padded with zeros if that shape does not divide the array.
 """
 
+import dataclasses
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +23,8 @@ _MIN_TILE_SIZE = 1 << 15
 _MAX_PADDING = 0.02
 
 
-class Tiling(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Tiling:
     """The tiles of one array.
 
     Attributes:
@@ -48,7 +49,9 @@ class Tiling(NamedTuple):
     def split(self, x: jax.Array) -> jax.Array:
         """Returns an array `[agents, ...]` as `[agents, tiles, *tile]`."""
         x, agents, rank = self.layout.split(x, lead=1), len(x), len(self.tile)
-        if self.count == 1:  # Most arrays are one tile, and each further operation is slow to trace.
+        if (
+            self.count == 1
+        ):  # Most arrays are one tile, and each further operation is slow to trace.
             return x.reshape(agents, 1, *self.tile)
         padding = [(0, new - old) for new, old in zip(self._padded, self._stacked, strict=True)]
         x = jnp.pad(x, [(0, 0), *padding])

@@ -108,7 +108,7 @@ def surviving_donation(tree: PyTree) -> PyTree:
         if not isinstance(x, jax.Array):
             continue
         is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-        devices = x.sharding.device_set
+        devices = x.devices()
         if is_key or not x.ndim or any(device.platform != "cpu" for device in devices):
             leaves[k] = x.copy()
         elif len(devices) == 1:
@@ -120,7 +120,7 @@ def surviving_donation(tree: PyTree) -> PyTree:
     # This runs after every step, and one call for all arrays is several times faster than one for each.
     shardings = {k: x.sharding for k, x in whole.items()}
     views = jax.device_put({k: np.asarray(x) for k, x in whole.items()}, shardings, may_alias=True)
-    return structure.unflatten([views.get(k, x) for k, x in enumerate(leaves)])
+    return jax.tree.unflatten(structure, [views.get(k, x) for k, x in enumerate(leaves)])
 
 
 def _views(x: jax.Array, index: Any) -> list[jax.Array]:

@@ -120,5 +120,5 @@ def _compiled_codec() -> tuple[Callable[..., Any], Callable[..., Any]]:
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))
-def _compress(compressor: Compressor, layout: Layout, tile: np.ndarray) -> jax.Array:
+def _compress(compressor: Compressor, layout: Layout, tile: Any) -> jax.Array:
     return compressor.compress_pieces(tile, layout, lead=0)

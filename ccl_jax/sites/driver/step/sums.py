@@ -115,7 +115,7 @@ class Sums:
         compression: TileCompression | None,
         old_root: Callable[[nx.Graph], int],
     ) -> dict[int, list[np.ndarray]]:
-        """Before format 7, the whole sum went to the site that `old_root` chooses."""
+        """Like `sum`, for arrays without an agents axis. `old_root` is the rule before format 7."""
         attachment, self.attachment = self.attachment, None
         attached = [attachment.value] if attachment else []
         sums = {site: [*arrays, *attached] for site, arrays in sums.items()}
@@ -127,7 +127,7 @@ class Sums:
         totals = self._allocate(specs)
         errors = {site: self._allocate(specs[:lossy]) for site in sums}
         running = [_sum_part(self._exchange, name, part, sums, totals, errors) for part in parts]
-        for _ in zip(*running, strict=True):
+        for _ in zip(*running, strict=True):  # Each iteration advances all parts by one edge.
             pass
         if attachment:
             attachment.on_total(totals.pop())
@@ -184,15 +184,15 @@ def _sum_part(
     for depth in range(height + 1):
         if not lossy:  # Logging the totals instead of the message frees its memory.
             messages = {site: _copy(message, results) for site, message in messages.items()}
-        outgoing = {edge: (format, messages[edge[0]]) for edge in down(depth)}
         if depth < height:
+            outgoing = {edge: (format, messages[edge[0]]) for edge in down(depth)}
             receive = exchange.send(name, outgoing)
-        for site in at(depth)[:1] if lossy else ():
+        for site in at(depth) if lossy else ():  # The children need not wait for the decoding.
             _copy(decode(messages[site]), results)
-        if depth == 0 and lossy and messages:
-            keep_error(*messages, results)
-        yield
+            if depth == 0:
+                keep_error(site, results)
         if depth < height:
+            yield
             received = receive(dict.fromkeys(up(depth + 1), format))
             messages = {site: message for (site, _), message in received.items()}
 
@@ -214,9 +214,8 @@ def _divide(
     """Returns the parts of a sum, in the order in which they are sent."""
     sites = sorted(members)
     graph = nx.convert_node_labels_to_integers(members, ordering="sorted")
-    summands = network.summands_of(
-        specs[: len(specs) - attached], compression and compression.compressor
-    )
+    compressor = compression.compressor if compression else None
+    summands = network.summands_of(specs[: len(specs) - attached], compressor)
     # A simulation has no attachment, so it must not move the boundaries of the parts.
     summands += [network.Summand(math.prod(x.shape), 0) for x in specs[len(summands) :]]
     if choose_root is None:
