@@ -264,7 +264,8 @@ def _user_cache() -> str | None:
     kind = hashlib.sha256(processor().encode()).hexdigest()[:8]
     folder = Path(cache, "ccl_jax", f"{jax.__version__}-{kind}")
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        # Compiled functions may contain the arrays of a model, and loading one runs its code.
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError:
         return None
     return str(folder) if os.access(folder, os.W_OK | os.X_OK) else None

@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import gc
 import threading
+from pathlib import Path
 
 import jax
 import optax
@@ -186,3 +187,8 @@ def test_overlapping_sites_restore_the_threshold_of_the_garbage_collector():
         assert gc.get_threshold() == (700, 10, 10)
     finally:
         gc.set_threshold(*before)
+
+
+def test_only_the_user_can_read_the_default_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    assert Path(environment._user_cache()).stat().st_mode & 0o077 == 0

@@ -82,16 +82,17 @@ def train_at_site(
 
     Every site makes the same call with its own `name` and `data`. The sites are the agents of the step's
     graph, in the order of their names. Without privacy and missed steps, the result equals, up to
-    rounding, that of a simulation with `batches` and the same `batch_size` and `seed`. "diloco" always
-    averages in the last step.
+    rounding, that of a simulation with `batches` and the same `batch_size` and `seed`. Compression
+    magnifies such rounding errors. "diloco" always averages in the last step.
 
     Training begins when all sites are connected, and have the same initial state and computation.
     Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
     `steps`, it extends a finished run, and all sites may then pass another learning rate or schedule.
     docs/sites.md describes the setup, failures, and the messages that leave a site.
 
-    Compiled programs are cached in JAX's `jax_compilation_cache_dir` if that is set, and otherwise in
-    ~/.cache/ccl_jax, so a restart is faster. `JAX_ENABLE_COMPILATION_CACHE=false` disables the cache.
+    Compiled functions are cached in JAX's `jax_compilation_cache_dir` if that is set, and otherwise in
+    ~/.cache/ccl_jax or under `XDG_CACHE_HOME`, so a restart is faster.
+    `JAX_ENABLE_COMPILATION_CACHE=false` disables the cache.
 
     Args:
       step: The step from `make_train_step`.
@@ -158,8 +159,8 @@ def train_at_site(
       A `SiteResult` with the consensus model, this site's state and a summary.
 
     Raises:
-      ValueError: If an argument is invalid, which is checked before any connection is made, or if the
-        sites differ.
+      ValueError: If an argument is invalid, which is checked before any connection is made, if the
+        sites differ, or if the `proxy` of a new run is unreachable or refuses this site.
       ConnectionError: If a neighbour refuses this site or sends an invalid message, or if `on_step` has
         failed at a required site, which has not returned within `patience`.
       Diverged: If the parameters are no longer finite.

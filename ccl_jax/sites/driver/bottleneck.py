@@ -217,8 +217,8 @@ def _edge_advice(link: LinkTime, links: Sequence[LinkTime]) -> str | None:
     if link.round_trip_and_bytes < _OUTLIER_FACTOR * max(x.round_trip_and_bytes for x in others):
         return None
     return (
-        f"All other links are much faster. In a new run, remove the edge between "
-        f"{' and '.join(link.sites)} from the graph, which stays connected without it."
+        f"This is at least {_OUTLIER_FACTOR} times as long as any other link. In a new run, remove the "
+        f"edge between {' and '.join(link.sites)} from the graph, which stays connected without it."
     )
 
 
@@ -228,13 +228,13 @@ def _link_advice(link: LinkTime, work_seconds: float, remedies: Remedies) -> str
     if remedies.local_steps:
         fewer = "more --local_steps"
     elif remedies.diloco:
-        fewer = f"--algorithm=diloco with --local_steps, or {fewer}"
+        fewer = f"--algorithm=diloco with --local_steps=10, or {fewer}"
     if link.latency > transmission:
         return f"Most of this is latency, which compression does not reduce. In a new run, use {fewer}."
     if link.outside_steps > 0.5:
         return (
             f"Validations and other messages outside the training steps make up "
-            f"{link.outside_steps:.0%} of its bytes, and are not compressed. Validate less often."
+            f"{link.outside_steps:.0%} of its bytes, and are not compressed. Increase validate_every."
         )
     if not remedies.compressions:
         return f"In a new run, use {fewer}."
