@@ -11,12 +11,12 @@ import pytest
 from ccl_jax import algorithms, sites
 from ccl_jax.runs import trainer
 from ccl_jax.sites.driver.step import stages
-from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.images import site_runs
 from ccl_jax.sites.images.simulation import make_program
 from experiments._support import recommended_preset
+from tests.sites.test_sums import Clocked
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
@@ -66,16 +66,14 @@ CASES = {
 }
 
 
-class Recording(InMemory):
-    """Counts the exchanges and the bytes of their payloads by name."""
+class Recording(Clocked):
+    """Also counts the bytes of the payloads by name."""
 
     def __init__(self, graph):
         super().__init__(graph)
-        self.bytes, self.calls = collections.Counter(), collections.Counter()
+        self.bytes = collections.Counter()
 
     def send(self, name, outgoing):
-        assert all(self.graph.has_edge(*edge) for edge in outgoing)
-        self.calls[name] += 1
         self.bytes[name] += sum(len(format.encode(x)) for format, x in outgoing.values())
         return super().send(name, outgoing)
 
@@ -122,7 +120,7 @@ def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(s
         # The sites find their pauses from the data flow, and the round from the order of the calls.
         assert max(rounds) == len(step.requests)
     elif run.config.algorithm == "tree-all-reduce" and "agents" not in settings:
-        assert sum(rounds) == exchange.calls["gradients"]
+        assert sum(rounds) == max(exchange.clocks.values())
     if "agents" in settings:  # Messages within a site are counted, but not sent.
         assert 0 < sent <= reported
     else:

@@ -33,7 +33,7 @@ class Clocked(InMemory):
 
     def __init__(self, graph):
         super().__init__(graph)
-        self.clocks, self.bytes = collections.Counter(), collections.Counter()
+        self.clocks, self.bytes_by_site = collections.Counter(), collections.Counter()
         self.largest = 0
 
     def send(self, name, outgoing):
@@ -41,7 +41,7 @@ class Clocked(InMemory):
         arrivals = {edge: self.clocks[edge[0]] + 1 for edge in outgoing}
         for (site, _), (format, value) in outgoing.items():
             size = len(format.encode(value))
-            self.bytes[site] += size
+            self.bytes_by_site[site] += size
             self.largest = max(self.largest, size)
         receive = super().send(name, outgoing)
 
@@ -100,7 +100,7 @@ def test_an_exact_sum_takes_twice_the_radius_and_the_reported_bytes(name):
             assert total.dtype == x.dtype
             np.testing.assert_allclose(total, x.sum(axis=0, dtype=np.float64), rtol=0, atol=1e-5)
     assert max(exchange.clocks.values()) == 2 * nx.radius(graph)
-    sent = [exchange.bytes[site] for site in sorted(graph)]
+    sent = [exchange.bytes_by_site[site] for site in sorted(graph)]
     assert sent == simulate(graph, arrays)[2].tolist()
     size = sum(x[0].nbytes for x in arrays)
     assert exchange.largest < size / 4, (
@@ -140,7 +140,7 @@ def test_compressed_sums_equal_those_of_the_simulation(name, graph):
         # A rounding error can change the code of a few entries. Another order would change all of them.
         for found, wanted in ((totals[k], wanted_totals[k]), (errors[k], wanted_errors[k])):
             assert np.median(abs(found - wanted)) < 0.1 * np.median(abs(wanted_errors[k]))
-    sent = [exchange.bytes[site] for site in sorted(graph)]
+    sent = [exchange.bytes_by_site[site] for site in sorted(graph)]
     np.testing.assert_allclose(sent, reported, rtol=1e-3)  # A packed piece has one more byte.
 
 
