@@ -29,7 +29,6 @@ from experiments.study.table_formats import markdown
 
 Record = dict[str, Any]
 
-MEGABITS = 20
 # TCP finds its rate during the first exchanges.
 _WARMUP_EXCHANGES = 3
 
@@ -45,6 +44,7 @@ class Case(NamedTuple):
     graph: str
     algorithm: str = "tree-all-reduce"
     compression: str = "none"
+    megabits: int = 20
 
     @property
     def with_int4(self) -> "Case":
@@ -63,6 +63,9 @@ ROWS = (
     Case(LAYERS, 0, 8, "full"),
     Case(LAYERS, 0, 16, "ring"),
     Case(LAYERS, 0, 16, "full"),
+    # On a small machine, the processors limit 16 sites before links of 20 Mbit/s do.
+    Case(LAYERS, 0, 16, "ring", megabits=5),
+    Case(LAYERS, 0, 16, "full", megabits=5),
     Case(LAYERS, 0, 8, "chain"),
     Case(LAYERS, 0, 8, "ring", "diloco"),
     Case(ONE_LAYER, 0, 8, "ring"),
@@ -111,10 +114,10 @@ def measure(case: Case) -> Record:
 @contextlib.contextmanager
 def _hosts(case: Case) -> Iterator[Sequence[_switch.Host | separate_hosts.Host]]:
     if not case.round_trip_ms:
-        with _switch.hosts(case.sites, MEGABITS) as hosts:
+        with _switch.hosts(case.sites, case.megabits) as hosts:
             yield hosts
         return
-    with separate_hosts.Network(case.sites, case.round_trip_ms, MEGABITS) as network:
+    with separate_hosts.Network(case.sites, case.round_trip_ms, case.megabits) as network:
         addresses = [host.address for host in network.hosts]
         allowed = set(
             itertools.product(addresses, range(1024, 65536))
@@ -137,13 +140,13 @@ def table(records: Sequence[Record]) -> Table:
             return ""
         return f"{seconds[case]:.2f} ({seconds[case] / seconds[case.with_pytorch]:.2f}×)"
 
-    header = ["model", "round trip, ms", "sites", "graph", "algorithm"]
-    rows = [
-        [*map(str, row[:5]), f"{seconds[row.with_pytorch]:.2f}", cell(row), cell(row.with_int4)]
-        for row in ROWS
-        if row in seconds
-    ]
-    return [*header, "PyTorch", "ccl_jax", "with int4"], rows
+    def cells(row: Case) -> list[str]:
+        settings = row.model, row.megabits, row.round_trip_ms, row.sites, row.graph, row.algorithm
+        times = f"{seconds[row.with_pytorch]:.2f}", cell(row), cell(row.with_int4)
+        return [*map(str, settings), *times]
+
+    header = ["model", "Mbit/s", "round trip, ms", "sites", "graph", "algorithm"]
+    return [*header, "PyTorch", "ccl_jax", "with int4"], [cells(x) for x in ROWS if x in seconds]
 
 
 def main() -> None:
