@@ -59,12 +59,13 @@ from ccl_jax._library.train_step import make_train_step
 from ccl_jax.graphs import Topology
 from ccl_jax.network import Faults
 from ccl_jax.training import FunctionalModel
+from ccl_jax.training.metrics import Metric
 from ccl_jax.training.recipe import recommended
 from ccl_jax.training.step import StepMetrics, TrainState
 from ccl_jax.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from ccl_jax import runs
+    from ccl_jax import runs, tasks
     from ccl_jax.runs import (
         Config,
         LoadedRun,
@@ -85,6 +86,7 @@ __all__ = [
     "Faults",
     "FunctionalModel",
     "LoadedRun",
+    "Metric",
     "Run",
     "SiteResult",
     "StepMetrics",
@@ -122,6 +124,7 @@ __all__ = [
     "replicate",
     "runs",
     "shard_step",
+    "tasks",
     "train",
     "train_at_site",
     "train_seeds",

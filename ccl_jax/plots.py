@@ -229,8 +229,10 @@ def accuracy_curves(
     path: str | os.PathLike,
     title: str = "",
     local_steps: int = 1,
+    metric: str = "accuracy",
+    unit: str = "%",
 ) -> None:
-    """Draws test accuracy against training steps.
+    """Draws the test accuracy, or another metric, against training steps.
 
     Args:
       runs: Label -> rows of metrics with `step`, `local_accuracy_mean`, `_min`, `_max` and
@@ -239,7 +241,10 @@ def accuracy_curves(
       path: File to write; its ending chooses the format.
       title: Above the figure.
       local_steps: From one exchange to the next, the largest number of a run.
+      metric: The name that replaces "accuracy" in the keys of the rows.
+      unit: Its unit. With "%", the values are fractions.
     """
+    scale = 100 if unit == "%" else 1
     beside = len(runs) > 4  # A legend of more lines would hide the curves.
     figure = new_figure(figsize=(12, max(3.8, 0.18 * len(runs))) if beside else (9, 3.8))
     if beside:
@@ -248,27 +253,28 @@ def accuracy_curves(
         figure.subplots_adjust(0.09, 0.13, 0.98, 0.84 if title else 0.92, wspace=0.05)
     local, consensus = figure.subplots(1, 2, sharex=True, sharey=True)
     for index, (name, rows) in enumerate(runs.items()):
-        rows = [row for row in rows if row.get("local_accuracy_mean") is not None]
+        rows = [row for row in rows if row.get(f"local_{metric}_mean") is not None]
         label = text(name) + ("" if rows else " (no evaluation)")
-        for axes, metric in ((local, "local_accuracy"), (consensus, "consensus_accuracy")):
-            mean = "local_accuracy_mean" if axes is local else metric
+        for axes, key in ((local, f"local_{metric}"), (consensus, f"consensus_{metric}")):
+            mean = f"{key}_mean" if axes is local else key
             known = [row for row in rows if mean in row]  # A real site has one consensus model.
-            percent = lambda metric, known=known: [100 * row[metric] for row in known]
-            ends = f"{metric}_min", f"{metric}_max"
-            band = (percent(ends[0]), percent(ends[1])) if known and ends[0] in known[0] else None
+            shown = lambda key, known=known: scale * np.array([row[key] for row in known], float)
+            ends = f"{key}_min", f"{key}_max"
+            band = (shown(ends[0]), shown(ends[1])) if known and ends[0] in known[0] else None
             steps = [row["step"] for row in known]
-            curve(axes, steps, percent(mean), index, band, len(runs), label)
+            curve(axes, steps, shown(mean), index, band, len(runs), label)
     local.set_title("agents' own models (mean; band: min to max)")
     consensus.set_title("consensus model")
-    local.set_ylabel("test accuracy (%)")
-    local.set_ylim(top=min(101, local.get_ylim()[1]))
+    local.set_ylabel(text(f"test {metric} ({unit})" if unit else f"test {metric}"))
+    if metric == "accuracy":
+        local.set_ylim(top=min(1.01 * scale, local.get_ylim()[1]))
     for axes in (local, consensus):
         axes.set_xlabel(step_unit(local_steps))
         axes.grid()
     if beside:
         figure.legend(handles=consensus.get_lines(), fontsize=8, loc="outside right upper")
     else:
-        consensus.legend(fontsize=9, loc="lower right")
+        consensus.legend(fontsize=9, loc="lower right" if metric == "accuracy" else "best")
     figure.suptitle(text(title, 120), fontsize=11)
     save(figure, path)
 

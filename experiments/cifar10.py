@@ -21,7 +21,7 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
     """Trains, after a note if CCL is off: readers of the paper expect this command to use it."""
     has_feature_loss = config.lambda_m or config.lambda_d or config.feature_loss
     # A resumed run cannot change its losses.
-    if not (has_feature_loss or config.resume or config.quiet):
+    if not (has_feature_loss or config.resume or config.quiet or config.task):
         hosts.note(
             "note: CCL is off. To turn it on, pass --lambda_m=0.1 --lambda_d=0.1, or run the "
             "paper's experiment with --preset=ring16/0.01."

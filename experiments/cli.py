@@ -28,6 +28,7 @@ def run_main(
     defaults: Config,
     description: str | None,
     argv: Sequence[str] | None = None,
+    default_preset: str | None = None,
 ) -> int:
     """Parses flags, by default those of `sys.argv`, and runs a main; returns the exit code.
 
@@ -36,6 +37,7 @@ def run_main(
       defaults: The settings where no flag is given.
       description: Shown by `--help`; None where Python keeps no docstrings (-OO).
       argv: The command line with the program's name.
+      default_preset: The preset of a new run without the flags --preset and --algorithm.
     """
 
     def body() -> None:
@@ -45,8 +47,11 @@ def run_main(
             print(help_text(defaults, description, full=values.helpfull))
             return
         names = [field.name for field in dataclasses.fields(defaults)]
-        resolved, given = _merge(given_settings(values, names), values.preset, defaults)
-        config = dataclasses.replace(defaults, **resolved.settings)
+        passed, preset = given_settings(values, names), values.preset
+        if preset is None and not passed.keys() & {"algorithm", "resume"}:
+            preset = default_preset
+        resolved, given = _merge(passed, preset, defaults)
+        config = defaults.replace(**resolved.settings)
         if values.explain:
             print(f"{resolved.explain()}\n\nAll other settings have the command's defaults.")
             return
@@ -89,7 +94,8 @@ def _merge(
     if preset is not None:
         from experiments import presets  # Only who asks for one pays for loading it.
 
-        layer = presets.layer_for_command(preset, defaults.dataset, passed, saved)
+        data = passed.get("task") or defaults.task or defaults.dataset
+        layer = presets.layer_for_command(preset, data, passed, saved)
         if "hparam" in restored:  # The preset may have gained entries since the run was saved.
             layer = layer._replace(settings={**layer.settings, "hparam": ()})
         layers.insert(0, layer)
@@ -173,7 +179,7 @@ def given_settings(values: flags.FlagValues, names: Iterable[str]) -> dict[str, 
 
 # What `--help` shows; the others are in `--helpfull`.
 _COMMON = (
-    *("dataset", "data_dir", "partition", "alpha"),
+    *("dataset", "task", "data_dir", "partition", "alpha"),
     *("agents", "topology", "compression", "local_steps", "drop"),
     *("algorithm", "momentum", "gossip_rate", "hparam"),
     *("lambda_m", "lambda_d", "distance", "feature_loss", "baseline"),
@@ -187,7 +193,8 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     values = define(defaults)
     groups: dict[str, list[str]] = {}
     for field in dataclasses.fields(defaults):
-        if full or field.name in _COMMON:
+        is_replaced = defaults.task is not None and field.name in ("dataset", "model")
+        if full or (field.name in _COMMON and not is_replaced):
             groups.setdefault(field.metadata["group"], []).append(field.name)
     groups["Extensions"], groups["Cluster"] = ["extension"], ["slurm"]
     parts = [textwrap.dedent(description or "").strip()]

@@ -28,7 +28,7 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
         is_default = lambda name: getattr(config, name) == getattr(DEFAULTS, name)
         free = set(filter(is_default, own_images.CHOSEN - given))
         config, dataset = own_images.fit(config, free)
-    if "algorithm" in given or config.baseline:
+    if "algorithm" in given or config.baseline or config.task:
         sweep.main(config, given, dataset)
     else:
         compare(config, given, dataset)

@@ -1,6 +1,6 @@
 """The public functions that evaluate the model of a step from `make_train_step`."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -12,7 +12,7 @@ from ccl_jax._library.functions import consensus
 from ccl_jax._library.parameters import Layout
 from ccl_jax.names import look_up
 from ccl_jax.training import class_metrics, evaluated_weights, scorer, scores
-from ccl_jax.training.metrics import REGISTRY
+from ccl_jax.training.metrics import REGISTRY, Metric
 from ccl_jax.training.step import TrainState
 
 PyTree = Any
@@ -25,7 +25,7 @@ def evaluate(
     data: Any,
     *,
     batch_size: int = 32,
-    metrics: str | Iterable[str] = (),
+    metrics: str | Metric | Iterable[str | Metric] = (),
     model_state: PyTree = None,
 ) -> dict[str, float]:
     """Computes the loss and metrics of a step on held-out data, as `train_at_site` does.
@@ -48,7 +48,7 @@ def evaluate(
         bins; the result's entry "auc_error" bounds its difference from the exact value. The model must
         return logits, not probabilities; one logit per label means two classes. Metrics that are
         registered with `training.metrics.register` are also accepted; they omit rows of weight 0, and
-        ignore other weights.
+        ignore other weights. A `Metric` with a function sees all outputs and targets at once.
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:
@@ -70,7 +70,6 @@ def evaluate(
     """
     parts = step_parts.of(step)
     ranges.check_range("batch_size", batch_size, ranges.COUNT)
-    requested = metric_names(metrics, [*class_metrics.NAMES, *REGISTRY])
     if not isinstance(state, TrainState):
         variables = step_parts.initial_variables(state, model_state)
     elif model_state is None:
@@ -78,10 +77,49 @@ def evaluate(
     else:
         raise ValueError("model_state cannot be combined with a TrainState. Remove model_state.")
     held_out = examples.held_out("data", data)
-    size = min(batch_size, parts.objective.microbatch_size or batch_size)
-    batch = held_out.batch(np.zeros((1, size), int))
-    totals = scorer.Scorer(parts, variables, batch, requested).totals(variables, held_out)
-    return scores.compute(totals, requested)
+    requested = [metrics] if isinstance(metrics, str | Metric) else list(metrics)
+    scoring = Scoring(parts, variables, held_out, requested, batch_size)
+    return scoring.compute(scoring.totals(variables, held_out))
+
+
+class Scoring:
+    """Computes the result of `evaluate` for any number of models and datasets of the same shapes."""
+
+    def __init__(
+        self,
+        parts: step_parts.StepParts,
+        variables: scorer.Variables,
+        data: scorer.Examples,
+        metrics: Sequence[str | Metric],
+        batch_size: int,
+    ) -> None:
+        known = [*class_metrics.NAMES, *REGISTRY]
+        objects = [metric for metric in metrics if isinstance(metric, Metric)]
+        self.functions = [metric for metric in objects if metric.function is not None]
+        described = {metric.name for metric in objects if metric.function is None}
+        names = [metric for metric in metrics if not isinstance(metric, Metric)]
+        self._names = metric_names([*names, *described.intersection(known)], known)
+        size = min(batch_size, parts.objective.microbatch_size or batch_size)
+        batch = data.batch(np.zeros((1, size), int))
+        self._scorer = scorer.Scorer(
+            parts, variables, batch, self._names, keeps_outputs=bool(self.functions)
+        )
+        self.totals = self._scorer.totals
+        if missing := described.difference(known, self._scorer.names):
+            name = min(missing)
+            raise ValueError(
+                f"The metric {name} has no function, and loss_fn does not return it. Return (losses, "
+                f'{{"{name}": values}}) from loss_fn, or pass a function to ccl_jax.Metric.'
+            )
+        if taken := [x.name for x in self.functions if x.name in self._scorer.names]:
+            raise ValueError(f"There is already a metric named {taken[0]}. Rename yours.")
+
+    def compute(
+        self, totals: scores.Totals, apply: Callable[[Metric, scores.Totals], float] = scores.apply
+    ) -> dict[str, float]:
+        """Returns the loss and the metrics by name. `apply` calls the function of a metric."""
+        of_functions = {metric.name: apply(metric, totals) for metric in self.functions}
+        return scores.compute(totals, self._names) | of_functions
 
 
 def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:

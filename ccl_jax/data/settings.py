@@ -28,7 +28,8 @@ class DataSettings:
     partition: str = setting(
         "dirichlet",
         f"division of the training data among agents: {listed(partitions.NAMES)}; dirichlet is the CCL "
-        "paper's, users and sites require each image's user or site",
+        "paper's, users and sites require each image's user or site; the default with --task is task, "
+        "which follows its clients",
     )
     alpha: float = setting(
         0.1,
@@ -135,6 +136,17 @@ class DataSettings:
         "default: a column such as site or hospital",
     )
     _: dataclasses.KW_ONLY
+    task: str | None = setting(
+        None,
+        "registered task with its own examples, model, loss and metrics, such as heart or shakespeare; "
+        "it replaces --dataset and --model",
+    )
+    steps_per_epoch: int | None = setting(
+        None,
+        "with --task, the length of an epoch, in which every agent takes full batches and reshuffles "
+        "its examples whenever they run out; default: one pass over all examples",
+        ranges.at_least(1),
+    )
     class_names: str | None = setting(
         None,
         "comma-separated list of all classes, including any without images; a site then does not reveal "

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import optax
 
 from ccl_jax import algorithms, models, privacy, training, trees
 from ccl_jax.data import datasets
@@ -103,9 +104,8 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
     With a pretrained model, the frozen parameters are an additional argument of the step. Each
     rollback divides the learning rate by 10.
     """
-    model, schedule, agents_at_once = run.seen.model, run.schedule, run.agents_at_once
-    if rollbacks:
-        schedule = lambda step: run.schedule(step) * 0.1**rollbacks
+    model, agents_at_once = run.seen.model, run.agents_at_once
+    schedule = schedule_after(run, rollbacks)
 
     def step(
         state: training.TrainState, batch: Batch, *frozen: Any
@@ -117,6 +117,11 @@ def make_step(run: Run, rollbacks: int = 0) -> Step:
         )(state, batch)
 
     return run.plan.wrap(step)
+
+
+def schedule_after(run: Run, rollbacks: int) -> optax.Schedule:
+    """Returns the learning rate of a run, divided by 10 for each rollback."""
+    return (lambda step: run.schedule(step) * 0.1**rollbacks) if rollbacks else run.schedule
 
 
 def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
@@ -160,8 +165,12 @@ def chunk_steps(run: Run) -> int:
         of_agent = models.forward_bytes(model, dataset.image_shape, run.data.padded_batch_size)
         if config.agents * of_agent >= SMALL_STEP:
             return 1
+    return even_chunk_steps(run.steps // config.epochs)
+
+
+def even_chunk_steps(steps: int) -> int:
+    """Returns about `CHUNK_STEPS`, if possible a divisor of the `steps` of an epoch."""
     # What is left of an epoch would be a program of its own, for which a TPU's compiler takes minutes.
-    steps = run.steps // config.epochs
     without_rest = (n for n in range(CHUNK_STEPS, CHUNK_STEPS // 2, -1) if steps % n == 0)
     return next(without_rest, CHUNK_STEPS)
 
@@ -174,6 +183,6 @@ def epochs_between_evaluations(run: Run, feed: Feed) -> int:
     config = run.config
     if config.eval_every != AUTO:
         return int(config.eval_every)
-    shown = (config.agents + 1) * len(run.dataset.test_labels)
+    shown = (config.agents + 1) * run.test_size
     # A gradient is worth three forward passes.
     return evaluation.interval(3 * feed.steps * config.agents * run.data.padded_batch_size, shown)

@@ -68,7 +68,7 @@ class TrainResult(dict[str, Any]):
         return self.run.consensus
 
     def predict(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
-        """Returns class probabilities `[n, classes]`; see `LoadedRun.predict`."""
+        """Returns class probabilities or a task's outputs; see `LoadedRun.predict`."""
         return self.run.predict(images, agent)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -28,6 +28,7 @@ from ccl_jax.data import fetch
 from ccl_jax.devices import hosts
 from ccl_jax.runs.storage import formats
 from ccl_jax.training import TrainState
+from ccl_jax.training.metrics import ACCURACY, Metric
 from ccl_jax.training.progress import Progress, Row
 
 if TYPE_CHECKING:
@@ -64,9 +65,10 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
 
     Args:
       path: Their directory; made by the first save.
-      keep: How many of the newest are kept. The best by consensus accuracy is kept too.
+      keep: How many of the newest are kept. The best one is kept too.
       warn: Is told, in one line, when a damaged checkpoint is passed over.
       agents: Of a site, its own agents, which are all that its checkpoints have; default: all agents.
+      metric: The metric of the consensus model by which a checkpoint is the best.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         keep: int = 2,
         warn: Callable[[str], None] = lambda text: print(f"warning: {text}", file=sys.stderr),
         agents: np.ndarray | None = None,
+        metric: Metric = ACCURACY,
     ) -> None:
         # Takes a moment, which programs without checkpoints are spared. A run does not put it off until
         # it first saves: what is installed may have changed by then.
@@ -82,6 +85,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
 
         self.path = path.absolute()
         self._keep, self._warn, self._agents = keep, warn, agents
+        self._metric = metric
         self._worker = ThreadPoolExecutor(max_workers=1)
         self._pending: Future | None = None
         self._damaged: set[int] = set()  # Those that were passed over: good ones are kept instead.
@@ -107,10 +111,11 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         return sorted(int(p.name) for p in found if p.name.isdecimal())
 
     def best(self) -> int | None:
-        """The step of the saved epoch with the best consensus accuracy; None without any."""
+        """The step of the saved epoch with the best consensus model; None without any."""
         whole = [step for step in self._complete() if step not in self._damaged]
-        scores = {step: (self.row(step) or {}).get("consensus_accuracy") for step in whole}
-        known = {step: score for step, score in scores.items() if score is not None}
+        key, sign = f"consensus_{self._metric.name}", self._metric.sign
+        scores = {step: (self.row(step) or {}).get(key) for step in whole}
+        known = {step: sign * x for step, x in scores.items() if x is not None and np.isfinite(x)}
         return max(known, key=lambda step: (known[step], step), default=None)
 
     def row(self, step: int) -> Row | None:
@@ -163,7 +168,7 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
     def choose(self, which: str | int) -> int:
         """The step of a checkpoint that is whole; a ValueError if there is none.
 
-        That is "last", passing over damaged ones, "best" (by consensus accuracy) or a step.
+        That is "last", passing over damaged ones, "best" or a step.
         """
         if not (steps := self.steps()):
             raise ValueError(

@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import _lazy, _messages, privacy, ranges, settings
+from ccl_jax import _lazy, _messages, privacy, ranges, settings, tasks
 from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
@@ -25,6 +25,7 @@ from ccl_jax.network.setup import TalkSettings
 from ccl_jax.runs import trackers
 from ccl_jax.settings import AUTO, OUTPUT, in_group, listed
 from ccl_jax.training import schedules
+from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
 from ccl_jax.training.objective import LossSettings
 from ccl_jax.training.settings import TrainingSettings
 
@@ -51,6 +52,7 @@ class Config(
 
     Attributes:
       dataset: The name of a dataset, such as "cifar10", or "folder" for your images in `data_dir`.
+      task: The name of a task from `tasks.register`, which replaces `dataset` and `model`.
       partition: How the training data are divided among the agents, such as "dirichlet" or "iid".
       alpha: The concentration of the Dirichlet partition. Smaller values are more heterogeneous.
       agents: The number of agents.
@@ -155,6 +157,7 @@ class Config(
         settings.check(self)
         self.feature_losses()
         self.faults()
+        self._check_task()
         privacy.check_settings(self)
         epochs, size = self.epochs, self.batch_size
         most = f"at most {epochs}, the number of epochs"
@@ -182,9 +185,27 @@ class Config(
                     f"Pass the object as ccl_jax.train(config, {argument}=...)."
                 )
 
+    def _check_task(self) -> None:
+        if self.task is None:
+            if self.steps_per_epoch is not None:
+                raise ValueError("--steps_per_epoch requires --task. Remove it, and set --epochs.")
+            return
+        for name, value in _without_images().items():
+            if getattr(self, name) != value:
+                raise ValueError(
+                    f"--{name} applies only to image datasets, but the task {self.task} has its own "
+                    f"examples and model. Remove --{name}."
+                )
+
     def replace(self, **changes: Any) -> "Config":
-        """A Config that differs in some settings."""
+        """A Config that differs in some settings. A new `task` resets the settings of images."""
+        if changes.get("task") is not None and self.task is None:
+            changes = _task_defaults() | changes
         return dataclasses.replace(self, **changes)
+
+    def metrics(self) -> tuple[Metric, ...]:
+        """The metrics of the run. The first one decides, for example which checkpoint is the best."""
+        return (ACCURACY, LOSS) if self.task is None else tasks.get(self.task).metrics
 
     def faults(self) -> Faults:
         """How the network fails, perhaps not at all."""
@@ -214,6 +235,8 @@ class Config(
     @property
     def data_name(self) -> str:
         """What figures call the data: the dataset, or the folder or file of a user's own."""
+        if self.task is not None:
+            return self.task
         if self.dataset == IN_MEMORY:
             return "in-memory data"
         return Path(self.data_dir).name if self.data_dir and self.dataset in OWN else self.dataset
@@ -234,6 +257,26 @@ OWN = ("folder", "folder-full", "npz", "table")  # Datasets that say nothing of 
 
 IN_MEMORY = "in-memory"
 """The value of `dataset` in a run whose data were passed in Python, and so cannot be read again."""
+
+TASK = "task"
+"""The value of `dataset` and `model` in a run of a task, and the default of its `partition`."""
+
+# The settings that read, change or protect images, or that select a built-in model.
+_NEED_IMAGES = (
+    *("image_size", "augment", "feature_shift", "domain", "label_noise", "renumber_labels"),
+    *("labels", "label_column", "group_column", "site_column", "class_names", "skip"),
+    *("verify_checksums", "train", "init_from", "norm", "dtype", "dp_epsilon"),
+)
+
+
+def _without_images() -> dict[str, Any]:
+    """The values that settings must have in a run of a task."""
+    return {"dataset": TASK, "model": TASK} | {name: getattr(Config, name) for name in _NEED_IMAGES}
+
+
+def _task_defaults() -> dict[str, Any]:
+    return _without_images() | {"partition": TASK}
+
 
 # The argument of `train` that accepts an object in place of a setting.
 _ARGUMENTS_OF_TRAIN = {
@@ -267,6 +310,8 @@ def _checked_init(self: Config, *values: Any, **given: Any) -> None:
         if name in ("data", "optimizer"):
             hint = f"pass it as ccl_jax.train(config, {name}=...)"
         raise TypeError(f"there is no setting {name!r}; {hint}")
+    if given.get("task") is not None and not values:
+        given = _task_defaults() | given
     _init(self, *values, **given)
 
 

@@ -2,18 +2,23 @@
 
 `trainer` owns the run directory, signals, trackers, rollbacks and the summary of every run. It leaves
 the steps to a `Fitter`. Sites provide a subclass, whose step exchanges messages between its stages.
+Tasks provide another one, for their own examples, model and loss.
 """
 
 import functools
 from collections.abc import Callable
 from typing import Any
 
+import jax
+
+from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.data.feeds import Feed
-from ccl_jax.runs import _components
+from ccl_jax.runs import _components, loading, summary
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.console import Reporter
-from ccl_jax.training import TrainState, loop
+from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
+from ccl_jax.training import TrainState, evaluation, loop, programs
 from ccl_jax.training.progress import Progress
 
 
@@ -40,7 +45,21 @@ class Fitter:
 
     def open_checkpoints(self) -> Checkpoints:
         """Returns the checkpoints of the agents in this process."""
-        return Checkpoints(self.run.directory.checkpoints, self.run.config.keep)
+        config = self.run.config
+        return Checkpoints(self.run.directory.checkpoints, config.keep, metric=config.metrics()[0])
+
+    def write_data(self) -> None:
+        """Writes the files that describe the data and the model before training."""
+        summary.write_data(self.run)
+        write_matrix_axes(self.run)
+
+    def first_state(self) -> TrainState:
+        """Returns the state of all agents before the first step."""
+        return _components.first_state(self.run)
+
+    def make_data_step(self, rollbacks: int) -> programs.Step:
+        """Returns the step that takes the items of the feed."""
+        return _components.make_data_step(self.run, self.feed, rollbacks)
 
     def place(self, state: TrainState) -> TrainState:
         """Returns a state of all agents in the form that the step takes."""
@@ -66,7 +85,7 @@ class Fitter:
         autosave = self.make_autosave(saved, stop)
         return loop.fit(
             state,
-            _components.make_data_step(self.run, self.feed, progress.rollbacks),
+            self.make_data_step(progress.rollbacks),
             self.feed,
             start=progress,
             class_counts=self.run.class_counts,
@@ -84,6 +103,31 @@ class Fitter:
         every, minutes = config.checkpoint_every, config.checkpoint_minutes
         return Autosave(saved, config.epochs, every, minutes, stop)
 
+    def fetch_models(self, state: TrainState) -> dict[str, Any]:
+        """Copies the agents' models to host memory, by Flax collection."""
+        return _components.fetch_models(self.run, self.models_of(state))
+
     def summary_entries(self) -> dict[str, Any]:
         """Returns further entries of summary.json."""
         return {}
+
+    def describe_models(self, trained: summary.Trained) -> dict[str, Any]:
+        """Returns entries of summary.json that are computed from the final models."""
+        return {}
+
+    def loader(self, trained: summary.Trained) -> loading.Loader:
+        """Returns a function that makes the `LoadedRun`. It refers to the models, but not to the data."""
+        run = self.run
+        path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
+        model: Any = run.model
+        row, variables, guarantee = trained.rows[-1], trained.variables, run.data.guarantee
+
+        def load() -> loading.LoadedRun:
+            with jax.enable_x64(False):
+                agents = jax.device_put(variables)
+                mean = evaluation.consensus(agents)
+            return loading.LoadedRun(
+                path, config, info, row["step"], row, model, agents, mean, privacy=guarantee
+            )
+
+        return load

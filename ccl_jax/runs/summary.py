@@ -17,12 +17,13 @@ from ccl_jax.data import partition
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.config import OWN, TASK, Config
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.runs.preparation.provenance import made_with
 from ccl_jax.runs.reporting import drawing, statistics
 from ccl_jax.training import evaluation
 from ccl_jax.training.loop import Timing
+from ccl_jax.training.metrics import ACCURACY, Metric, of_summary
 from ccl_jax.training.progress import Row
 
 # Images in the picture of features: so few that each can be told from the others.
@@ -51,15 +52,22 @@ class Trained(NamedTuple):
 
 def write_data(run: Run) -> None:
     """Writes what is known of a run's data before it trains."""
-    config, counts = run.config, run.class_counts
     run.directory.write_json("dataset.json", DatasetInfo.of(run.dataset)._asdict())
-    run.directory.write_json("partition.json", run.data.report)
     if run.data.guarantee is not None:
         run.directory.write_json("privacy.json", run.data.guarantee._asdict())
+    write_partition(run, run.dataset.class_names)
+
+
+def write_partition(run: Run, class_names: tuple[str, ...]) -> None:
+    """Writes how the data are divided among the agents, and draws it if the data have classes."""
+    config, counts = run.config, run.class_counts
+    run.directory.write_json("partition.json", run.data.report)
+    if not class_names:
+        return
     title = f"{config.data_name}, {describe_partition(config)}"
     if run.data.sites is not None:
         title = f"{config.data_name}, images of each site"
-    of_split = tuple(map(tuple, counts.tolist())), title, run.dataset.class_names
+    of_split = tuple(map(tuple, counts.tolist())), title, class_names
     _draw(run, "partition.png", lambda: functools.partial(_draw_split, *of_split))
 
 
@@ -67,12 +75,15 @@ def describe_partition(config: Config) -> str:
     """How the training images are divided among the agents, for the title of a figure."""
     if config.partition.startswith("dirichlet"):
         return f"{config.partition} split, alpha {config.alpha:g}"
+    if config.partition == TASK:
+        return "the task's own split"
     return f"split by {config.partition}" if config.partition != "iid" else "iid split"
 
 
 def describe_test_images(config: Config) -> str:
     """Which images a run is evaluated on, for example "test images of cifar10"."""
-    kind = "held-out validation images" if config.validation else "test images"
+    kind = "held-out validation" if config.validation else "test"
+    kind += " images" if config.task is None else " examples"
     if config.domain:
         return f"{kind} of all domains"
     if config.partition == "sites":
@@ -88,7 +99,15 @@ def describe_test_set(config: Config) -> str:
 
 def accuracy_legend(config: Config) -> str:
     """States whose images the accuracies in a table of runs are measured on."""
-    return f"Accuracy: each agent's model is tested on {describe_test_set(config)}."
+    if config.task is None:
+        return f"Accuracy: each agent's model is tested on {describe_test_set(config)}."
+    metric = config.metrics()[0]
+    direction = "higher" if metric.higher_is_better else "lower"
+    return (
+        f"Metric: {metric.heading}; {direction} is better. The columns local and consensus use "
+        f"{describe_test_set(config)}. If these have clients, own uses each client's examples with the "
+        "model of its agent."
+    )
 
 
 def _draw_split(*of_split: Any, path: Path) -> None:
@@ -105,8 +124,10 @@ def _picture_of_split(
     return picture.getvalue()
 
 
-def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> dict[str, Any]:
-    """Writes the summary of a run, which is returned, and draws its figures."""
+def write_results(
+    run: Run, trained: Trained, best_checkpoint: int | None, more: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Writes the summary of a run with `more` entries, draws its figures, and returns the summary."""
     config, rows, variables = run.config, trained.rows, trained.variables
     summary = summarize(
         config,
@@ -116,23 +137,26 @@ def write_results(run: Run, trained: Trained, best_checkpoint: int | None) -> di
         trained.timing,
         parameters=trained.parameters,
         best_checkpoint=best_checkpoint,
-        objective=dataclasses.asdict(run.objective),
+        objective=dataclasses.asdict(dataclasses.replace(run.objective, loss_fn=None)),
     )
-    del summary["loss_fn"]  # Only the library sets it.
+    summary |= more or {}
+    del summary["loss_fn"]
     del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
     if run.privacy is not None and run.data.guarantee is not None:
         summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()
     # Results are on disk before figures are drawn.
     run.directory.write_json("summary.json", summary)
-    if epoch := guessing_since(rows, run.dataset.test_labels):
+    has_images, metric = run.task is None, config.metrics()[0]
+    if has_images and (epoch := guessing_since(rows, run.dataset.test_labels)):
         hosts.note(
             f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
             "been at chance level; try a lower --lr"
         )
     curve = {config.label: rows}
-    plot = functools.partial(plots.accuracy_curves, curve, local_steps=config.local_steps)
-    _draw(run, "accuracy.png", lambda: plot)
-    if variables and (config.lambda_m or config.lambda_d or config.measure_heterogeneity):
+    plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
+    _draw(run, f"{metric.name}.png", lambda: plot)
+    uses_features = config.lambda_m or config.lambda_d or config.measure_heterogeneity
+    if has_images and variables and uses_features:
         _draw(run, "features.png", lambda: _plot_of_features(run, variables))
     return summary
 
@@ -207,7 +231,7 @@ def summarize(
     """The content of `summary.json`.
 
     `counts` are `[agents, classes]` training samples, `last` the metrics of the last epoch, `objective`
-    the settings of the losses; the best checkpoint is the step with the highest consensus accuracy.
+    the settings of the losses; the best checkpoint is the step with the best consensus model.
     """
     of_config = lambda *names: {name: getattr(config, name) for name in names}
     return {
@@ -223,7 +247,7 @@ def summarize(
         "class_weights": list(objective.get("class_weights", ())),
         "spectral_gap": topology.spectral_gap,
         "smallest_eigenvalue": topology.smallest_eigenvalue,
-        "label_divergence": partition.label_divergence(counts),
+        "label_divergence": partition.label_divergence(counts[counts.any(axis=1)]),
         "samples_per_agent_min": int(counts.sum(axis=1).min()),
         "samples_per_agent_max": int(counts.sum(axis=1).max()),
         "best_checkpoint": best_checkpoint,
@@ -270,22 +294,34 @@ MEGABYTES = Column("MB sent", "bytes_sent_per_agent", 1e-6, ".2f", "")
 ROUNDS = Column("rounds", "communication_rounds", 1, ".0f", "")
 
 
-def _accuracy_columns(summaries: Sequence[Mapping[str, Any]]) -> tuple[Column, ...]:
-    """Adds the balanced accuracy for a user's own data, in which classes are often rare."""
+def number_format(metric: Metric) -> str:
+    """Returns the format of a metric's values in tables, after they are multiplied by its scale."""
+    return ".2f" if metric.unit == "%" else "#.4g"
+
+
+def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | None) -> list[Column]:
+    """Returns the columns of a metric; by default, of the one that decides in these runs."""
+    metric = metric or (of_summary(summaries[0])[0] if summaries else ACCURACY)
+    keys = {x.title: x.metric.replace("accuracy", metric.name) for x in ACCURACIES}
+    if any(f"own_{metric.name}_mean" in each and "diverged" not in each for each in summaries):
+        keys |= {f"own {x}": f"own_{metric.name}_{x}" for x in ("mean", "worst", "pooled")}
+    shown = (metric.scale, number_format(metric), "%" if metric.unit == "%" else "")
+    columns = [Column(title, key, *shown) for title, key in keys.items()]
+    # In a user's own images, classes are often rare.
     own_data = all(each.get("dataset") in OWN and BALANCED.metric in each for each in summaries)
-    return (*ACCURACIES, BALANCED) if own_data else ACCURACIES
+    return [*columns, BALANCED] if own_data else columns
 
 
-def results_table(summaries: list[dict[str, Any]]) -> str:
+def results_table(summaries: list[dict[str, Any]], metric: Metric | None = None) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
-    columns = (*_accuracy_columns(summaries), DISAGREEMENT, MEGABYTES, ROUNDS)
+    columns = (*_metric_columns(summaries, metric), DISAGREEMENT, MEGABYTES, ROUNDS)
     rows = [[s["label"], *(c.cell([s.get(c.metric)]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
 
 
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
-    columns = (*_accuracy_columns([each for own in methods for each in own]), MEGABYTES, ROUNDS)
+    columns = (*_metric_columns([each for own in methods for each in own], None), MEGABYTES, ROUNDS)
     rows = []
     for runs in methods:
         diverged = sum("diverged" in run for run in runs)
@@ -295,11 +331,12 @@ def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     return text_table(["mean ± standard deviation", "seeds", *(c.title for c in columns)], rows)
 
 
-def differences_table(methods: Mapping[str, Mapping[int, float]]) -> str:
+def differences_table(methods: Mapping[str, Mapping[int, float]], metric: Metric = ACCURACY) -> str:
     """A table of differences between methods, paired by seed; "" where no two have several seeds.
 
     Args:
-      methods: For each, the mean accuracy of the agents' own models by seed, as a fraction.
+      methods: For each, the mean of the metric over the agents' own models, by seed.
+      metric: The metric.
     """
     pairs = list(itertools.combinations(methods, 2))
     if len(methods) > _MOST_PAIRED:
@@ -310,14 +347,15 @@ def differences_table(methods: Mapping[str, Mapping[int, float]]) -> str:
     }
     if all(difference.n < 2 for difference in found.values()):
         return ""
-    words = {"higher": "better", "lower": "worse"}
+    form, has_points = number_format(metric), metric.unit == "%"
     rows = [
-        [name, each.text(), words.get(verdict := each.verdict_on_accuracy, verdict), str(each.n)]
+        [name, each.text(metric.scale, form), each.verdict_on(metric), str(each.n)]
         for name, each in found.items()
     ]
-    header = ["difference in local mean", "points [95% interval]", "verdict", "seeds"]
+    unit = "points" if has_points else metric.heading
+    header = ["difference in local mean", f"{unit} [95% interval]", "verdict", "seeds"]
     needed = [difference.seeds_needed_text() for difference in found.values()]
-    if not any(needed):
+    if not (has_points and any(needed)):
         return text_table(header, rows)
     rows = [[*row, seeds] for row, seeds in zip(rows, needed, strict=True)]
     return f"{text_table([*header, 'needed'], rows)}\nneeded: {statistics.SEEDS_NEEDED}."

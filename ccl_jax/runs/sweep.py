@@ -42,6 +42,7 @@ from ccl_jax.runs.summary import (
 from ccl_jax.runs.trainer import Result
 from ccl_jax.settings import as_given
 from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.metrics import of_summary
 from ccl_jax.training.progress import Row
 
 
@@ -284,10 +285,10 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
         else:
             tell({name: [_counted(x) for x in ended if x.config.label == name] for name in labels})
         if len(summaries) < len(ended):
-            print(chance.RULE)
+            print(chance.rule(config.task))
         print(accuracy_legend(config))
         if config.seeds > 1 and len(labels) > 1:
-            print(SEED_INTERVALS)
+            print(SEED_INTERVALS.replace("images", "examples") if config.task else SEED_INTERVALS)
         graph = f"{config.agents} agents on a {config.topology}"
         title = f"{config.data_name}, {graph}, {describe_partition(config)}"
         draw(workdir, ended, title)
@@ -297,13 +298,14 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
 
 
 def _counted(run: Ended) -> dict[str, Any]:
-    """Returns the summary of a run, with chance accuracies if it diverged."""
+    """Returns the summary of a run, at chance level if it diverged."""
     if not isinstance(run.result, Diverged):
         return run.result
     config = run.config
     names = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
-    accuracies = chance.summary(chance.read_classes(run.directory, config.dataset))
-    return {**names, **accuracies, "diverged": str(run.result)}
+    levels = chance.summary(chance.read(run.directory, config.dataset))
+    metrics = {"metrics": [metric.to_json() for metric in config.metrics()]} if config.task else {}
+    return {**names, **metrics, **levels, "diverged": str(run.result)}
 
 
 def _marked(summary: dict[str, Any]) -> dict[str, Any]:
@@ -325,13 +327,13 @@ def tell(results: Mapping[str, Sequence[Result]]) -> None:
     each = [
         s | {"label": f"{s['label']}, seed {s['seed']}"} for own in summaries.values() for s in own
     ]
-    accuracies = {
-        name: {s["seed"]: s["local_accuracy_mean"] for s in own} for name, own in summaries.items()
-    }
+    metric = of_summary(each[0])[0]
+    key = f"local_{metric.name}_mean"
+    by_seed = {name: {s["seed"]: s[key] for s in own} for name, own in summaries.items()}
     tables = (
         results_table([_marked(summary) for summary in each]),
         seeds_table(list(summaries.values())),
-        differences_table(accuracies),
+        differences_table(by_seed, metric),
     )
     hosts.tell("\n\n".join(filter(None, tables)))
     if omitted := sum(map(len, results.values())) - len(each):
@@ -339,26 +341,27 @@ def tell(results: Mapping[str, Sequence[Result]]) -> None:
 
 
 def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None:
-    """Draws test accuracy, a curve a method, and prints the figure's file.
+    """Draws the metric that decides, a curve a method, and prints the figure's file.
 
     Several seeds of a method are one curve: their mean, in a band from the lowest to the highest.
-    Diverged runs continue at chance accuracy.
+    Diverged runs continue at chance level.
     """
     config = ended[0].config
     if not (hosts.is_first() and config.figures):
         return
-    with plots.attempt(workdir.path / "figures" / "accuracy.png"):
+    metric = config.metrics()[0]
+    with plots.attempt(workdir.path / "figures" / f"{metric.name}.png"):
         rows: dict[str, list[list[Row]]] = {}
         for run in ended:
             rows.setdefault(run.config.label, []).append(run.directory.read_metrics())
-        classes = chance.read_classes(ended[0].directory, config.dataset)
-        rows = {name: curves.continue_at_chance(own, classes) for name, own in rows.items()}
-        file = workdir.figures / "accuracy.png"  # Which makes the folder.
-        plot = functools.partial(curves.draw, rows, title=title, local_steps=config.local_steps)
+        classes = chance.read(ended[0].directory, config.dataset)
+        rows = {name: curves.continue_at_chance(own, classes, metric) for name, own in rows.items()}
+        file = workdir.figures / f"{metric.name}.png"  # Which makes the folder.
+        plot = functools.partial(curves.draw, rows, title=title, metric=metric)
         drawing.draw(file, plot)
         drawing.finish()
         if file.is_file():
-            print(f"accuracy against {plots.step_unit(config.local_steps)}: {file}")
+            print(f"{metric.name} against {plots.step_unit(config.local_steps)}: {file}")
 
 
 def finish(config: Config, workdir: RunDirectory, ended: Sequence[Ended]) -> None:
@@ -371,13 +374,14 @@ def finish(config: Config, workdir: RunDirectory, ended: Sequence[Ended]) -> Non
 def tell_next(config: Config, workdir: RunDirectory, ended: Sequence[Ended] = ()) -> None:
     """Prints where results are, and what can be done next: of several runs, with the best one."""
     hosts.tell(f"run directory: {workdir.path}")
-    accuracies = {
-        run.directory.path: run.result["local_accuracy_mean"]
+    metric = config.metrics()[0]
+    scores = {
+        run.directory.path: metric.sign * run.result[f"local_{metric.name}_mean"]
         for run in ended
         if not isinstance(run.result, Diverged)
     }
-    if (accuracies or not ended) and not config.quiet:
-        best = max(accuracies, key=accuracies.__getitem__, default=None)
+    if (scores or not ended) and not config.quiet:
+        best = max(scores, key=scores.__getitem__, default=None)
         hosts.tell(console.what_next(workdir.path, config, best))
 
 

@@ -11,7 +11,6 @@ import optax
 
 from ccl_jax import _lazy, _messages, models, training
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
 from ccl_jax.runs import loading, preparation, warm_start
@@ -31,6 +30,7 @@ from ccl_jax.runs._components import (  # noqa: F401 (public names of this modul
     make_step,
 )
 from ccl_jax.runs._result import TrainResult
+from ccl_jax.runs._task_fitter import TaskFitter
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, writing_to
@@ -46,12 +46,10 @@ from ccl_jax.runs.preparation import (
 )
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.reporting.console import Reporter
-from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
 from ccl_jax.runs.signals import nothing_to_save, stop_signals
 from ccl_jax.runs.storage import unsaved
-from ccl_jax.runs.summary import Trained, write_data, write_results
+from ccl_jax.runs.summary import Trained, write_results
 from ccl_jax.runs.trackers import Trackers
-from ccl_jax.training import evaluation
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Progress
 
@@ -76,7 +74,8 @@ def train(
     """Trains and evaluates one run, and returns its summary and its models.
 
     The other arguments replace parts of `config` by Python objects. Objects are not stored: pass them
-    again to resume the run, and pass the model to `load_run`.
+    again to resume the run, and pass the model to `load_run`. For a loss, metrics or clients of your own,
+    register a task with `tasks.register`, and set `config.task`.
 
     Args:
       config: The settings.
@@ -129,6 +128,10 @@ def train(
     with hosts.together():
         config, objects = python_objects.collect(config, model, optimizer, schedule, topology)
         dataset = None
+        if data is not None and config.task is not None:
+            raise ValueError(
+                f"The task {config.task} has its own examples. Remove the argument data."
+            )
         if data is not None:
             config, dataset = in_memory.as_in_memory(config), in_memory.as_dataset(data)
             in_memory.check_settings(config, dataset)
@@ -277,34 +280,18 @@ def read_result(config: Config) -> dict[str, Any] | None:
 
 def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
-    config, fitter = run.config, fitter or Fitter(run)
+    config = run.config
+    fitter = fitter or (Fitter(run) if run.task is None else TaskFitter(run))
     for note in notes(run):
         hosts.note(f"note: {note}")
-    write_data(run)
-    write_matrix_axes(run)
+    fitter.write_data()
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
         with fitter.open_checkpoints() if run.is_saved else unsaved.NoCheckpoints() as saved:
             trained = _fit(fitter, saved, trackers, stop)
-        summary = write_results(run, trained, saved.best())
+        summary = write_results(run, trained, saved.best(), fitter.describe_models(trained))
         trackers.finish(summary)
-        return _make_result(run, summary, trained)
-
-
-def _make_result(run: Run, summary: dict[str, Any], trained: Trained) -> TrainResult:
-    """The result of a run that has just ended. It refers to the models, but not to the data."""
-    path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
-    model: Any = run.model
-    rows, variables, guarantee = trained.rows, trained.variables, run.data.guarantee
-
-    def load() -> loading.LoadedRun:
-        with jax.enable_x64(False):
-            agents = jax.device_put(variables)
-            mean = evaluation.consensus(agents)
-        return loading.LoadedRun(
-            path, config, info, rows[-1]["step"], rows[-1], model, agents, mean, privacy=guarantee
-        )
-
-    return TrainResult(summary, lambda: rows, load)
+        rows = trained.rows
+        return TrainResult(summary, lambda: rows, fitter.loader(trained))
 
 
 def notes(run: Run) -> list[str]:
@@ -313,6 +300,7 @@ def notes(run: Run) -> list[str]:
     model = run.model.model if isinstance(run.model, in_memory.VectorModel) else run.model
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
+    problems += run.task.notes if run.task else ()
     problems += known_problems.of_agents(run)
     problems += known_problems.of_losses(run)
     problems += known_problems.of_devices(run)
@@ -329,7 +317,7 @@ def _fit(
     config, rollbacks = run.config, None
     while True:
         with nothing_to_save(stop):
-            state, progress = restore_or_init(run, saved)
+            state, progress = restore_or_init(run, saved, fitter.first_state())
         if rollbacks is None:
             for note in known_problems.of_state(run, state):
                 hosts.note(f"note: {note}")
@@ -344,10 +332,8 @@ def _fit(
             with contextlib.closing(report):
                 state, timing = fitter.fit(state, progress, saved, report, stop)
                 *rows, last = report.rows
-                variables = fetch_models(run, fitter.models_of(state))
-                return Trained(
-                    [*rows, last | fitter.summary_entries()], timing, parameters, variables
-                )
+                rows.append(last | fitter.summary_entries())
+                return Trained(rows, timing, parameters, fitter.fetch_models(state))
         except Diverged as error:
             rollbacks = progress.rollbacks + 1
             if config.on_divergence != "rollback" or rollbacks > ROLLBACKS:
@@ -363,11 +349,13 @@ def _fit(
             )
 
 
-def restore_or_init(run: Run, saved: Checkpoints) -> tuple[training.TrainState, Progress]:
-    """The newest checkpoint that is whole, or the start where there is none yet."""
+def restore_or_init(
+    run: Run, saved: Checkpoints, state: training.TrainState | None = None
+) -> tuple[training.TrainState, Progress]:
+    """The newest checkpoint that is whole, or the initial `state` where there is none yet."""
     with hosts.together():
         saved.wait()
-    state, progress = first_state(run), Progress()
+    state, progress = state or first_state(run), Progress()
     # Agents may have fitted the first classifier together.
     if sent := run.start_bytes:
         agents = run.config.agents

@@ -95,6 +95,10 @@ def read(path: str) -> EarlierModel:
     file = Path(path).expanduser()
     if file.is_dir():
         run = loading.load_run(file)
+        if run.config.task is not None:
+            raise ValueError(
+                f"{path} is a run of the task {run.config.task}. Pass a run on images."
+            )
         if not run.has_consensus:
             raise ValueError(
                 f"{path} has only this site's own model, because its run has not finished. Export it "

@@ -41,6 +41,19 @@ def explain(
 
     `metrics` are of the step, `before` of the step before it; `done` is the progress between them.
     """
+    message = _explain(metrics, before, done, loss_weights)
+    if message is None or metrics.correct is not None:
+        return message
+    # A task has its own loss and model.
+    return message.replace("cross-entropy", "task loss").replace("Use --norm=evonorm", "Add a norm")
+
+
+def _explain(
+    metrics: StepMetrics,
+    before: StepMetrics | None,
+    done: Progress,
+    loss_weights: Mapping[str, float],
+) -> str | None:
     bad = ~(np.isfinite(metrics.cross_entropy) & np.isfinite(metrics.gradient_norm))
     if not bad.any() and metrics.taken.all():
         return None

@@ -235,7 +235,8 @@ def evaluate_and_merge(
         accuracy = evaluate_gossiped(state).local_accuracy
         without_merge["local_accuracy_after_gossip"] = float(accuracy.mean())
     if merge is not None:
-        without_merge |= {f"{k}_before_merge": evaluated[k] for k in _MERGED if k in evaluated}
+        merged = [key for key in evaluated if key in _MERGED or key.startswith("own_")]
+        without_merge |= {f"{key}_before_merge": evaluated[key] for key in merged}
         state, traffic = merge(state)
         done = done.after_sending(traffic)
         evaluated = evaluate(state).summary(class_counts)

@@ -1,30 +1,132 @@
-"""Metrics of a user's own, which every evaluation records beside accuracy and loss.
+"""The direction and unit of each metric, and the metrics that users register for image datasets.
 
     @metrics.register("confidence")
     def confidence(logits, labels):
         return scipy.special.softmax(logits, axis=1).max(axis=1).mean()
 
-Recorded are `local_NAME_mean`, `_min` and `_max`, over the agents' own models, and `consensus_NAME`.
+A run records each metric under several keys, such as `consensus_NAME` and `local_NAME_mean`.
 """
 
-from collections.abc import Callable, Collection
+import dataclasses
+import math
+import numbers
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
 
 import numpy as np
 
 from ccl_jax import signatures
 from ccl_jax.names import check_free
 
-Metric = Callable[[np.ndarray, np.ndarray], float]
+MetricFn = Callable[[np.ndarray, np.ndarray], float]
 """Logits `[n, classes]` float32 of one model on all test images, and labels `[n]`, to a number."""
 
-REGISTRY: dict[str, Metric] = {}
+
+@dataclasses.dataclass(frozen=True)
+class Metric:
+    """A metric with its direction and unit, for `evaluate` and `tasks.register`.
+
+    Attributes:
+      name: A name of letters, digits and underscores.
+      function: `function(outputs, targets)`, which returns a number. It receives the outputs of one model
+        on a whole test set and the targets, as NumPy arrays `[examples, ...]`, without the examples of
+        weight 0. If the metric is undefined on some examples, it returns NaN. The default is the mean
+        of the metric with this name that the `loss_fn` returns.
+      higher_is_better: The direction, which tuning, rankings and the best checkpoint follow.
+      unit: The unit in tables and figures. With "%", a fraction is shown as a percentage.
+      chance: The value with which a diverged run counts. A task's default is its untrained model's.
+
+    Example:
+      >>> def median_error(outputs, targets):
+      ...     return np.median(np.abs(outputs - targets))
+      >>> metric = ccl_jax.Metric("median_error", median_error, higher_is_better=False, unit="days")
+      >>> metric.heading
+      'median_error (days)'
+    """
+
+    name: str
+    function: Callable[[Any, Any], float] | None = None
+    _: dataclasses.KW_ONLY
+    higher_is_better: bool
+    unit: str = ""
+    chance: float | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.higher_is_better, bool):
+            raise ValueError(
+                f"higher_is_better of the metric {self.name} is {self.higher_is_better!r}. Pass True or "
+                "False."
+            )
+        is_number = isinstance(self.chance, numbers.Real) and math.isfinite(self.chance)
+        if self.chance is not None and not is_number:
+            raise ValueError(
+                f"chance of the metric {self.name} is {self.chance!r}. Pass a finite number."
+            )
+        if self.function is not None:
+            signatures.check_callable(f"metric {self.name}", self.function, "outputs", "targets")
+
+    @property
+    def sign(self) -> int:
+        """The factor that makes higher values better."""
+        return 1 if self.higher_is_better else -1
+
+    @property
+    def scale(self) -> float:
+        """The factor with which values are shown."""
+        return 100.0 if self.unit == "%" else 1.0
+
+    @property
+    def heading(self) -> str:
+        """The name and the unit, for an axis or a column."""
+        return f"{self.name} ({self.unit})" if self.unit else self.name
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The keys under which a run of a task can record the metric."""
+        return tuple(pattern.format(self.name) for pattern in _TASK_KEYS)
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the arguments that describe the metric without its function."""
+        chance = None if self.chance is None else float(self.chance)
+        return {
+            "name": self.name,
+            "higher_is_better": self.higher_is_better,
+            "unit": self.unit,
+            "chance": chance,
+        }
+
+
+_TASK_KEYS = (
+    *("consensus_{}", "local_{}_mean", "local_{}_min", "local_{}_max"),
+    *("own_{}_mean", "own_{}_worst", "own_{}_pooled", "consensus_{}_mean", "consensus_{}_worst"),
+)
+_SUFFIXES = "mean|min|max|worst|pooled|last5|after_gossip|own_distribution"
+
+LOSS = Metric("loss", higher_is_better=False)
+ACCURACY = Metric("accuracy", higher_is_better=True, unit="%")
+BUILT_IN = {
+    metric.name: metric
+    for metric in (
+        LOSS,
+        ACCURACY,
+        Metric("balanced_accuracy", higher_is_better=True, unit="%"),
+        Metric("macro_f1", higher_is_better=True),
+        Metric("auc", higher_is_better=True, chance=0.5),
+    )
+}
+
+REGISTRY: dict[str, MetricFn] = {}
+_DESCRIPTIONS: dict[str, Metric] = {}
 
 # What every evaluation records under such names.
 _TAKEN = ("accuracy", "loss", "distance")
 
 
-def register(name: str) -> Callable[[Metric], Metric]:
-    """Registers a metric that the trainer records at every evaluation.
+def register(
+    name: str, *, higher_is_better: bool = True, unit: str = "", chance: float | None = None
+) -> Callable[[MetricFn], MetricFn]:
+    """Registers a metric that the trainer records at every evaluation on an image dataset.
 
     The decorated function maps one model's logits `[n, classes]` on all test images and their labels
     `[n]`, both NumPy arrays, to a number. It is recorded as `local_NAME_mean`, `local_NAME_min`,
@@ -32,6 +134,9 @@ def register(name: str) -> Callable[[Metric], Metric]:
 
     Args:
       name: The name of the metric.
+      higher_is_better: The direction, which tuning and rankings follow.
+      unit: The unit in tables and figures. With "%", a fraction is shown as a percentage.
+      chance: The value with which a diverged run counts.
 
     Returns:
       A decorator that returns the function unchanged.
@@ -45,15 +150,51 @@ def register(name: str) -> Callable[[Metric], Metric]:
       ...     return (np.argsort(logits)[:, -2:] == labels[:, None]).any(axis=1).mean()
     """
 
-    def enter(metric: Metric) -> Metric:
+    description = Metric(name, higher_is_better=higher_is_better, unit=unit, chance=chance)
+
+    def enter(metric: MetricFn) -> MetricFn:
         if name in _TAKEN:
             raise ValueError(f"metric {name!r} is always recorded. Choose another name.")
         check_free("metric", name, metric.__module__, REGISTRY)
         signatures.check_callable(f"metric {name}", metric, "logits", "labels")
-        REGISTRY[name] = metric
+        REGISTRY[name], _DESCRIPTIONS[name] = metric, description
         return metric
 
     return enter
+
+
+def named() -> dict[str, Metric]:
+    """Returns the built-in and the registered metrics by their names."""
+    return BUILT_IN | {name: _DESCRIPTIONS[name] for name in REGISTRY if name in _DESCRIPTIONS}
+
+
+def of_key(key: str, of_task: Iterable[Metric] = ()) -> Metric | None:
+    """Returns the metric that a key such as "local_loss_mean" measures; None for a cost or a spread.
+
+    Args:
+      key: A key of a run's summary.
+      of_task: The metrics of the run's task, if it has one.
+    """
+    known = named() | {metric.name: metric for metric in of_task}
+    for name in sorted(known, key=len, reverse=True):
+        pattern = rf"(consensus|local|own|train)_{re.escape(name)}(_({_SUFFIXES}))?(_before_merge)?"
+        if re.fullmatch(pattern, key):
+            return known[name]
+    return None
+
+
+def of_summary(summary: Mapping[str, Any]) -> tuple[Metric, ...]:
+    """Returns the metrics of a finished run. The first one decides."""
+    return tuple(Metric(**entry) for entry in summary.get("metrics", ())) or (ACCURACY, LOSS)
+
+
+def as_number(name: str, result: Any) -> float:
+    """Converts the result of a metric's function, or raises ValueError."""
+    value = np.asarray(result)
+    if value.ndim or value.dtype.kind not in "fiub":
+        is_ = f"an array {list(value.shape)}" if value.ndim else repr(value.item())
+        raise ValueError(f"metric {name} returns {is_}; it must return a number")
+    return float(value)
 
 
 def recorded() -> list[str]:
@@ -74,12 +215,7 @@ def measure(
     names = REGISTRY if names is None else names
     if not np.isfinite(logits).all():
         return np.full(len(names), np.nan)
-    values = {name: np.asarray(REGISTRY[name](logits, labels)) for name in names}
-    for name, value in values.items():
-        if value.ndim or value.dtype.kind not in "fiub":
-            is_ = f"an array {list(value.shape)}" if value.ndim else repr(value.item())
-            raise ValueError(f"metric {name} returns {is_}; it must return a number")
-    return np.array([*values.values()], np.float64)
+    return np.array([as_number(name, REGISTRY[name](logits, labels)) for name in names], np.float64)
 
 
 def summary(local: np.ndarray, consensus: np.ndarray) -> dict[str, float]:

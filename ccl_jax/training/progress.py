@@ -25,7 +25,7 @@ class Totals(NamedTuple):
 
     Attributes:
       samples: Samples seen by all agents.
-      correct: Of which were classified rightly.
+      correct: Of which were classified rightly; None if the loss is a task's own.
       cross_entropy: Sum over samples.
       busy: Pairs of step and agent in which the agent had samples left.
       losses: By name, sums of the feature losses over those; of losses that compare with neighbours,
@@ -42,7 +42,7 @@ class Totals(NamedTuple):
     """
 
     samples: int = 0
-    correct: int = 0
+    correct: int | None = 0
     cross_entropy: float = 0.0
     busy: int = 0
     losses: dict[str, float] = {}  # noqa: RUF012 (never changed, always replaced)
@@ -66,7 +66,7 @@ class Totals(NamedTuple):
         )
         return Totals(
             self.samples + int(metrics.samples.sum()),
-            self.correct + int(metrics.correct.sum()),
+            None if metrics.correct is None else (self.correct or 0) + int(metrics.correct.sum()),
             self.cross_entropy + total(metrics.cross_entropy, metrics.samples),
             self.busy + int(busy.sum()),
             {
@@ -88,10 +88,13 @@ class Totals(NamedTuple):
         """Cross-entropy and accuracy per sample; feature losses per step and agent."""
         samples = max(1, self.samples)
         pairs = lambda name: self.busy - self.alone * _compares(name) or math.nan
+        loss = self.cross_entropy / samples
+        of_training = {"train_loss": loss}
+        if self.correct is not None:
+            of_training = {"cross_entropy": loss, "train_accuracy": self.correct / samples}
         return {
             "lr": self.lr,
-            "cross_entropy": self.cross_entropy / samples,
-            "train_accuracy": self.correct / samples,
+            **of_training,
             **{f"{name}_loss": value / pairs(name) for name, value in self.losses.items()},
             **self._faults(),
             **({"skipped_steps": self.skipped} if self.skipped else {}),

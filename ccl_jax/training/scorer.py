@@ -53,6 +53,7 @@ class _BatchResult(NamedTuple):
     means: dict[str, tuple[Any, Any]]
     scalars: dict[str, tuple[Any, Any]]
     rows: Any
+    outputs: PyTree
 
 
 class Scorer:
@@ -66,6 +67,7 @@ class Scorer:
       divide: Distributes a batch over devices, inside the compiled function.
       forward_size: The largest number of examples that the model sees at once, if that is less than
         the batch that the loss sees.
+      keeps_outputs: Whether the totals include the outputs and the targets.
 
     Attributes:
       names: The names of the loss and of the task's own metrics.
@@ -79,8 +81,9 @@ class Scorer:
         requested: tuple[str, ...],
         divide: Callable[[PyTree], PyTree] | None = None,
         forward_size: int | None = None,
+        keeps_outputs: bool = False,
     ) -> None:
-        self._static = (task, bool(requested), divide, forward_size)
+        self._static = (task, bool(requested), divide, forward_size, keeps_outputs)
         self._batch_size = batch.mask.shape[1]
         self._class_metrics, self._registered = scores.split_names(requested)
         self._shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
@@ -96,7 +99,7 @@ class Scorer:
 
     def totals(self, variables: Variables, examples: Examples) -> Totals:
         """Evaluates every example once."""
-        totals, has_weights, predictions = self.zeros(), examples.has_weights, []
+        totals, has_weights, predictions, outputs = self.zeros(), examples.has_weights, [], []
         for start in range(0, examples.size, self._batch_size):
             rows = np.arange(start, min(start + self._batch_size, examples.size))
             result = self._evaluate(variables, examples, rows)
@@ -106,13 +109,15 @@ class Scorer:
                 class_metrics.add(totals.counts, *result.rows)
             if self._registered:
                 predictions.append(class_metrics.counted(*result.rows)[:2])
+            if result.outputs is not None:
+                outputs.append(_counted_rows(*result.outputs))
             # Without weights, the two weightings are equal, and one comparison suffices.
             undecided = [name for name in result.scalars if scores.is_undecided(totals.sums[name])]
             if undecided and len(rows) > 1 and (start == 0 or has_weights):
                 halves = [self._evaluate(variables, examples, x) for x in np.array_split(rows, 2)]
                 for name in undecided:
                     totals.sums[name][:, 2] = _misfits(name, result, halves)
-        return totals._replace(predictions=tuple(predictions))
+        return totals._replace(predictions=tuple(predictions), outputs=tuple(outputs))
 
     def _evaluate(self, variables: Variables, examples: Examples, rows: np.ndarray) -> _BatchResult:
         batch = examples.batch(rows[None])
@@ -122,6 +127,11 @@ class Scorer:
             mask = np.arange(self._batch_size) < len(rows)
             batch = examples.batch(np.resize(rows, self._batch_size)[None], mask[None])
         return jax.device_get(_evaluate_batch(*self._static, variables, batch))
+
+
+def _counted_rows(pair: PyTree, is_counted: np.ndarray) -> PyTree:
+    """Selects rows. Leaves without a batch axis, such as an auxiliary loss, become None."""
+    return jax.tree.map(lambda x: x[is_counted] if x.shape[:1] == is_counted.shape else None, pair)
 
 
 def _as_sums(mean: np.ndarray, weights: np.ndarray) -> np.ndarray:
@@ -145,12 +155,13 @@ def _misfits(name: str, whole: _BatchResult, halves: Sequence[_BatchResult]) -> 
     return errors
 
 
-@functools.partial(jax.jit, static_argnums=(0, 1, 2, 3))
+@functools.partial(jax.jit, static_argnums=(0, 1, 2, 3, 4))
 def _evaluate_batch(
     task: Task,
     needs_rows: bool,
     divide: Callable[[PyTree], PyTree] | None,
     forward_size: int | None,
+    keeps_outputs: bool,
     variables: Variables,
     batch: Any,
 ) -> _BatchResult:
@@ -172,7 +183,8 @@ def _evaluate_batch(
         else:
             means[name] = _mean_and_weight(values, local.mask)
     rows = class_metrics.as_rows(outputs, local.labels, local.mask) if needs_rows else None
-    return _BatchResult(means, scalars, rows)
+    kept = (outputs, local.labels), example_weights.counted(local.mask)
+    return _BatchResult(means, scalars, rows, kept if keeps_outputs else None)
 
 
 def _in_parts(forward: Callable[[PyTree], PyTree], inputs: PyTree, size: int | None) -> PyTree:

@@ -38,11 +38,13 @@ class Totals(NamedTuple):
       counts: The counts of the class metrics.
       predictions: Pairs of logits `[n, classes]` and labels `[n]`, for registered metrics. These need
         all examples at once, so they cannot be pooled over sites.
+      outputs: Pairs of the model's outputs and the targets, for the function of a `Metric`.
     """
 
     sums: Sums
     counts: class_metrics.Counts
     predictions: tuple[tuple[np.ndarray, np.ndarray], ...] = ()
+    outputs: tuple[tuple[Any, Any], ...] = ()
 
 
 def of_examples(logits: jax.Array, labels: jax.Array) -> dict[str, jax.Array]:
@@ -63,6 +65,16 @@ def pool(parts: Sequence[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
     return {name: np.sum([part[name] for part in parts], axis=0) for name in parts[0]}
 
 
+def join(parts: Sequence[Totals]) -> Totals:
+    """Returns the totals of all examples of several datasets."""
+    return Totals(
+        pool([part.sums for part in parts]),
+        pool([part.counts for part in parts]),
+        tuple(pair for part in parts for pair in part.predictions),
+        tuple(pair for part in parts for pair in part.outputs),
+    )
+
+
 def compute(totals: Totals, requested: Collection[str] = ()) -> dict[str, float]:
     """Returns all means, and the `requested` class metrics and registered metrics."""
     built_in, registered = split_names(requested)
@@ -76,6 +88,15 @@ def measure(totals: Totals, names: Collection[str]) -> dict[str, float]:
         return {}
     logits, labels = map(np.concatenate, zip(*totals.predictions, strict=True))
     return dict(zip(names, metrics.measure(logits, labels, names).tolist(), strict=True))
+
+
+def apply(metric: metrics.Metric, totals: Totals) -> float:
+    """Calls the function of a metric on all outputs. It is NaN for a model that has diverged."""
+    assert metric.function is not None
+    outputs, targets = jax.tree.map(lambda *batches: np.concatenate(batches), *totals.outputs)
+    if not all(len(x) and not np.isnan(x).any() for x in jax.tree.leaves(outputs)):
+        return math.nan
+    return metrics.as_number(metric.name, metric.function(outputs, targets))
 
 
 def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:

@@ -18,7 +18,8 @@ _CHOSEN = {"eval_every": settings.AUTO, "batch_size": 0}
 def new_workdir(config: Config) -> str:
     """Returns an unused directory name: runs/<dataset>-<date>-<time>."""
     stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
-    name = Path("runs") / f"{Path(config.dataset).name}-{stamp}"  # Those of the Hub have a "/".
+    data = config.task or Path(config.dataset).name  # Datasets of the Hub have a "/".
+    name = Path("runs") / f"{data}-{stamp}"
     others = (Path(f"{name}-{k}") for k in range(2, 1000))
     return str(name if not name.exists() else next(p for p in others if not p.exists()))
 

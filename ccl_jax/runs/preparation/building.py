@@ -4,12 +4,13 @@ import contextlib
 import dataclasses
 import functools
 from pathlib import Path
+from typing import Any
 
 import jax
 import numpy as np
 import optax
 
-from ccl_jax import _messages, algorithms, graphs, lowering, models, settings, training
+from ccl_jax import _messages, algorithms, graphs, lowering, models, settings, tasks, training
 from ccl_jax.algorithms import capabilities
 from ccl_jax.data import augment, datasets
 from ccl_jax.data.class_weights import class_weights
@@ -24,7 +25,15 @@ from ccl_jax.privacy import Mechanism, check_centring
 from ccl_jax.runs import trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import agent_groups, in_memory, provenance, python_objects, run_data
+from ccl_jax.runs.preparation import (
+    agent_groups,
+    in_memory,
+    provenance,
+    python_objects,
+    run_data,
+    task_data,
+    task_model,
+)
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
     new_workdir,
@@ -61,6 +70,7 @@ class Run:
       checksums: The checksums of the data (`data`) and of the user's files and notebook cells
         (`own_code`, `own_cells`). `pretrained` is the `ModelKind.identity` of a pretrained model.
       shared_seen: The value of `seen`, if it was computed for another run; see `with_seen`.
+      task: The examples, the step and the evaluator of a run with the setting `task`; otherwise None.
 
     Example:
       >>> run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", agents=4, epochs=1))
@@ -82,6 +92,7 @@ class Run:
     class_counts: np.ndarray
     checksums: dict[str, dict[str, str]]
     shared_seen: Seen | None = dataclasses.field(default=None, repr=False)
+    task: task_model.PreparedTask | None = dataclasses.field(default=None, repr=False)
 
     def at(self, path: Path) -> "Run":
         """The same run in another directory."""
@@ -135,12 +146,17 @@ class Run:
     @functools.cached_property
     def seen(self) -> Seen:
         """Model and images as training sees them; of a pretrained network this may take a while."""
+        if self.task is not None:
+            raise ValueError(
+                f"The task {self.config.task} has no images. For a training loop of your own, pass its "
+                "model and loss to ccl_jax.make_train_step."
+            )
         return self.shared_seen or self.kind.see(self.config, self.model, self.data)
 
     @functools.cached_property
     def agents_at_once(self) -> int | None:
         """The setting of this name, or the number that fits the devices; None if there is no limit."""
-        if self.config.agents_at_once is not None:
+        if self.config.agents_at_once is not None or self.task is not None:
             return self.config.agents_at_once
         limit = agent_groups.device_bytes(self.plan)
         return None if limit is None else step_memory(self).agents_at_once(limit)
@@ -148,7 +164,12 @@ class Run:
     @property
     def start_bytes(self) -> int:
         """The bytes that each agent sends before the first step, to compute the initial model."""
-        return self.kind.start_bytes(self.config, self.seen, self.data)
+        return 0 if self.task else self.kind.start_bytes(self.config, self.seen, self.data)
+
+    @property
+    def test_size(self) -> int:
+        """The number of examples on which each model is evaluated."""
+        return self.task.dataset.test.size if self.task else len(self.dataset.test_labels)
 
     def describe_exchange(self) -> str | None:
         """What sites send each other, once the step is traced; None if the data are in one place."""
@@ -226,6 +247,10 @@ def build_with_objects(
     if config.dp_epsilon is not None:
         private_step.check_algorithm(algorithm)
 
+    if config.task is not None:
+        with jax.enable_x64(False), precision(config):  # As in training.
+            return _build_task(config, directory, dataset, plan or make_plan(config), objects)
+
     # Data before the graph: a graph of far too many agents would not fit in memory.
     format = directory.format if config.resume else formats.FORMAT
     # Some splits depend on the batch size. One that is chosen is chosen after the split, so a run that
@@ -237,11 +262,7 @@ def build_with_objects(
     config = config.replace(batch_size=data.batch_size)
     data = run_data.with_privacy(config, data)
     dataset, steps = data.dataset, data.steps_per_epoch
-    if steps * config.epochs >= 2**31:  # They are counted in int32.
-        raise ValueError(
-            f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
-            f"{(2**31 - 1) // steps}"
-        )
+    _check_length(config, steps)
     kind = kind_of(config.model)
     model = kind.make(config, dataset.num_classes) if objects.model is None else objects.model
     model = in_memory.fit_model(model, config, dataset)
@@ -278,6 +299,58 @@ def build_with_objects(
     )
     began_secret = config.resume and "privacy" in directory.made_with()
     return run.with_secret_noise() if config.dp_secret or began_secret else run
+
+
+def _build_task(
+    config: Config, directory: RunDirectory, dataset: Any, plan: parallel.Plan, objects: Objects
+) -> Run:
+    """The second half of `build_with_objects` for a task, whose examples may be read already."""
+    task_data.check_settings(config)
+    capabilities.check_platform(algorithms.get(config.algorithm), plan.platform)
+    dataset = dataset or run_data.read_task(config)
+    if not isinstance(dataset, tasks.TaskDataset):
+        raise ValueError(f"The task {config.task} has its own examples. Remove the dataset.")
+    task = tasks.get(dataset.name)
+    initial = task_model.initialize(task, dataset, config.seed)
+    dataset = task_data.select(config, dataset)
+    data = task_data.divide(config, dataset, initial.num_classes)
+    config, steps = config.replace(batch_size=data.batch_size), data.steps_per_epoch
+    _check_length(config, steps)
+
+    num_classes = initial.num_classes or 0
+    network, objective, schedule = _make_parts(config, objects, num_classes, steps, plan.blocks)
+    if config.class_weights is not None:
+        classes = list(map(str, range(num_classes)))
+        weights = class_weights(config.class_weights, classes, data.class_totals)
+        objective = dataclasses.replace(objective, class_weights=weights)
+    if config.final_merge:
+        make_merge(network.topology, plan)  # Raises where models cannot be merged.
+    algorithm = objects.make_algorithm(config, steps)
+    parts = (algorithm, network, objective, schedule)
+    return Run(
+        config,
+        directory,
+        data,
+        plan,
+        network,
+        algorithm,
+        task.model,
+        objective,
+        schedule,
+        augment.make("none"),
+        steps * config.epochs,
+        data.report["samples_by_agent_and_class"],
+        provenance.checksums(config, data, network.topology),
+        task=task_model.prepare(config, dataset, data, initial, *parts),
+    )
+
+
+def _check_length(config: Config, steps: int) -> None:
+    if steps * config.epochs >= 2**31:  # They are counted in int32.
+        raise ValueError(
+            f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
+            f"{(2**31 - 1) // steps}"
+        )
 
 
 prepare = hosts.together()(build)
@@ -392,6 +465,7 @@ def _make_parts(
         loss_options=config.loss_options(),
         measure=config.measure_heterogeneity,
         lambda_warmup_steps=steps * config.lambda_warmup_epochs,
+        loss_fn=None if config.task is None else tasks.get(config.task).loss_fn,
     )
     network, objective = assemble(
         algorithms.get(config.algorithm),
@@ -433,6 +507,15 @@ def check_settings(config: Config) -> None:
     """
     Objects().check_complete(config)
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
+    if config.task is None:
+        _check_image_settings(config)
+    else:
+        task_data.check_settings(config)
+    if config.agents <= _MANY_AGENTS:
+        _make_parts(config, Objects())
+
+
+def _check_image_settings(config: Config) -> None:
     run_data.check_data_settings(config)
     check_centring(config)
     directory = RunDirectory(config.workdir or "")
@@ -441,5 +524,3 @@ def check_settings(config: Config) -> None:
         config = kind.pin_for_resume(config, directory)
     make_model(config, num_classes=2)
     augment.make(config.augment)
-    if config.agents <= _MANY_AGENTS:
-        _make_parts(config, Objects())

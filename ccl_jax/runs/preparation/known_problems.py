@@ -13,7 +13,7 @@ from ccl_jax.data import datasets
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run, python_objects
+from ccl_jax.runs.preparation import Run, _choices
 from ccl_jax.training import (
     TrainState,
     as_functional,
@@ -37,13 +37,13 @@ _SKEWED = 0.25
 
 def of(config: Config, algorithm: Algorithm | None = None) -> list[str]:
     """Returns the warnings for a run with these settings, one line each."""
-    choices = _choices(config).following(algorithm)
+    choices = _choices.of(config).following(algorithm)
     return [*_of_data_and_checkpoints(config, choices), *known_problems.of_settings(choices)]
 
 
 def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[str]:
     """Returns the warnings for an algorithm on a graph, one line each."""
-    return known_problems.of_graph(_choices(config).following(algorithm), algorithm, topology)
+    return known_problems.of_graph(_choices.of(config).following(algorithm), algorithm, topology)
 
 
 def of_losses(run: Run) -> Iterator[str]:
@@ -53,7 +53,7 @@ def of_losses(run: Run) -> Iterator[str]:
 
 def of_state(run: Run, state: TrainState) -> Iterator[str]:
     """Yields the warnings that depend on the state of the optimizer."""
-    capabilities = _choices(run.config).following(run.algorithm).capabilities
+    capabilities = _choices.of(run.config).following(run.algorithm).capabilities
     is_local = not capabilities.averages_every_step and capabilities.how != "none"
     if is_local and evaluated_weights.is_schedule_free(evaluated_weights.named(state.algorithm)):
         yield (
@@ -77,8 +77,8 @@ def of_devices(run: Run) -> Iterator[str]:
 def of_agents(run: Run) -> Iterator[str]:
     """Yields the warnings that follow from the differences between the agents' data."""
     config, data = run.config, run.data
-    choices = _choices(config).following(run.algorithm)
-    if _is_skewed(run) and _has_batch_statistics(run):
+    choices = _choices.of(config).following(run.algorithm)
+    if run.task is None and _is_skewed(run) and _has_batch_statistics(run):
         flag = " For this model, pass --norm=group." if models.is_built_in(run.model) else ""
         yield from (text + flag for text in known_problems.batch_statistics(choices, config.agents))
     sizes = data.partition.sizes
@@ -106,33 +106,13 @@ def _has_batch_statistics(run: Run) -> bool:
     return bool(batch_statistics.batch_statistics(as_functional(run.model), *variables, images))
 
 
-def _choices(config: Config) -> known_problems.Choices:
-    is_normless = config.norm == "none" or (config.norm is None and config.model == "lenet5")
-    return known_problems.Choices(
-        algorithm=config.algorithm,
-        hyperparameters=config.hyperparameters(),
-        learning_rate=_learning_rate(config),
-        compression=config.compression,
-        faults=config.faults(),
-        gossip_steps=config.gossip_steps,
-        lambda_m=config.lambda_m,
-        lambda_d=config.lambda_d,
-        distance=config.distance,
-        unnormalized_model=config.model if is_normless else None,
-        clip_norm=config.clip_norm,
-        sam_rho=config.sam_rho,
-    )
-
-
-def _learning_rate(config: Config) -> float | None:
-    """Returns None if an optimizer or schedule object sets the learning rate."""
-    return (
-        None if {"optimizer", "schedule"} & set(python_objects.placeholders(config)) else config.lr
-    )
-
-
 def _of_data_and_checkpoints(config: Config, choices: known_problems.Choices) -> Iterator[str]:
-    if config.data_dir is not None and datasets.look_up_source(config.dataset).packaged:
+    has_images = config.task is None
+    if (
+        has_images
+        and config.data_dir is not None
+        and datasets.look_up_source(config.dataset).packaged
+    ):
         yield (
             f"--data_dir is ignored for {config.dataset}. To train on your own images, pass "
             "--dataset=folder."
@@ -144,7 +124,7 @@ def _of_data_and_checkpoints(config: Config, choices: known_problems.Choices) ->
     adaptive = {"b1", "matrix_axes"} & choices.settings.keys()
     # Clipping shrinks private gradients, which therefore need a higher learning rate.
     is_plain = not adaptive and config.dp_epsilon is None
-    is_high = (_learning_rate(config) or 0) >= 10 * usual
+    is_high = (_choices.learning_rate(config) or 0) >= 10 * usual
     if pretrained.source_of(config.model) and is_plain and is_high:
         risk = "a linear classifier trains unstably"
         if config.train != finetuning.HEAD:

@@ -22,7 +22,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import _plain_layers, algorithms, graphs, losses, models
+from ccl_jax import _plain_layers, algorithms, graphs, losses, models, tasks
 from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import environment, hosts
@@ -71,7 +71,7 @@ _INSTRUCTION_SETS = {
 
 # What a run cannot go on without.
 _FIXED = {
-    "split": "split (labels or partition)",
+    "split": "split (examples, labels or partition)",
     "graph": "graph (or other weights)",
 }
 
@@ -148,8 +148,12 @@ def checksums(
     """
     dataset, held = data.dataset, data.partition.indices
     sizes = np.array([len(own) for own in held])
+    if isinstance(dataset, tasks.TaskDataset):
+        content = (np.frombuffer(dataset.checksum.encode(), np.uint8), dataset.test.rows)
+    else:
+        content = (dataset.train_labels, dataset.test_labels)
     arrays = {
-        "split": (dataset.train_labels, dataset.test_labels, *held, sizes),
+        "split": (*content, *held, sizes),
         "graph": (topology.weights, topology.neighbors, topology.mask),
     }
     if isinstance(dataset, Dataset):
@@ -259,6 +263,7 @@ def components() -> dict[str, Any]:
         **{f"model source {name}": read for name, (read, _) in pretrained.REGISTRY.items()},
         **{f"loss {name}": entry.loss for name, entry in losses.base.REGISTRY.items()},
         **{f"dataset {name}": entry.load for name, entry in datasets.REGISTRY.items()},
+        **{f"task {name}": tasks.get(name).read for name in tasks.names()},
         **{f"graph {name}": entry.build for name, entry in graphs.GRAPHS.items()},
         **{f"metric {name}": metric for name, metric in metrics.REGISTRY.items()},
     }
@@ -268,9 +273,12 @@ def component_names(settings: Mapping[str, Any]) -> list[str]:
     """Returns the names under which `components` may have the builders of a run."""
     source = pretrained.source_of(settings["model"])
     sets = [settings["dataset"], *settings["domain"]]
+    model = f"model source {source}" if source else f"model {settings['model']}"
+    if task := settings.get("task"):
+        model, sets = f"task {task}", []
     return [
         f"algorithm {settings['algorithm']}",
-        f"model source {source}" if source else f"model {settings['model']}",
+        model,
         *(f"loss {name}" for name, weight in LAMBDAS.items() if settings[weight]),
         *(f"loss {text.partition(':')[0]}" for text in settings["feature_loss"]),
         *(f"dataset {text.partition(':')[0]}" for text in sets),

@@ -73,6 +73,8 @@ def collect(
     config: Config, model: Any, optimizer: Any, schedule: Any, topology: Any
 ) -> tuple[Config, Objects]:
     """Checks the arguments of `train`; returns the settings with placeholders, and the objects."""
+    if config.task is not None and model is not None:
+        raise ValueError(f"The task {config.task} has its own model. Remove the argument model.")
     given = {"model": model, "schedule": schedule, "topology": topology}
     names = {name: value for name, value in given.items() if isinstance(value, str)}
     config = config.replace(**names)

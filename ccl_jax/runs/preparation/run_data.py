@@ -3,11 +3,11 @@
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
-from ccl_jax import randomness
+from ccl_jax import randomness, tasks
 from ccl_jax.data import (
     datasets,
     declared_classes,
@@ -76,6 +76,7 @@ class Data:
       has_earlier_model: Whether a private run starts from the model of an earlier run.
       is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
         the final model, which is trained on all images, may have a weaker one.
+      fixed_steps: The setting `steps_per_epoch`.
     """
 
     dataset: AnyDataset
@@ -91,6 +92,7 @@ class Data:
     budget: float | None = None
     has_earlier_model: bool = False
     is_fold: bool = False
+    fixed_steps: int | None = None
 
     @functools.cached_property
     def guarantee(self) -> Guarantee | None:
@@ -146,7 +148,7 @@ class Data:
         """The number of steps of an epoch."""
         if self.privacy is not None:
             return self.privacy.steps_per_epoch
-        return feeds.steps_per_epoch(self.partition, self.batch_size)
+        return self.fixed_steps or feeds.steps_per_epoch(self.partition, self.batch_size)
 
     @property
     def padded_batch_size(self) -> int:
@@ -311,8 +313,16 @@ def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...]
 
 def first_set(config: Config) -> AnyDataset:
     """The dataset that `load` can be given, for several runs; reads it if the settings fit."""
+    if config.task is not None:
+        return cast(Any, read_task(config))
     check_data_settings(config)
     return read_source(config, list_sources(config)[0])
+
+
+def read_task(config: Config) -> tasks.TaskDataset:
+    """Reads the examples of a run's task."""
+    task, shows_progress = tasks.get(cast(str, config.task)), config.progress and not config.quiet
+    return tasks.load(task, config.data_dir, config.download, config.mirror, shows_progress)
 
 
 def all_sets(config: Config, first: AnyDataset | None = None) -> list[AnyDataset]:
@@ -417,7 +427,10 @@ def throughput(data: Data, feed: Feed, row: dict[str, Any]) -> dict[str, Any]:
     """What a row of metrics says of the feed: images a second and seconds a step, so far."""
     seconds, steps = max(row["seconds_training"], 1e-9), row["step"]
     seen = float(data.partition.sizes.sum()) * steps / feed.steps
-    known = {"images_per_second": seen / seconds, "seconds_per_step": seconds / max(1, steps)}
+    if data.fixed_steps is not None:
+        seen = float(np.minimum(data.partition.sizes, data.batch_size).sum()) * steps
+    unit = "examples" if isinstance(data.dataset, tasks.TaskDataset) else "images"
+    known = {f"{unit}_per_second": seen / seconds, "seconds_per_step": seconds / max(1, steps)}
     if isinstance(data.dataset, StreamedDataset):
         known["unreadable_images"] = len(feed.unreadable)
     return known

@@ -3,14 +3,22 @@
 From the step at which it diverges, a run has chance accuracy: 1 divided by the number of classes.
 Omitting the run would favour unstable methods. Other metrics, such as losses and costs, have no chance
 level, so their summaries omit diverged runs.
+
+Every metric of a task has such a level: the one that it declares, or else the value of the untrained
+model. Functions that take the number of `classes` also accept these levels, as `read` returns them.
 """
 
 import contextlib
 from collections.abc import Mapping, Sequence
 
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.storage import task_file
+
+Chance = int | Mapping[str, float] | None
+"""The number of classes of a run on images, or the level of each recorded key of a task."""
 
 RULE = "Diverged runs count as chance accuracy; other metrics and costs omit them."
+TASK_RULE = "Diverged runs count at chance level, or as the untrained model; costs omit them."
 
 ACCURACIES = (
     "consensus_accuracy",
@@ -40,13 +48,20 @@ def accuracy(classes: int | None) -> float:
     return 1 / classes if classes else 0.0
 
 
-def summary(classes: int | None) -> dict[str, float]:
+def rule(task: str | None) -> str:
+    """Returns the sentence that explains how the diverged runs of a task, or on images, count."""
+    return RULE if task is None else TASK_RULE
+
+
+def summary(classes: Chance) -> dict[str, float]:
     """Returns the final metrics of a diverged run."""
+    if isinstance(classes, Mapping):
+        return dict(classes)
     return dict.fromkeys(ACCURACIES, accuracy(classes))
 
 
 def values(
-    metric: str, measured: Mapping[int, float | None], diverged: Mapping[int, int | None]
+    metric: str, measured: Mapping[int, float | None], diverged: Mapping[int, Chance]
 ) -> dict[int, float]:
     """Returns the values that count in a summary of one method, by seed.
 
@@ -57,14 +72,21 @@ def values(
     """
     counted = {seed: value for seed, value in measured.items() if value is not None}
     # If the other runs do not report this accuracy, a mean would consist of the failures alone.
-    if metric in ACCURACIES and (counted or not measured):
-        counted |= {seed: accuracy(classes) for seed, classes in diverged.items()}
+    if counted or not measured:
+        levels = {seed: summary(classes) for seed, classes in diverged.items()}
+        counted |= {seed: level[metric] for seed, level in levels.items() if metric in level}
     return dict(sorted(counted.items()))
 
 
 def infer_classes(dataset: str, counts: Sequence[Sequence[int]] | None) -> int | None:
     """Infers the number of classes from `[agents, classes]` sample counts or the dataset's name."""
     return len(counts[0]) if counts else _CLASSES_BY_DATASET.get(dataset)
+
+
+def read(directory: RunDirectory, dataset: str) -> Chance:
+    """Returns the levels of a stored run of a task, or the number of classes of any other run."""
+    stored = task_file.read(directory)
+    return read_classes(directory, dataset) if stored is None else stored.chance
 
 
 def read_classes(directory: RunDirectory, dataset: str) -> int | None:

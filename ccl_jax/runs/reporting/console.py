@@ -222,17 +222,18 @@ class Reporter:
         """An epoch has ended, perhaps early; `row` is its row of metrics."""
         paused = time.monotonic() - self._stepped  # For the evaluation, and for compiling it.
         self._began += paused
-        if "local_accuracy_mean" in row:
+        metric = self._run.config.metrics()[0]
+        keys = {"local": f"local_{metric.name}_mean", "consensus": f"consensus_{metric.name}"}
+        if keys["local"] in row:
             self._evaluation_seconds = min(paused, self._evaluation_seconds or paused)
         row |= run_data.throughput(self._run.data, self._feed, row)
         self.rows.append(row)
         self._run.directory.log(row)
         self._board(row)
-        shown = {"loss": f"{row['cross_entropy']:.3f}"}
-        if "local_accuracy_mean" in row:
-            shown["local"] = f"{100 * row['local_accuracy_mean']:.1f}%"
-        if "consensus_accuracy" in row:  # A real site has it only at the end.
-            shown["consensus"] = f"{100 * row['consensus_accuracy']:.1f}%"
+        shown = {"loss": f"{row['train_loss' if 'train_loss' in row else 'cross_entropy']:.3f}"}
+        form = ".1%" if metric.unit == "%" else "#.4g"
+        # A real site has the consensus model only at the end.
+        shown |= {name: format(row[key], form) for name, key in keys.items() if key in row}
         self._bar.set_postfix(shown)
         self._said = "".join(f", {name} {value}" for name, value in shown.items())
 
@@ -251,7 +252,7 @@ def _steps_per_evaluation(run: Run) -> float:
     """How many training steps cost as many forward passes as one evaluation."""
     config = run.config
     passes_per_image = run.objective.passes(run.network.topology.degree, crossed=False)
-    evaluated = (config.agents + 1) * len(run.dataset.test_labels)
+    evaluated = (config.agents + 1) * run.test_size
     return evaluated / (passes_per_image * config.agents * config.batch_size)
 
 
@@ -271,9 +272,12 @@ def opening(run: Run, parameters: int) -> str:
     graph = f" on {run.network.topology.name}"
     if method.ignores_graph:
         graph = " (ignores the graph)"
+    size = count(parameters, "parameter")
+    subject = f"{config.model}, {size}; {config.dataset}"
+    if config.task is not None:
+        subject = f"task {config.task}, {size}"
     return (
-        f"{config.label}{graph}, {count(config.agents, 'agent')}; "
-        f"{config.model}, {count(parameters, 'parameter')}; {config.dataset}; "
+        f"{config.label}{graph}, {count(config.agents, 'agent')}; {subject}; "
         f"{count(devices, device)} ({kind}); {count(run.steps, 'step')} in {count(epochs, 'epoch')}"
     )
 
@@ -291,9 +295,9 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     others = [] if run else ["ANOTHER_RUN"]
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
+    of_images = [tool("predict", *chosen), tool("export", *chosen, f"--format={form}")]
     commands = [
-        tool("predict", *chosen),
-        tool("export", *chosen, f"--format={form}"),
+        *([] if config.task else of_images),
         tool("compare", str(directory), *others),
         *([] if config.final_merge or config.dp_epsilon or in_notebook else [again]),
     ]

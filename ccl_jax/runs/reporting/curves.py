@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from ccl_jax import plots
 from ccl_jax.runs.reporting import chance, statistics
+from ccl_jax.training.metrics import ACCURACY, Metric
 from ccl_jax.training.progress import Row
 
 
@@ -18,13 +19,13 @@ def shared_epochs(runs: Sequence[Collection[int]]) -> list[int]:
     return [epoch for epoch in every if all(epoch in run or epoch > max(run) for run in runs)]
 
 
-def shared_points(curves: Sequence[Sequence[Row]]) -> list[list[Row]]:
+def shared_points(curves: Sequence[Sequence[Row]], metric: Metric = ACCURACY) -> list[list[Row]]:
     """The evaluations of `shared_epochs`, for each run.
 
     A single evaluation is a point, not a curve, and does not count; a run that shares none has its last.
     """
     found = [
-        {row["epoch"]: row for row in rows if row.get("local_accuracy_mean") is not None}
+        {row["epoch"]: row for row in rows if row.get(f"local_{metric.name}_mean") is not None}
         for rows in curves
     ]
     shared = set(shared_epochs([each for each in found if len(each) > 1]))
@@ -39,11 +40,14 @@ def has_diverged(rows: Sequence[Row]) -> bool:
     return bool(rows) and "diverged" in rows[-1]
 
 
-def continue_at_chance(seeds: Sequence[Sequence[Row]], classes: int | None) -> list[list[Row]]:
-    """Continues each diverged run at chance accuracy, until the last epoch of any seed."""
+def continue_at_chance(
+    seeds: Sequence[Sequence[Row]], classes: chance.Chance, metric: Metric = ACCURACY
+) -> list[list[Row]]:
+    """Continues each diverged run at chance level, until the last epoch of any seed."""
     steps = {row["epoch"]: row.get("step") for rows in seeds for row in rows}
     measured = {name for rows in seeds for row in rows for name in row}
-    measured |= {"consensus_accuracy", *(f"local_accuracy_{x}" for x in ("mean", "min", "max"))}
+    measured |= {f"local_{metric.name}_{x}" for x in ("mean", "min", "max")}
+    measured |= {f"consensus_{metric.name}"}
     accuracies = {name: x for name, x in chance.summary(classes).items() if name in measured}
     continued = [list(rows) for rows in seeds]
     for rows in filter(has_diverged, continued):
@@ -60,7 +64,7 @@ def average(seeds: Sequence[Sequence[Row]]) -> list[Row]:
     """Means over seeds of all metrics, and as METRIC_std their standard deviations.
 
     Epochs that a seed lacks are left out. Diverged runs, which `continue_at_chance` must have
-    continued, count only in accuracies. Their number is `diverged_seeds`.
+    continued, count only in metrics with a chance level. Their number is `diverged_seeds`.
     """
     epochs = [{row["epoch"]: row for row in rows} for rows in seeds]
     means = []
@@ -69,7 +73,7 @@ def average(seeds: Sequence[Sequence[Row]]) -> list[Row]:
         row: Row = {"epoch": epoch}
         healthy = [each for each in same if "diverged" not in each]
         for metric in [name for name in (healthy or same)[0] if name != "epoch"]:
-            counted = same if metric in chance.ACCURACIES else healthy or same
+            counted = [each for each in same if "diverged" not in each or metric in each]
             values = [x for each in counted if isinstance(x := each.get(metric), (int, float))]
             if len(values) == len(counted):
                 _, row[metric], std = statistics.spread(values)
@@ -80,12 +84,12 @@ def average(seeds: Sequence[Sequence[Row]]) -> list[Row]:
     return means
 
 
-def of_seeds(seeds: Sequence[Sequence[Row]]) -> list[Row]:
+def of_seeds(seeds: Sequence[Sequence[Row]], metric: Metric = ACCURACY) -> list[Row]:
     """As `average`, with the lowest and highest seed where a run has its lowest and highest agent."""
     rows = average(seeds)
     for row in rows:
         same = [each for seed in seeds for each in seed if each["epoch"] == row["epoch"]]
-        for mean in ("local_accuracy_mean", "consensus_accuracy"):
+        for mean in (f"local_{metric.name}_mean", f"consensus_{metric.name}"):
             if mean in row:
                 name, values = mean.removesuffix("_mean"), [each[mean] for each in same]
                 row |= {f"{name}_min": min(values), f"{name}_max": max(values)}
@@ -97,16 +101,20 @@ def draw(
     path: str | os.PathLike,
     title: str = "",
     local_steps: int = 1,
+    metric: Metric = ACCURACY,
 ) -> None:
-    """Draws test accuracy as `plots.accuracy_curves`, a curve for all seeds of a method.
+    """Draws a metric as `plots.accuracy_curves`, a curve for all seeds of a method.
 
     `methods` have the rows of metrics of each seed, as `continue_at_chance` returns them.
     """
     several = max(map(len, methods.values())) > 1
-    found = shared_points([of_seeds(own) if several else own[0] for own in methods.values()])
+    means = [of_seeds(own, metric) if several else own[0] for own in methods.values()]
+    found = shared_points(means, metric)
     said = [title, "mean over seeds; band: lowest to highest seed" if several else ""]
     shown = {}
     for (name, seeds), rows in zip(methods.items(), found, strict=True):
         diverged = sum(map(has_diverged, seeds))
         shown[f"{name} ({diverged} diverged: chance)" if diverged else name] = rows
-    plots.accuracy_curves(shown, path, "; ".join(filter(None, said)), local_steps)
+    plots.accuracy_curves(
+        shown, path, "; ".join(filter(None, said)), local_steps, metric.name, metric.unit
+    )

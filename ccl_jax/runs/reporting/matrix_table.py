@@ -16,8 +16,11 @@ def write_matrix_axes(run: Run) -> None:
     overrides = settings.get("matrix_axes", FLATTEN)
     if overrides == FLATTEN or not traces_matrix_axes(run.config):
         return
-    model, dataset = run.seen
-    variables = models.shapes(model, dataset.image_shape)
-    images = jax.ShapeDtypeStruct((1, *dataset.image_shape), "float32")
-    axes = algorithms.trace_matrix_axes(as_functional(model).train, *variables, images)
+    if run.task is not None:
+        model, variables, inputs, _ = run.task.initial
+    else:
+        model, shape = as_functional(run.seen.model), run.seen.dataset.image_shape
+        variables = models.shapes(run.seen.model, shape)
+        inputs = jax.ShapeDtypeStruct((1, *shape), "float32")
+    axes = algorithms.trace_matrix_axes(model.train, *variables, inputs)
     run.directory.write_text("matrix_axes.txt", f"{axes.override(overrides)}\n")

@@ -12,15 +12,16 @@ from ccl_jax.training.progress import Row
 
 
 def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
-    """Prints the last evaluation of each run that has one, and draws the accuracy so far."""
+    """Prints the last evaluation of each run that has one, and draws the curves so far."""
     several_seeds = len({run.seed for run in runs}) > 1
+    metric = runs[0].metrics()[0]
     curves: dict[str, list[Row]] = {}
     for run in runs:
         directory = RunDirectory(str(run.workdir))
         if (directory.path / "metrics.jsonl").exists():
-            classes = chance.read_classes(directory, run.dataset)
-            (rows,) = continue_at_chance([directory.read_metrics()], classes)
-            if evaluated := [row for row in rows if row.get("local_accuracy_mean") is not None]:
+            classes = chance.read(directory, run.dataset)
+            (rows,) = continue_at_chance([directory.read_metrics()], classes, metric)
+            if evaluated := [x for x in rows if x.get(f"local_{metric.name}_mean") is not None]:
                 name = f"{run.label}, seed {run.seed}" if several_seeds else run.label
                 curves[f"{name} (diverged)" if has_diverged(rows) else name] = evaluated
     if not curves:
@@ -29,11 +30,13 @@ def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
     last = [
         rows[-1] | {"label": f"{name}, epoch {rows[-1]['epoch']}"} for name, rows in curves.items()
     ]
-    print(f"Results so far:\n{summary.results_table(last)}\n{summary.accuracy_legend(runs[0])}")
+    print(
+        f"Results so far:\n{summary.results_table(last, metric)}\n{summary.accuracy_legend(runs[0])}"
+    )
     if any(map(has_diverged, curves.values())):
-        print(chance.RULE)
+        print(chance.rule(runs[0].task))
     if runs[0].figures:
-        with plots.attempt(workdir.path / "figures" / "accuracy.png"):
-            file = workdir.figures / "accuracy.png"
-            plots.accuracy_curves(curves, file, "interrupted")
-            print(f"accuracy against steps: {file}")
+        with plots.attempt(workdir.path / "figures" / f"{metric.name}.png"):
+            file = workdir.figures / f"{metric.name}.png"
+            plots.accuracy_curves(curves, file, "interrupted", metric=metric.name, unit=metric.unit)
+            print(f"{metric.name} against steps: {file}")

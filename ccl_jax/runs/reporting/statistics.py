@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ccl_jax.training.metrics import Metric
+
 CONFIDENCE = 0.95
 NO_DIFFERENCE = "no difference seen"
 CANNOT_TELL = "cannot tell"
@@ -58,6 +60,13 @@ class Difference(NamedTuple):
         """As `verdict`, of accuracies as fractions: "cannot tell" where the interval is too wide."""
         wide = 100 * (self.high - self.low) > WIDEST_POINTS
         return CANNOT_TELL if wide and self.verdict == NO_DIFFERENCE else self.verdict
+
+    def verdict_on(self, metric: Metric) -> str:
+        """Like `verdict`, with "better" and "worse" by the direction of a metric."""
+        verdict = self.verdict_on_accuracy if metric.unit == "%" else self.verdict
+        if verdict not in ("higher", "lower"):
+            return verdict
+        return "better" if metric.sign * self.mean > 0 else "worse"
 
     @property
     def seeds_needed(self) -> int | None:

@@ -28,7 +28,9 @@
                           messages for sums, checksums, validations and means (`uses_old_messages`);
                           study records have `is_rerun`, `finished` and `shared_code` in `made_with`, and
                           checksums of the syntax of code, including the package's; plan.json has
-                          `equivalents` and `kept_runs`. experiments/study also reads files without them
+                          `equivalents` and `kept_runs`. experiments/study also reads files without them;
+                          the settings `task` and `steps_per_epoch`; a run of a task has task.json
+                          instead of dataset.json
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

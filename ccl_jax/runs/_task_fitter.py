@@ -1,0 +1,143 @@
+"""Computes the steps of a run of a task, for the same trainer and loop that train on images."""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax import jaxprs, tasks, trees
+from ccl_jax._library.batching import Batch
+from ccl_jax._library.evaluation import evaluation_params
+from ccl_jax.data.feeds import Feed, Shuffler
+from ccl_jax.runs import _components, _loaded_task, loading, summary
+from ccl_jax.runs.config import AUTO
+from ccl_jax.runs.fitting import Fitter
+from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
+from ccl_jax.runs.storage import task_file
+from ccl_jax.runs.summary import Trained
+from ccl_jax.training import TrainState, loop, programs
+from ccl_jax.training.merge import make_merge
+from ccl_jax.training.step import StepMetrics
+
+PyTree = Any
+
+
+class TaskFitter(Fitter):
+    """Computes all agents with the step of `make_train_step`. `Fitter` documents the methods."""
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(run)
+        assert run.task is not None
+        self.task = run.task
+
+    @functools.cached_property
+    def feed(self) -> Feed:
+        config, data = self.run.config, self.run.data
+        arguments = (data.partition, data.padded_batch_size, config.seed)
+        order: Shuffler | tasks.CyclingBatches = Shuffler(*arguments)
+        if config.steps_per_epoch is not None:
+            order = tasks.CyclingBatches(*arguments, config.steps_per_epoch)
+        here = self.run.plan.agents_here(config.agents)
+        return tasks.TaskFeed(
+            self.task.dataset.train, order, slice(None) if here is None else here.tolist()
+        )
+
+    @functools.cached_property
+    def models_of(self) -> _components.ModelsOf:
+        in_use = jax.jit(functools.partial(evaluation_params, self.task.parts.step))
+        return lambda state: (in_use(state), state.model_state)
+
+    @functools.cached_property
+    def options(self) -> loop.Options:
+        run, config = self.run, self.run.config
+
+        def evaluate(state: TrainState) -> Any:
+            return self.task.evaluator(self._fetch(state))
+
+        return loop.Options(
+            epochs=config.epochs,
+            evaluate=evaluate,
+            eval_every=_components.epochs_between_evaluations(run, self.feed),
+            eval_first=config.eval_every == AUTO,
+            plan=run.plan,
+            skip_divergence=config.on_divergence == "skip",
+            chunk_steps=config.chunk_steps or self._chunk_steps(),
+            loss_weights=run.objective.weights,
+            merge=make_merge(run.network.topology, run.plan) if config.final_merge else None,
+        )
+
+    def _chunk_steps(self) -> int:
+        model, variables, *_ = self.task.initial
+        forward = jax.make_jaxpr(model.forward)(variables, trees.shapes_of_one(self.feed.item[0]))
+        # A chunk holds the batches of all its steps, so these must be small on any device.
+        batches = sum(
+            math.prod(x.shape) * x.dtype.itemsize for x in jax.tree.leaves(self.feed.item)
+        )
+        is_on_cpu = self.run.plan.platform == "cpu"
+        activations = self.run.config.agents * jaxprs.activation_bytes(forward) * is_on_cpu
+        is_small = max(activations, _components.CHUNK_STEPS * batches) < _components.SMALL_STEP
+        return _components.even_chunk_steps(self.feed.steps) if is_small else 1
+
+    def first_state(self) -> TrainState:
+        _, variables, inputs, _ = self.task.initial
+        start = jax.jit(lambda variables, key: self.task.parts.start(variables, inputs, key))
+        return start(variables, jax.random.key(self.run.config.seed))
+
+    def make_data_step(self, rollbacks: int) -> programs.Step:
+        schedule = _components.schedule_after(self.run, rollbacks)
+        step = self.run.plan.wrap(dataclasses.replace(self.task.parts, schedule=schedule).step)
+        is_classifier = self.task.definition.loss_fn is None
+
+        def data_step(state: TrainState, _: Any, batch: Batch) -> tuple[TrainState, StepMetrics]:
+            state, metrics = step(state, batch)
+            return state, metrics._replace(correct=metrics.correct if is_classifier else None)
+
+        return data_step
+
+    def write_data(self) -> None:
+        run, task = self.run, self.task
+        task_file.write(run.directory, task.definition.metrics, task.chance, task.initial.inputs)
+        classes = tuple(map(str, range(task.initial.num_classes or 0)))
+        summary.write_partition(run, classes)
+        write_matrix_axes(run)
+
+    def fetch_models(self, state: TrainState) -> dict[str, PyTree]:
+        return _loaded_task.join_variables(self.task.definition, *self._fetch(state))
+
+    def describe_models(self, trained: Trained) -> dict[str, Any]:
+        dataset, agent_of = self.task.dataset, self.run.data.report["agent_by_client"]
+        entries: dict[str, Any] = {
+            "task": dataset.name,
+            "metrics": [metric.to_json() for metric in self.task.definition.metrics],
+        }
+        if dataset.test.clients is not None:
+            sizes = np.bincount(dataset.test.clients)
+            models = _loaded_task.split_variables(self.task.definition, trained.variables)
+            entries["clients"] = {
+                (name := dataset.client_names[client]): (
+                    {"agent": agent_of[name], "test_examples": int(sizes[client])} | scores
+                )
+                for client, scores in self.task.evaluator.by_client(models).items()
+            }
+        return entries
+
+    def loader(self, trained: Trained) -> loading.Loader:
+        run, definition, model = self.run, self.task.definition, self.task.initial.model
+        path, config, row = run.directory.path, run.config, trained.rows[-1]
+        return functools.partial(
+            _loaded_task.LoadedTask.of,
+            path,
+            config,
+            row["step"],
+            row,
+            definition,
+            model,
+            trained.variables,
+        )
+
+    def _fetch(self, state: TrainState) -> tuple[PyTree, PyTree]:
+        return self.run.plan.fetch(self.models_of(state))

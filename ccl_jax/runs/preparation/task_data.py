@@ -1,0 +1,172 @@
+"""Divides the examples of a task among the agents of a run."""
+
+import dataclasses
+from typing import Any, cast
+
+import numpy as np
+
+from ccl_jax import tasks
+from ccl_jax.data import heterogeneity, partition
+from ccl_jax.data.dataset import TEST_SEED
+from ccl_jax.data.partition import Partition
+from ccl_jax.names import look_up
+from ccl_jax.randomness import Stream, generator
+from ccl_jax.runs.config import TASK, Config
+from ccl_jax.runs.preparation import run_data
+from ccl_jax.tasks import Split, TaskDataset
+
+_BY_CLIENT = (TASK, "users", "sites")
+
+
+def select(config: Config, dataset: TaskDataset) -> TaskDataset:
+    """Returns the examples that a run trains on and evaluates on."""
+    train, test = dataset.train, dataset.test
+    if config.train_samples is not None:
+        train = _sample("--train_samples", train, config.train_samples, config.seed)
+    if config.validation:
+        train, held_out = train.hold_out(config.validation, config.seed)
+        if not held_out.size:
+            raise ValueError(
+                f"--validation={config.validation:g} holds out none of the {train.size} training "
+                "examples, because every client keeps at least one. Increase the fraction."
+            )
+        # Validation reports the same metrics as the test, so it has clients only if the test has.
+        has_clients = test.clients is not None
+        test = held_out if has_clients else dataclasses.replace(held_out, clients=None)
+    if config.test_samples is not None:
+        test = _sample("--test_samples", test, config.test_samples, TEST_SEED, 1)
+    return dataclasses.replace(dataset, train=train, test=test)
+
+
+def _sample(flag: str, split: Split, size: int, *seed: int) -> Split:
+    if size > split.size:
+        raise ValueError(
+            f"{flag} is {size:,}, but there are only {split.size:,} examples. Lower it."
+        )
+    return split.select(np.sort(generator(Stream.TAKE, *seed).permutation(split.size)[:size]))
+
+
+def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run_data.Data:
+    """Returns the data of a run, given the result of `select`.
+
+    `num_classes` is None unless every example has a class label.
+    """
+    shards = _partition(config, dataset, has_labels=num_classes is not None)
+    notes = [*dataset.notes, *_client_notes(config, dataset)]
+    batch_size, batch_notes = run_data.choose_batch_size(config.batch_size, shards)
+    if config.quantity_alpha is not None:
+        shards = heterogeneity.quantity_skew(shards, config.quantity_alpha, config.seed, batch_size)
+    if not config.batch_size:
+        notes += batch_notes
+
+    counts, labels = shards.sizes[:, None], dataset.train.labels
+    if num_classes is not None and labels is not None:
+        of_agents = (labels[shard] for shard in shards.indices)
+        counts = np.stack([np.bincount(x[x >= 0], minlength=num_classes) for x in of_agents])
+    report: dict[str, Any] = {
+        "partition": shards.name,
+        "samples": partition.size_summary(shards)._asdict(),
+        "samples_by_agent": shards.sizes,
+        "samples_by_agent_and_class": counts,
+        "label_divergence": partition.label_divergence(counts[counts.any(axis=1)]),
+        "agent_by_client": {
+            dataset.client_names[client]: agent
+            for client, agent in agent_of_client(config, dataset, shards).items()
+        },
+    }
+    # Only the code for images reads `Data.dataset` as images, and a run of a task does not call it.
+    data = run_data.Data(cast(Any, dataset), shards, (), (), report, tuple(notes), batch_size)
+    return dataclasses.replace(data, fixed_steps=config.steps_per_epoch)
+
+
+def agent_of_client(config: Config, dataset: TaskDataset, shards: Partition) -> dict[int, int]:
+    """Returns the agent of each client; nothing if the partition ignores the clients."""
+    clients = dataset.train.clients
+    if clients is None or config.partition not in _BY_CLIENT:
+        return {}
+    pairs = ((x, agent) for agent, shard in enumerate(shards.indices) for x in set(clients[shard]))
+    return {int(client): agent for client, agent in sorted(pairs)}
+
+
+def check_settings(config: Config) -> None:
+    """Checks the settings of a task's data before any are read."""
+    tasks.get(cast(str, config.task))
+    look_up("partition", config.partition, dict.fromkeys([TASK, *partition.NAMES]))
+
+
+def _partition(config: Config, dataset: TaskDataset, has_labels: bool) -> Partition:
+    train, agents = dataset.train, config.agents
+    unlabelled = np.zeros(train.size, np.int32)
+    if config.partition == "iid" or (config.partition == TASK and train.clients is None):
+        return partition.iid(unlabelled, agents, config.seed)
+    if config.partition in _BY_CLIENT:
+        return _by_client(config, dataset)
+    if not has_labels or train.labels is None:
+        raise ValueError(
+            f"--partition={config.partition} needs one class label per example, which the task "
+            f"{dataset.name} does not declare. Remove --partition, or register the task with integer "
+            "targets and num_classes."
+        )
+    return partition.make(
+        config.partition,
+        train.labels,
+        agents,
+        alpha=config.alpha,
+        seed=config.seed,
+        min_samples=min(max(10, config.batch_size), max(1, train.size // agents)),
+        classes_per_agent=config.classes_per_agent,
+        shards_per_agent=config.shards_per_agent,
+    )
+
+
+def _by_client(config: Config, dataset: TaskDataset) -> Partition:
+    train = dataset.train
+    if train.clients is None:
+        raise ValueError(
+            f"--partition={config.partition} needs clients, but the task {dataset.name} has none. "
+            "Remove --partition, or return train_clients in its TaskData."
+        )
+    by_client = list(train.by_client().values())
+    if config.agents > len(by_client):
+        raise ValueError(
+            f"The task {dataset.name} has training examples of {len(by_client)} clients, but there are "
+            f"{config.agents} agents. Pass --agents={len(by_client)}. To ignore the clients, pass "
+            "--partition=iid."
+        )
+    if config.agents == len(by_client):
+        return Partition("clients", tuple(rows.astype(np.int32) for rows in by_client))
+    unlabelled = np.zeros(train.size, np.int32)
+    shards = partition.by_user(unlabelled, config.agents, train.clients, config.seed)
+    return dataclasses.replace(shards, name="clients")
+
+
+def _client_notes(config: Config, dataset: TaskDataset) -> list[str]:
+    if dataset.train.clients is None:
+        return []
+    if config.partition not in _BY_CLIENT:
+        return [f"--partition={config.partition} ignores the clients of the task {dataset.name}."]
+    notes, trained = [], set(dataset.train.by_client())
+    if len(trained) > config.agents > 1:
+        notes.append(
+            f"The {len(trained):,} clients are divided among {config.agents} agents, so that these "
+            "hold about equally many examples."
+        )
+    if dataset.test.clients is None:
+        return notes
+    tested, kind = set(dataset.test.by_client()), "validation" if config.validation else "test"
+    if untested := trained - tested:
+        notes.append(
+            f"The metrics by client omit the clients without {kind} examples: "
+            f"{_listed(dataset, untested)}."
+        )
+    if untrained := tested - trained:
+        notes.append(
+            "The metrics of the agents on their own data omit the clients without training examples: "
+            f"{_listed(dataset, untrained)}."
+        )
+    return notes
+
+
+def _listed(dataset: TaskDataset, clients: set[int]) -> str:
+    names = [dataset.client_names[client] for client in sorted(clients)]
+    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")

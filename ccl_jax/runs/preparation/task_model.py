@@ -1,0 +1,167 @@
+"""Initializes the model of a task, and checks it against the data before training.
+
+A run of a task computes the step of `make_train_step`, with the algorithm and the network of its settings.
+"""
+
+import contextlib
+import dataclasses
+import math
+import warnings
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+from ccl_jax import algorithms, tasks, trees
+from ccl_jax._library import arguments, step_parts
+from ccl_jax._library.step_parts import StepParts
+from ccl_jax.network import Network
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import _choices, run_data, task_data
+from ccl_jax.tasks import Evaluator, Task, TaskDataset
+from ccl_jax.training import FunctionalModel, Objective, scorer
+from ccl_jax.training.scorer import Variables
+
+PyTree = Any
+
+
+class InitialModel(NamedTuple):
+    """The model of a task before training.
+
+    Attributes:
+      model: Its functions.
+      variables: One agent's `(params, model_state)`.
+      inputs: An example batch of one agent.
+      num_classes: The number of classes if every example has one label; otherwise None.
+    """
+
+    model: FunctionalModel
+    variables: Variables
+    inputs: PyTree
+    num_classes: int | None
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class PreparedTask:
+    """The parts that a run of a task has in place of images and a built-in model.
+
+    Attributes:
+      definition: The registered task.
+      dataset: The examples that the run trains on and evaluates on.
+      initial: The initial model.
+      parts: The functions `init` and `step`.
+      evaluator: Evaluates the agents' models.
+      chance: The value with which a diverged run counts, for each recorded key that has one.
+      notes: Warnings about the model, one line each.
+    """
+
+    definition: Task
+    dataset: TaskDataset
+    initial: InitialModel
+    parts: StepParts
+    evaluator: Evaluator
+    chance: dict[str, float]
+    notes: tuple[str, ...]
+
+
+def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
+    """Draws the initial parameters, and checks that the model accepts the training inputs."""
+    inputs = dataset.train.example_inputs()
+    with _blaming(f"The model of the task {task.name} fails on the inputs {_form(inputs)}"):
+        model, params, model_state = task.init(jax.random.key(seed), inputs)
+        variables = step_parts.initial_variables(params, model_state)
+        outputs = jax.eval_shape(model.forward, variables, inputs)
+    num_classes = task.num_classes
+    if task.loss_fn is None:
+        with _blaming(f"The task {task.name} has no loss_fn, so it is a classification task"):
+            num_classes = jax.eval_shape(arguments.checked_outputs, outputs)[1].shape[-1]
+    if num_classes is None or dataset.train.labels is None:
+        return InitialModel(model, variables, inputs, None)
+    for split in (dataset.train, dataset.test):
+        if split.labels is not None and split.labels.max() >= num_classes:
+            raise ValueError(
+                f"The task {task.name} has the label {split.labels.max()}, but only {num_classes} "
+                "classes. Number the classes from 0, and give the model one logit for each."
+            )
+    return InitialModel(model, variables, inputs, num_classes)
+
+
+def prepare(
+    config: Config,
+    dataset: TaskDataset,
+    data: run_data.Data,
+    initial: InitialModel,
+    algorithm: algorithms.Algorithm,
+    network: Network,
+    objective: Objective,
+    schedule: optax.Schedule,
+) -> PreparedTask:
+    """Builds the step, and evaluates the untrained model, which checks the loss and the metrics."""
+    task = tasks.get(dataset.name)
+    choices = _choices.of(config).following(algorithm)
+    parts = StepParts(
+        model=initial.model,
+        trainable=initial.model.trainable or task.trainable,
+        method=algorithms.get(config.algorithm),
+        hyperparameters=choices.hyperparameters,
+        algorithm=algorithm,
+        network=network,
+        objective=objective,
+        schedule=schedule,
+        optimizer=None,
+        choices=choices,
+        num_classes=task.num_classes,
+        gossip_batch_stats=config.gossip_batch_stats,
+        seed=config.seed,
+        agents_at_once=config.agents_at_once,
+    )
+    with _blaming(f"The task {task.name} cannot be trained"):
+        with warnings.catch_warnings(record=True) as problems:
+            warnings.simplefilter("always", UserWarning)
+            parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
+        batch = dataset.train.batch(np.zeros((1, data.padded_batch_size), int))
+        scorer.Scorer(parts, initial.variables, batch, ())
+    with _blaming(f"The task {task.name} cannot be evaluated on its test examples"):
+        owners = task_data.agent_of_client(config, dataset, data.partition)
+        evaluator = Evaluator(task, parts, initial.variables, dataset.test, owners)
+        untrained = evaluator.of_model(initial.variables)
+    for name in ("loss", task.metrics[0].name):
+        if not math.isfinite(untrained[name]):
+            raise ValueError(
+                f"The {name} of the untrained model is {untrained[name]} on the {dataset.test.size:,} "
+                f"held-out examples of the task {task.name}. Check its definition and the scale of "
+                "the inputs, or hold out more examples."
+            )
+    chance = _chance(task, untrained, initial.num_classes)
+    notes = tuple(str(problem.message) for problem in problems if problem.category is UserWarning)
+    return PreparedTask(task, dataset, initial, parts, evaluator, chance, notes)
+
+
+def _chance(task: Task, untrained: dict[str, float], num_classes: int | None) -> dict[str, float]:
+    levels = {}
+    for metric in task.metrics:
+        level = untrained[metric.name]
+        if metric.chance is not None:
+            level = metric.chance
+        elif metric.name in ("accuracy", "balanced_accuracy") and num_classes:
+            level = 1 / num_classes
+        if math.isfinite(level):
+            levels |= dict.fromkeys(metric.keys, float(level))
+    return levels
+
+
+@contextlib.contextmanager
+def _blaming(problem: str) -> Iterator[None]:
+    """Turns any error of the user's functions into one message."""
+    try:
+        yield
+    except Exception as error:
+        kind = "" if type(error) is ValueError else f"{type(error).__name__}: "
+        first_paragraph = " ".join(str(error).strip().partition("\n\n")[0].split())
+        raise ValueError(f"{problem}: {kind}{first_paragraph}") from error
+
+
+def _form(tree: PyTree) -> str:
+    return str(jax.tree.map(trees.form, tree))

@@ -1,0 +1,79 @@
+"""task.json, which a run of a task has instead of dataset.json.
+
+It holds the task's metrics, the values with which a diverged run counts, and the shapes of the inputs.
+Results can therefore be read without the task's code, and models can be loaded without its data.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.training.metrics import Metric
+
+PyTree = Any
+
+NAME = "task.json"
+
+
+class TaskFile(NamedTuple):
+    """The content of the file.
+
+    Attributes:
+      metrics: The metrics, without their functions. The first one decides.
+      chance: The value with which a diverged run counts, for each recorded key that has one.
+      inputs: The shapes of an example batch; None if it has other containers than dictionaries, lists
+        and tuples.
+    """
+
+    metrics: tuple[Metric, ...]
+    chance: dict[str, float]
+    inputs: PyTree
+
+
+def write(
+    directory: RunDirectory, metrics: Sequence[Metric], chance: Mapping[str, float], inputs: PyTree
+) -> None:
+    """Writes the file, given an example batch of inputs."""
+    try:
+        shapes = _encode(inputs)
+    except TypeError:
+        shapes = None
+    described = [metric.to_json() for metric in metrics]
+    directory.write_json(NAME, {"metrics": described, "chance": chance, "inputs": shapes})
+
+
+def read(directory: RunDirectory) -> TaskFile | None:
+    """Reads the file. Returns None for a run on images."""
+    if not (directory.path / NAME).exists():
+        return None
+    try:
+        stored = directory.read_json(NAME)
+        metrics = tuple(Metric(**entry) for entry in stored["metrics"])
+        return TaskFile(metrics, dict(stored["chance"]), _decode(stored["inputs"]))
+    except (KeyError, TypeError, ValueError, AttributeError):
+        raise ValueError(f"{directory.path / NAME} is damaged. Restore it.") from None
+
+
+def _encode(tree: PyTree) -> Any:
+    if hasattr(tree, "dtype"):
+        return {"dtype": tree.dtype.name, "shape": tree.shape}
+    if type(tree) is dict and all(isinstance(key, str) for key in tree):
+        return {"dict": {key: _encode(value) for key, value in tree.items()}}
+    if type(tree) in (list, tuple):
+        return {type(tree).__name__: list(map(_encode, tree))}
+    raise TypeError(type(tree))
+
+
+def _decode(stored: Any) -> PyTree:
+    if stored is None:
+        return None
+    if "dtype" in stored:
+        return jax.ShapeDtypeStruct(tuple(stored["shape"]), jnp.dtype(stored["dtype"]))
+    if "dict" in stored:
+        return {key: _decode(value) for key, value in stored["dict"].items()}
+    if "list" in stored:
+        return list(map(_decode, stored["list"]))
+    return tuple(map(_decode, stored["tuple"]))

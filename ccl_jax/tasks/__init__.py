@@ -1,0 +1,18 @@
+"""Tasks: any examples with their model, loss and metrics, for the trainer, the commands and studies.
+
+_definition            `register`, and the checks of its arguments
+_dataset               reads and checks the examples, and holds out test and validation data
+_feed                  the batches of the agents
+_evaluation            evaluates the agents' models on all test data, and on each client's
+heart, shakespeare     the built-in tasks, which are registered on first use
+"""
+
+from ccl_jax.tasks._definition import REGISTRY, Task, TaskData, get, names, register
+
+# isort: split
+# For other packages of this project; not part of the public API.
+from ccl_jax.tasks._dataset import Split, TaskDataset, load  # noqa: F401
+from ccl_jax.tasks._evaluation import Evaluator  # noqa: F401
+from ccl_jax.tasks._feed import CyclingBatches, TaskFeed  # noqa: F401
+
+__all__ = ["REGISTRY", "Task", "TaskData", "get", "names", "register"]

@@ -1,0 +1,257 @@
+"""The registry of tasks, and the checks that need no data."""
+
+import dataclasses
+import functools
+import importlib
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from flax import linen as nn
+
+from ccl_jax import models, ranges, signatures
+from ccl_jax._library import flax_models, loss_checks, model_checks
+from ccl_jax.data import fetch
+from ccl_jax.models import nnx_models
+from ccl_jax.names import check_distinct, check_free, look_up, look_up_own
+from ccl_jax.training import FunctionalModel
+from ccl_jax.training import metrics as known_metrics
+from ccl_jax.training.custom_loss import LossFn
+from ccl_jax.training.metrics import Metric
+
+PyTree = Any
+
+_BUILT_IN_MODULES = ("ccl_jax.tasks.heart", "ccl_jax.tasks.shakespeare")
+
+
+class TaskData(NamedTuple):
+    """The examples of a task, which its registered function returns.
+
+    Attributes:
+      train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
+        random-access source of such tuples, as for `evaluate`.
+      test: The test examples, in the same form. By default, 20% of each client's examples are held out.
+      train_clients: `[examples]` integers or strings, the client of each training example.
+      test_clients: The same for the test examples. A client may have none.
+
+    Example:
+      >>> x, y = np.ones((4, 3)), np.array([0, 1, 0, 1])
+      >>> ccl_jax.tasks.TaskData((x, y), train_clients=["a", "a", "b", "b"]).test is None
+      True
+    """
+
+    train: Any
+    test: Any = None
+    train_clients: Any = None
+    test_clients: Any = None
+
+
+ReadFn = Callable[[Any], TaskData]
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Task:
+    """A registered task. `register` describes the attributes.
+
+    Example:
+      >>> task = ccl_jax.tasks.get("heart")
+      >>> [metric.name for metric in task.metrics]
+      ['accuracy', 'loss']
+    """
+
+    name: str
+    read: ReadFn
+    model: Any
+    params: PyTree
+    model_state: PyTree
+    loss_fn: LossFn | None
+    metrics: tuple[Metric, ...]
+    num_classes: int | None
+    trainable: Any
+    eval_batch_size: int
+    download: fetch.Download | None
+
+    def init(self, key: jax.Array, inputs: PyTree) -> tuple[FunctionalModel, PyTree, PyTree]:
+        """Returns `(model, params, model_state)` for `make_train_step`.
+
+        Args:
+          key: The key of the initial parameters. A run uses `jax.random.key(seed)`.
+          inputs: An example batch of one agent.
+        """
+        if isinstance(self.model, nn.Module):
+            init = functools.partial(self.model.init, **models._train(self.model, False))
+            return flax_models.from_linen(self.model, jax.jit(init)(key, inputs))
+        if nnx_models.is_module_class(type(self.model)):
+            return flax_models.from_nnx(self.model, self.trainable)
+        # Parameters can be a callable pytree, such as an Equinox module.
+        is_function = callable(self.params) and jax.tree_util.all_leaves([self.params])
+        params = self.params(key) if is_function else self.params
+        return model_checks.as_functional(self.model), params, self.model_state
+
+
+REGISTRY: dict[str, Task] = {}
+
+
+def register(
+    name: str,
+    *,
+    model: Any,
+    params: PyTree | Callable[[jax.Array], PyTree] = None,
+    model_state: PyTree = None,
+    loss_fn: LossFn | None = None,
+    metrics: Sequence[str | Metric] = (),
+    num_classes: int | None = None,
+    trainable: Any = None,
+    eval_batch_size: int = 32,
+    download: fetch.Download | None = None,
+) -> Callable[[ReadFn], ReadFn]:
+    """Registers a task under a name, for `Config(task=NAME)`, `--task=NAME` and studies.
+
+    The decorated function reads the examples. It receives the path from `--data_dir`, or None, and
+    returns `TaskData`.
+
+    Args:
+      name: The name of the task.
+      model: A Linen module, which is initialized from the run's seed; an NNX module, which starts from
+        its own parameters; or the `model` of `make_train_step`, together with `params`.
+      params: One agent's initial parameters, or a function that maps a random key to them.
+      model_state: The other variables of a `FunctionalModel`.
+      loss_fn: As for `make_train_step`. By default, the loss is the cross-entropy, and the model must
+        return `(features, logits)`.
+      metrics: `Metric` objects, or the names "loss", "accuracy", "balanced_accuracy", "macro_f1" and
+        "auc". The first one decides which checkpoint or hyperparameter is the best. The loss is always
+        added. Without a `loss_fn`, the default is the accuracy.
+      num_classes: With a `loss_fn`, the number of classes. If every example has one integer label, it
+        enables the partitions by class.
+      trainable: The parameters to train, as for `make_train_step`, or for `from_nnx` with an NNX module.
+      eval_batch_size: The number of examples that are evaluated at once.
+      download: Published files, which are downloaded if the function raises `FileNotFoundError`.
+
+    Returns:
+      A decorator that returns the function unchanged.
+
+    Raises:
+      ValueError: If an argument has the wrong form, or another module has registered the name.
+
+    Example:
+      >>> def squared_error(outputs, targets):
+      ...     return (outputs[:, 0] - targets) ** 2
+      >>> @ccl_jax.tasks.register("line", model=nn.Dense(1), loss_fn=squared_error)
+      ... def read(data_dir):
+      ...     x = np.linspace(-1, 1, 200)
+      ...     return ccl_jax.tasks.TaskData((x[:, None], 3 * x), train_clients=x > 0)
+      >>> config = ccl_jax.Config(task="line", agents=2, epochs=30, quiet=True)
+      >>> ccl_jax.train(config, save=False)["consensus_loss"] < 0.01
+      True
+    """
+    if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]*", name):
+        raise ValueError(
+            f"{name!r} is not a name for a task. Pass a string of letters, digits, hyphens and "
+            'underscores, as in @ccl_jax.tasks.register("survival", model=...).'
+        )
+    _check_model(model, params, model_state)
+    loss_checks.check_task(loss_fn, num_classes)
+    ranges.check_range("eval_batch_size", eval_batch_size, ranges.COUNT)
+    checked_metrics = _as_metrics(metrics, is_classifier=loss_fn is None)
+
+    def enter(read: ReadFn) -> ReadFn:
+        signatures.check_callable(f"task {name}", read, "data_dir")
+        _register_built_in_tasks()
+        check_free("task", name, read.__module__, {key: x.read for key, x in REGISTRY.items()})
+        REGISTRY[name] = Task(
+            name=name,
+            read=read,
+            model=model,
+            params=params,
+            model_state=model_state,
+            loss_fn=loss_fn,
+            metrics=checked_metrics,
+            num_classes=num_classes,
+            trainable=trainable,
+            eval_batch_size=eval_batch_size,
+            download=download,
+        )
+        return read
+
+    return enter
+
+
+def names() -> list[str]:
+    """Returns the names of the built-in and the registered tasks.
+
+    Example:
+      >>> "shakespeare" in ccl_jax.tasks.names()
+      True
+    """
+    _register_built_in_tasks()
+    return list(REGISTRY)
+
+
+def get(name: str) -> Task:
+    """Returns a task, for example to use its model and loss in a training loop of your own.
+
+    Args:
+      name: The name of a built-in or registered task.
+
+    Raises:
+      ValueError: If the name is unknown.
+
+    Example:
+      >>> ccl_jax.tasks.get("shakespeare").metrics[0].higher_is_better
+      False
+    """
+    _register_built_in_tasks()
+    return look_up_own("task", name, REGISTRY)
+
+
+def _register_built_in_tasks() -> None:
+    for module in _BUILT_IN_MODULES:
+        importlib.import_module(module)
+
+
+def _check_model(model: Any, params: PyTree, model_state: PyTree) -> None:
+    if isinstance(model, type):
+        raise ValueError(f"model is the class {model.__name__}. Pass an instance of it.")
+    if isinstance(model, nn.Module) or nnx_models.is_module_class(type(model)):
+        if params is not None or model_state is not None:
+            raise ValueError(
+                "params and model_state cannot be combined with a Flax module. Remove them, or pass "
+                "the three results of ccl_jax.from_linen or ccl_jax.from_nnx."
+            )
+        return
+    model_checks.as_functional(model)
+    if params is None:
+        raise ValueError(
+            "A model that is not a Flax module needs initial parameters. Pass them, or a function "
+            "that maps a random key to them, as params."
+        )
+
+
+def _as_metrics(metrics: Sequence[str | Metric], is_classifier: bool) -> tuple[Metric, ...]:
+    """Replaces names by their metrics, and adds the defaults."""
+    given = [metrics] if isinstance(metrics, str | Metric) or callable(metrics) else list(metrics)
+    if not given and is_classifier:
+        given = [known_metrics.ACCURACY]
+    described = [_as_metric(metric) for metric in given]
+    check_distinct("metrics", [metric.name for metric in described])
+    has_loss = any(metric.name == "loss" for metric in described)
+    return tuple(described if has_loss else [*described, known_metrics.LOSS])
+
+
+def _as_metric(metric: Any) -> Metric:
+    fix = "Pass ccl_jax.Metric(name, function, higher_is_better=...)."
+    if isinstance(metric, str):
+        try:
+            return look_up("metric", metric, known_metrics.named())
+        except ValueError as error:
+            raise ValueError(f"{error} Other metrics must state their direction. {fix}") from None
+    if not isinstance(metric, Metric):
+        raise ValueError(f"metrics contains a {type(metric).__name__}. {fix}")
+    if not (isinstance(metric.name, str) and re.fullmatch(r"\w+", metric.name)):
+        raise ValueError(
+            f"{metric.name!r} is not a name for a metric. Use letters, digits and underscores."
+        )
+    if metric.name == "distance":
+        raise ValueError("Every run records consensus_distance. Rename the metric distance.")
+    return metric
