@@ -116,7 +116,7 @@ class Fitter:
         return {}
 
     def loader(self, trained: summary.Trained) -> loading.Loader:
-        """Returns a function that makes the `LoadedRun`. It refers to the models, but not to the data."""
+        """Returns a function that makes the `LoadedRun`, without holding on to the data."""
         run = self.run
         path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
         model: Any = run.model

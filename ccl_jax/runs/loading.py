@@ -201,7 +201,7 @@ def _models(
     placeholders = python_objects.placeholders(config)
     config = config.replace(hparam=()) if "optimizer" in placeholders else config
     config = config.replace(topology="ring") if "topology" in placeholders else config
-    algorithm = algorithms.get(config.algorithm).make(**config.hyperparameters())
+    algorithm = python_objects.Objects().make_algorithm(config)
     if algorithm.models is not algorithms.Algorithm._field_defaults["models"]:
         talk = Round(Network(preparation.make_topology(config)), 0)
         start = lambda params: algorithm.init(layout.trained(params), talk)

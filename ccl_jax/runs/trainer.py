@@ -74,8 +74,8 @@ def train(
     """Trains and evaluates one run, and returns its summary and its models.
 
     The other arguments replace parts of `config` by Python objects. Objects are not stored: pass them
-    again to resume the run, and pass the model to `load_run`. For a loss, metrics or clients of your own,
-    register a task with `tasks.register`, and set `config.task`.
+    again to resume the run, and pass the model to `load_run`. For a loss, metrics or clients of your
+    own, register a task with `tasks.register`, and set `config.task`.
 
     Args:
       config: The settings.

@@ -1,8 +1,8 @@
 """Predicts the next character of Tiny Shakespeare, with the speakers as clients.
 
 The text is from Karpathy's char-rnn. The model and the split follow the CPU configuration of nanoGPT:
-4 blocks, 4 heads, a width of 128 and a context of 64, with the last 10% of the text held out. This is not
-the Shakespeare task of LEAF.
+4 blocks, 4 heads, a width of 128 and a context of 64, with the last 10% of the text held out. This is
+not the Shakespeare task of LEAF.
 """
 
 import collections

@@ -29,10 +29,10 @@ class Metric:
 
     Attributes:
       name: A name of letters, digits and underscores.
-      function: `function(outputs, targets)`, which returns a number. It receives the outputs of one model
+      function: `function(outputs, targets)`, which returns a number. It receives one model's outputs
         on a whole test set and the targets, as NumPy arrays `[examples, ...]`, without the examples of
-        weight 0. If the metric is undefined on some examples, it returns NaN. The default is the mean
-        of the metric with this name that the `loss_fn` returns.
+        weight 0. If the metric is undefined on these examples, it returns NaN. Without a function, the
+        metric is the mean of the one with this name that the `loss_fn` returns.
       higher_is_better: The direction, which tuning, rankings and the best checkpoint follow.
       unit: The unit in tables and figures. With "%", a fraction is shown as a percentage.
       chance: The value with which a diverged run counts. A task's default is its untrained model's.

@@ -288,7 +288,7 @@ def build_with_objects(
         data,
         plan,
         network,
-        objects.make_algorithm(config, steps),
+        objects.make_algorithm(config, steps, data.partition.sizes.tolist()),
         model,
         objective,
         schedule,
@@ -325,7 +325,7 @@ def _build_task(
         objective = dataclasses.replace(objective, class_weights=weights)
     if config.final_merge:
         make_merge(network.topology, plan)  # Raises where models cannot be merged.
-    algorithm = objects.make_algorithm(config, steps)
+    algorithm = objects.make_algorithm(config, steps, data.partition.sizes.tolist())
     parts = (algorithm, network, objective, schedule)
     return Run(
         config,
@@ -376,7 +376,7 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
         config=config,
         data=data,
         network=network,
-        algorithm=Objects().make_algorithm(config, steps),
+        algorithm=Objects().make_algorithm(config, steps, data.partition.sizes.tolist()),
         objective=objective,
         schedule=schedule,
         steps=steps * config.epochs,

@@ -5,6 +5,7 @@ run needs the objects again.
 """
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -45,9 +46,14 @@ class Objects:
                 f"Python. Pass the same again: ccl_jax.train(config, {keywords})."
             )
 
-    def make_algorithm(self, config: Config, epoch_steps: int = 1) -> algorithms.Algorithm:
-        """Builds the algorithm of a run."""
+    def make_algorithm(
+        self, config: Config, epoch_steps: int = 1, sizes: Sequence[int] | None = None
+    ) -> algorithms.Algorithm:
+        """Builds the algorithm of a run, whose agents have these numbers of training examples."""
         options = config.hyperparameters(epoch_steps)
+        if "client_sizes" in algorithms.get(config.algorithm).hyperparameters:
+            # Before the data are read, the algorithm is only built to check its settings.
+            options.setdefault("client_sizes", tuple(sizes or [1] * config.agents))
         if self.optimizer is None:
             algorithm = algorithms.get(config.algorithm).make(**options)
             if traces_matrix_axes(config):

@@ -1,6 +1,6 @@
 """Initializes the model of a task, and checks it against the data before training.
 
-A run of a task computes the step of `make_train_step`, with the algorithm and the network of its settings.
+A run of a task computes the step of `make_train_step`, with the run's algorithm and network.
 """
 
 import contextlib
