@@ -40,7 +40,16 @@ napoleon_use_ivar = True
 
 SECTIONS = {
     "Guides": (
-        *("library", "trainer", "running", "scaling", "data", "fine_tuning", "after_training"),
+        *(
+            "library",
+            "trainer",
+            "tasks",
+            "running",
+            "scaling",
+            "data",
+            "fine_tuning",
+            "after_training",
+        ),
         *("site_report", "sites", "privacy", "studies", "extending"),
     ),
     "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),

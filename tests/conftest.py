@@ -72,12 +72,13 @@ def forget():
 @pytest.fixture
 def registries():
     """What a test registers, or runs as an extension, is forgotten after it."""
-    from ccl_jax import algorithms, graphs, losses, models
+    from ccl_jax import algorithms, graphs, losses, models, tasks
     from ccl_jax.data import datasets
     from ccl_jax.training import metrics
     from experiments import extensions
 
-    tables = [module.REGISTRY for module in (algorithms, datasets, losses, metrics)]
+    tasks.names()  # Registers the built-in tasks, which must outlive the test.
+    tables = [module.REGISTRY for module in (algorithms, datasets, losses, metrics, tasks)]
     tables += [graphs.GRAPHS, models.MODELS]
     before, loaded, path = [table.copy() for table in tables], [*extensions.LOADED], [*sys.path]
     yield

@@ -23,7 +23,7 @@ from experiments.study import catalogue
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-EXAMPLES = ("extending", "library", "losses")
+EXAMPLES = ("extending", "library", "losses", "tasks")
 
 # A block of Python and, if the next block is one of text, what it prints.
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTALL | re.MULTILINE)
@@ -32,7 +32,9 @@ BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTAL
 @pytest.fixture
 def registries():
     """What an example adds to a table is gone after it."""
+    tasks.names()  # Registers the built-in tasks, which must outlive the test.
     tables = (
+        tasks.REGISTRY,
         algorithms.REGISTRY,
         losses.REGISTRY,
         models.MODELS,

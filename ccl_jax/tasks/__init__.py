@@ -7,12 +7,13 @@ _evaluation            evaluates the agents' models on all test data, and on eac
 heart, shakespeare     the built-in tasks, which are registered on first use
 """
 
-from ccl_jax.tasks._definition import REGISTRY, Task, TaskData, get, names, register
+from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.tasks._dataset import Split, TaskDataset, load  # noqa: F401
+from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
 from ccl_jax.tasks._evaluation import Evaluator  # noqa: F401
 from ccl_jax.tasks._feed import CyclingBatches, TaskFeed  # noqa: F401
 
-__all__ = ["REGISTRY", "Task", "TaskData", "get", "names", "register"]
+__all__ = ["Task", "TaskData", "get", "names", "register"]
