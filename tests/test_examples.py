@@ -12,7 +12,7 @@ from pathlib import Path
 import jax
 import pytest
 
-from ccl_jax import algorithms, graphs, losses, models
+from ccl_jax import algorithms, graphs, losses, models, tasks
 from ccl_jax.data import datasets
 from ccl_jax.models import pretrained
 from ccl_jax.runs import trackers
