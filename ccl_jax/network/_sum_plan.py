@@ -24,6 +24,9 @@ _ENOUGH_PARTS = 16
 # If a root receives from many sites at once, TCP serves some connections late. With smaller parts, the
 # link is idle for less time while the root waits for them.
 _ENOUGH_PARTS_AT_DEPTH_1 = 64
+# With one part per tree, a link is idle whenever the next message is late. On a ring of 16, a sum then
+# took a quarter longer.
+_ENOUGH_PARTS_PER_TREE = 4
 
 
 class Summand(NamedTuple):
@@ -83,7 +86,8 @@ def make_plan(trees: Sequence[SpanningTree], summands: Sequence[Summand]) -> Pla
     parts_per_tree = total_bytes // count // _MIN_PART_BYTES
     is_dense = trees[0].depth == 1 and trees[0].degrees.max() > 2
     enough = _ENOUGH_PARTS_AT_DEPTH_1 if is_dense else _ENOUGH_PARTS
-    parts = count * min(max(parts_per_tree, 1), math.ceil(enough / count))
+    enough_per_tree = max(math.ceil(enough / count), _ENOUGH_PARTS_PER_TREE)
+    parts = count * min(max(parts_per_tree, 1), enough_per_tree)
     cuts = np.arange(parts + 1) * total_bytes // parts
     bounds, start = np.zeros((len(summands), parts + 1), np.int64), 0
     for row, (units, unit_bytes) in zip(bounds, summands, strict=True):
