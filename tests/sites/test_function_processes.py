@@ -150,14 +150,14 @@ def test_a_step_takes_little_more_than_its_computation_and_rounds(task, count, t
             start(ring, tmp_path, name, task, steps=120)
         ring.wait(600)
     rounds = ring.summary("a")["communication_rounds"] // 120
-    # The root's two children share its link, which adds one transfer in each direction.
-    transfer = (rounds + 2) * 8 * size / (megabits * 1e6)
+    # This is the least that a site can send in a sum, so the parts add up to a lower bound.
+    transfer = 2 * (count - 1) / count * 8 * size / (megabits * 1e6)
     measured = np.diff(steps_of(tmp_path, "a")[20:, 1]).mean()
     parts = {"computation": computation, "latency": rounds * delay, "transfer": transfer}
     print(
         task, count, {k: round(1000 * float(x), 1) for k, x in (parts | {"step": measured}).items()}
     )
-    assert measured <= 1.25 * sum(parts.values())
+    assert measured <= 1.5 * sum(parts.values())
 
 
 @needs_hosts

@@ -70,12 +70,11 @@ def table(records: Sequence[Record]) -> Table:
         if runs:
             bound = "" if all(run["has_reached_target"] for run in runs) else "over "
             steps, megabytes, start, training = (
-                statistics.mean(run.get(key, math.nan) for run in runs)
+                statistics.mean(run[key] for run in runs)
                 for key in ("steps", "megabytes", "start_seconds", "seconds")
             )
-            # Records of version 0.6.0 lack the time of the start.
             means = (steps, megabytes, training, start + training)
-            cells = ["not measured" if math.isnan(x) else f"{bound}{x:,.0f}" for x in means]
+            cells = [f"{bound}{x:,.0f}" for x in means]
             rows.append([*method, f"{runs[0]['lr']:g}", str(len(runs)), *cells])
     return header, rows
 
