@@ -90,7 +90,7 @@ def read(data_dir: Path) -> tasks.TaskData:
     end = int(0.9 * len(text))
 
     speeches: dict[str, str] = collections.defaultdict(str)
-    for speech in text[:end].split("\n\n"):
+    for speech in text[:end].strip().split("\n\n"):
         speeches[speech.strip().partition("\n")[0].removesuffix(":")] += f"{speech}\n\n"
     by_speaker = [windows(x, math.ceil(len(x) / CONTEXT)) for x in speeches.values()]
     speakers = np.repeat(list(speeches), [len(rows) for rows in by_speaker])

@@ -63,7 +63,7 @@ def test_the_values_by_client_are_those_of_numpy(register, capsys):
         "own_correlation_pooled": np.corrcoef(*pooled)[0, 1],
         "consensus_error_mean": np.mean(shared),
         "consensus_error_worst": max(shared),
-        "local_error_max": max(local),
+        "local_error_max": float(max(local)),
     }
     assert {key: result[key] for key in expected} == pytest.approx(expected, abs=1e-5)
     assert result["clients"]["medium"]["error"] == pytest.approx(means[1], abs=1e-5)
@@ -74,6 +74,7 @@ def test_the_values_by_client_are_those_of_numpy(register, capsys):
 
 def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):
     config = register().replace(schedule="constant", steps_per_epoch=3, epochs=4, eval_every=1)
+    config = config.replace(lr=0.01)
     whole = ccl_jax.train(config, save=False)
     config = config.replace(workdir=str(tmp_path), checkpoint_every=1, keep=1)
     ccl_jax.train(config.replace(epochs=2))
@@ -116,7 +117,7 @@ class Classifier(nnx.Module):
     def __init__(self):
         rngs = nnx.Rngs(0)
         self.embed, self.head = nnx.Embed(5, 4, rngs=rngs), nnx.Linear(5, 3, rngs=rngs)
-        self.norm = nnx.BatchNorm(4, rngs=rngs)
+        self.norm = nnx.BatchNorm(4, momentum=0.5, rngs=rngs)
 
     def __call__(self, inputs):
         features = jnp.hstack([self.norm(self.embed(inputs["token"])), inputs["size"]])
@@ -130,7 +131,7 @@ def test_an_nnx_classifier_with_frozen_layers_weights_and_both_ccl_losses(regist
     trainable = nnx.Not(nnx.PathContains("embed"))
     config = register(data, model=Classifier(), loss_fn=None, metrics=(), trainable=trainable)
     config = config.replace(partition="dirichlet-clean", alpha=10, lambda_m=0.1, lambda_d=0.1)
-    result = ccl_jax.train(config.replace(workdir=str(tmp_path), epochs=10, final_merge=False))
+    result = ccl_jax.train(config.replace(workdir=str(tmp_path), epochs=10))
     assert result["consensus_accuracy"] > 0.8 and result["data_variant_loss"] > 0
 
     run = ccl_jax.load_run(tmp_path)
