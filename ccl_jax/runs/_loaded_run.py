@@ -144,13 +144,15 @@ class LoadedRun:
 
         The first returns the inputs of the second, and their shape and normalisation.
         """
-        model, info = self.model, self.dataset
+        model: Any = self.model
+        info = self.dataset
         if not isinstance(model, FineTuned):
             return lambda images: (images, info), model
         model = model.with_frozen(jax.device_put(model.frozen))
         if not model.frozen_layers:
             return lambda images: (images, info), model
-        module, pixels = model.module.clone(stop=model.frozen_layers), model.pixels
+        module: Any = model.module.clone(stop=model.frozen_layers)
+        pixels: Any = model.pixels
 
         @jax.jit
         def frozen_layers(variables: PyTree, images: jax.Array) -> jax.Array:

@@ -242,8 +242,9 @@ def _scan(name: str, source: example_readers.Examples, checksum: Any) -> np.ndar
             for path, leaf in jax.tree.leaves_with_path(tree):
                 _check_numbers(f"{name} {part}{jax.tree_util.keystr(path)}", leaf[0], start)
                 checksum.update(trees.form(leaf).encode() + leaf.tobytes())
-        labels.append(_labels_in(piece[1]))
-    return None if labels[0] is None else np.concatenate(labels)
+        if (of_piece := _labels_in(piece[1])) is not None:
+            labels.append(of_piece)
+    return np.concatenate(labels) if labels else None
 
 
 def _labels_in(targets: PyTree) -> np.ndarray | None:

@@ -52,7 +52,20 @@ ReadFn = Callable[[Any], TaskData]
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Task:
-    """A registered task. `register` describes the attributes.
+    """A registered task, as `get` returns it.
+
+    Attributes:
+      name: Its name.
+      read: The registered function, which returns `TaskData`.
+      model: The argument of `register`. `init` converts it for `make_train_step`.
+      params: The argument of `register`.
+      model_state: The argument of `register`.
+      loss_fn: The loss; None for the cross-entropy.
+      metrics: All metrics as `Metric` objects, including the loss.
+      num_classes: The argument of `register`.
+      trainable: The argument of `register`.
+      eval_batch_size: The number of examples that are evaluated at once.
+      download: The published files, if any.
 
     Example:
       >>> task = ccl_jax.tasks.get("heart")
@@ -80,7 +93,8 @@ class Task:
           inputs: An example batch of one agent.
         """
         if isinstance(self.model, nn.Module):
-            init = functools.partial(self.model.init, **models._train(self.model, False))
+            mode: dict[str, Any] = models._train(self.model, False)
+            init = functools.partial(self.model.init, **mode)
             return flax_models.from_linen(self.model, jax.jit(init)(key, inputs))
         if nnx_models.is_module_class(type(self.model)):
             return flax_models.from_nnx(self.model, self.trainable)
@@ -178,7 +192,10 @@ def register(
 
 
 def names() -> list[str]:
-    """Returns the names of the built-in and the registered tasks.
+    """Lists the tasks.
+
+    Returns:
+      The names of the built-in and the registered tasks.
 
     Example:
       >>> "shakespeare" in ccl_jax.tasks.names()
@@ -189,10 +206,13 @@ def names() -> list[str]:
 
 
 def get(name: str) -> Task:
-    """Returns a task, for example to use its model and loss in a training loop of your own.
+    """Looks up a task, for example to use its model and loss in a training loop of your own.
 
     Args:
       name: The name of a built-in or registered task.
+
+    Returns:
+      The `Task`.
 
     Raises:
       ValueError: If the name is unknown.
@@ -230,7 +250,8 @@ def _check_model(model: Any, params: PyTree, model_state: PyTree) -> None:
 
 def _as_metrics(metrics: Sequence[str | Metric], is_classifier: bool) -> tuple[Metric, ...]:
     """Replaces names by their metrics, and adds the defaults."""
-    given = [metrics] if isinstance(metrics, str | Metric) or callable(metrics) else list(metrics)
+    is_single = isinstance(metrics, str | Metric) or callable(metrics)
+    given: list[Any] = [metrics] if is_single else list(metrics)
     if not given and is_classifier:
         given = [known_metrics.ACCURACY]
     described = [_as_metric(metric) for metric in given]

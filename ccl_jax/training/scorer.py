@@ -37,7 +37,9 @@ class Task(Protocol):
 class Examples(Protocol):
     """Held-out data."""
 
-    size: int
+    @property
+    def size(self) -> int:
+        """The number of examples."""
 
     @property
     def has_weights(self) -> bool:

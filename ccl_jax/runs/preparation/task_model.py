@@ -140,7 +140,7 @@ def prepare(
 
 
 def _chance(task: Task, untrained: dict[str, float], num_classes: int | None) -> dict[str, float]:
-    levels = {}
+    levels: dict[str, float] = {}
     for metric in task.metrics:
         level = untrained[metric.name]
         if metric.chance is not None:

@@ -168,7 +168,7 @@ class Validation:
             report["plateau"] = self._stopping.after(step - 1)._asdict()
         if (examples := self.options.data.examples) is not None:
             with self._reading:
-                sums, counts, _ = self._scorer.totals(model, examples)
+                sums, counts, *_ = self._scorer.totals(model, examples)
             if sums["loss"].any():  # Otherwise all examples have the weight 0.
                 local = class_metrics.compute(counts, self.options.metrics)
                 report["scores"] = plain({"sums": sums, "class_metrics": local})
