@@ -27,6 +27,7 @@ class Stream(enum.IntEnum):
     CENTRE = 11
     RESENDING = 12
     SITE_BATCHES = 13
+    CLIENTS = 14
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

@@ -28,7 +28,7 @@ class Network(Setup):
       local_steps: The number of steps per exchange.
       gossip_steps: The number of gossip rounds per exchange.
       message_noise: The standard deviation of Gaussian noise on messages.
-      noise_seed: The seed of that noise.
+      noise_seed: The seed of that noise, and of `Round.sample_agents`.
       compression_start: The initial copy of a compressed message: "model" or "zero".
       coins: A seed for exchanges at random steps, with probability `1 / local_steps`. None exchanges
         in every `local_steps`-th step.

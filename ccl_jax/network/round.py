@@ -108,9 +108,7 @@ class Round:
         conditions, self._chains = network.faults.draw(step, first, self.ids, agents, chains)
         self.conditions = self._restrict(conditions)
         self._first_hop = step // network.local_steps * network.gossip_steps
-        self._links, self._delivery = self._graph(0)
-        self.incoming, self.outgoing = self._links.tables.incoming, self._links.tables.outgoing
-        self._moment = Moment(first, self.active, self.conditions.late)
+        self._connect(first)
         self._noise_key = network.noise_key(step)
         # What channels remember, by the name of a message: before this step, and of what it has sent.
         self._memory, self._new = memory, {}
@@ -170,6 +168,26 @@ class Round:
         topology = self._network.topology
         graph = jnp.asarray(topology.weights)[self._first_hop % topology.rounds]
         return self.own_weights - graph[self.ids, self.ids]
+
+    def postpone_exchange(self) -> None:
+        """Moves the exchange from the first of the local steps to the last one.
+
+        An algorithm whose agents must agree after their local steps calls this at the start of
+        `communicate`, before anything is sent. Feature losses then also exchange in the last step.
+        """
+        self.active = (self.step + 1) % self.local_steps == 0
+        self._connect(self._moment.first)
+
+    def sample_agents(self, count: int) -> jax.Array:
+        """Draws `count` of all N agents uniformly, without replacement.
+
+        The sample depends only on the network's seed and on the number of the exchange, so it is the
+        same on all devices and in all local steps of one exchange.
+
+        Returns:
+          `[N]` bool, whether each agent is sampled. `ids` selects the agents on this device.
+        """
+        return jax.random.permutation(self._network.sampling_key(self.step), self.agents) < count
 
     def send(
         self,
@@ -367,7 +385,12 @@ class Round:
         return self._links.reply(tree, self._delivery.replies_arrive)
 
     def average(
-        self, tree: PyTree, *, when: jax.Array | bool = True, over_hub: bool = False
+        self,
+        tree: PyTree,
+        *,
+        when: jax.Array | bool = True,
+        over_hub: bool = False,
+        senders: jax.Array | None = None,
     ) -> PyTree:
         """Gives every agent the exact mean over all agents, counted as a ring all-reduce.
 
@@ -378,21 +401,41 @@ class Round:
           when: A scalar bool. If it is False, or in a local step, the tree is returned unchanged.
           over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
             with the most neighbours, which answers with the mean.
+          senders: With `over_hub`, `[N]` bool, the agents that take part; by default, all. The values
+            of the others count as 0. They get the mean, but no message from or to them is counted.
+
+        Raises:
+          ValueError: If `senders` is passed without `over_hub`, or at sites.
         """
+        if senders is not None and not over_hub:
+            raise ValueError(
+                "Round.average accepts senders only with a server. Pass over_hub=True."
+            )
+        if senders is not None and self._network.sites:
+            raise ValueError(
+                "Sites cannot sample clients, because every site takes part in every average. Remove "
+                "the hyperparameter that samples them, such as clients_per_round or client_fraction."
+            )
         if when is True and (self._network.remembers or self._network.message_noise):
             _warn_that_exact("average", "faults, compression and noise")
         size = message_bytes(tree, lead=1)
         messages = jnp.ones(self.ids.shape, jnp.int32)
+        terms = tree
         if over_hub:
             hub = int(self._network.topology.adjacency[0].sum(axis=1).argmax())
-            messages = jnp.where(self.ids == hub, self.agents - 1, messages)
+            answers: jax.Array | int = self.agents - 1
+            if senders is not None:
+                terms = trees.where_agent(senders[self.ids], tree, optax.tree.zeros_like(tree))
+                uploads = senders.astype(jnp.int32).at[hub].set(0)
+                messages, answers = uploads[self.ids], uploads.sum(dtype=jnp.int32)
+            messages = jnp.where(self.ids == hub, answers, messages)
         else:
             size = all_reduce_bytes(size, self.agents)
         self._network.sizes["mean of all agents"] = size
         self._counter.collective(2 if over_hub else all_reduce_rounds(self.agents), when)
         when = self.active & jnp.asarray(when)
         self._pay(size, jnp.where(when, messages, 0))
-        return trees.where(when, self._mean(tree, when), tree)
+        return trees.where(when, self._mean(terms, when), tree)
 
     def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:
         """Gives every agent the exact sum over all agents, using only the edges of the graph.
@@ -459,6 +502,12 @@ class Round:
         """Returns the `Traffic` of this round so far."""
         traffic, rounds = self._ledger.traffic(), self._counter.total(self.active, self.exact)
         return traffic._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
+
+    def _connect(self, is_first: jax.Array) -> None:
+        """Builds the links and the state of the channels, which depend on `active`."""
+        self._links, self._delivery = self._graph(0)
+        self.incoming, self.outgoing = self._links.tables.incoming, self._links.tables.outgoing
+        self._moment = Moment(is_first, self.active, self.conditions.late)
 
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""

@@ -52,7 +52,7 @@ class Setup(TalkSettings):
       devices: Number of equal blocks into which the agents are cut, one a device. With more than
         one, rounds can be made inside of `ccl_jax.devices`' sharded step only.
       faults: What fails in each step; None for a network that behaves.
-      noise_seed: Seed of the noise.
+      noise_seed: Seed of the noise, and of `Round.sample_agents`.
       average_from: The step, counted from 0, from which on `mix` is the exact mean over all agents, by
         an all-reduce that is paid for instead of messages to neighbours; None for never.
       mixing: How averages are computed: "dense", "sparse" or "auto"; see `ccl_jax.network.mixing`.
@@ -139,6 +139,11 @@ class Setup(TalkSettings):
         if not self.message_noise:
             return None
         return randomness.step_key(jax.random.key(self.noise_seed), randomness.Stream.NOISE, step)
+
+    def sampling_key(self, step: jax.Array) -> jax.Array:
+        """Returns the key that samples agents, which is the same in all local steps of an exchange."""
+        key = jax.random.key(self.noise_seed)
+        return randomness.step_key(key, randomness.Stream.CLIENTS, step // self.local_steps)
 
 
 class Channels(NamedTuple):
