@@ -6,12 +6,13 @@ server in the middle of a star average the models; with several local steps betw
 published method.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _exact, base, dsgd, graph_checks
+from ccl_jax.algorithms import _exact, _fedavg, base, dsgd, graph_checks
 
 EXACT = (
     "computes exact averages over all agents, which do not support dropped messages. Remove "
@@ -92,23 +93,43 @@ def isolated(
     reference="McMahan et al., AISTATS 2017, arXiv:1602.05629",
     capabilities=base.Capabilities("average", lossless=EXACT),
     graph="star",
-    check=(graph_checks.static, graph_checks.star),
+    check=(graph_checks.static, graph_checks.star, _fedavg.check),
 )
 def federated_averaging(
-    *, momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 1e-4
+    *,
+    momentum: float = 0.0,
+    nesterov: bool = False,
+    weight_decay: float = 1e-4,
+    weighting: str | None = None,
+    clients_per_round: int | None = None,
+    client_fraction: float | None = None,
+    client_sizes: Sequence[int] | None = None,
 ) -> base.Algorithm:
-    """Federated averaging with full participation; the agents weigh alike.
+    """Federated averaging, in rounds of the network's `local_steps`.
 
-    Use several local steps a round (the network's `local_steps`) for the published method.
+    By default, each round starts with the uniform mean of all models, and the agents' local models are
+    evaluated. With `weighting`, `clients_per_round` or `client_fraction`, each round ends with the
+    average, and the server's model after the last complete round is evaluated, as in the paper.
 
     Args:
-      momentum: beta of the clients' local momentum.
+      momentum: beta of the clients' local momentum, which they keep between rounds.
       nesterov: Nesterov's form of it.
       weight_decay: lam, added to the gradient.
+      weighting: "samples" weights each client by its entry of `client_sizes`. "agents" gives all
+        clients that have any examples the same weight, which is also the default with sampling.
+      clients_per_round: The number of clients that are sampled in each round; by default, all.
+      client_fraction: The same as a fraction of the agents, rounded down to at least one client.
+      client_sizes: The number of training examples of each agent. The trainer sets it.
+
+    Raises:
+      ValueError: If a value is out of range, or if both ways to sample clients are set.
     """
-    clients = dsgd.local_steps(base.sgd_direction(momentum, nesterov, weight_decay))
+    direction = base.sgd_direction(momentum, nesterov, weight_decay)
+    clients = _fedavg.Clients(weighting, client_sizes, clients_per_round, client_fraction)
+    if clients.needs_server_model:
+        return _fedavg.with_server_model(direction, clients)
 
     def communicate(params, state, talk, lr):
         return talk.average(params, over_hub=True), state, None
 
-    return clients._replace(communicate=communicate)
+    return dsgd.local_steps(direction)._replace(communicate=communicate)

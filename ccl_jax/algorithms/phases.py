@@ -30,8 +30,8 @@ class Algorithm(NamedTuple):
       combine: None, or for cross-gradient algorithms `combine(grads, cross, state, comm) ->
         (grads, state)`, which is called before `update`. `cross` has leaves `[agents, degree, ...]`:
         the gradients of the neighbours' models on the agent's own batch.
-      models: `models(params, state) -> params`, the models to evaluate. They differ from `params` only
-        in push-sum, which divides by a weight.
+      models: `models(params, state) -> params`, the models to evaluate. They differ from `params` in
+        push-sum, which divides by a weight, and in federated averaging with a server model.
 
     Example:
       >>> def communicate(params, state, comm, lr):
