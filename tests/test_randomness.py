@@ -24,6 +24,7 @@ def test_the_numbers_of_the_purposes_stay():
         "CENTRE": 11,
         "RESENDING": 12,
         "SITE_BATCHES": 13,
+        "CLIENTS": 14,
     }
 
 
