@@ -7,8 +7,9 @@ There are three levels, each usable without the ones above it:
 2. A ready-made step for a training loop of your own: `make_train_step`, `batches` and `shard_step`.
 3. The trainer, which also handles data, evaluation and checkpoints: `Config`, `train` and `load_run`.
 
-`train_at_site` runs the step of level 2 at real sites. The trainer, the datasets and the sites are
-imported on first use. docs/library.md is the tutorial, and docs/api.md lists the public API.
+`train_at_site` runs the step of level 2 at real sites, and `sum_over_sites` adds their statistics.
+The trainer, the datasets and the sites are imported on first use. docs/library.md is the tutorial, and
+docs/api.md lists the public API.
 """
 
 import sys
@@ -77,7 +78,13 @@ if TYPE_CHECKING:
         train,
         train_seeds,
     )
-    from ccl_jax.sites.arrays import SiteResult, StopTraining, load_site_model, train_at_site
+    from ccl_jax.sites.arrays import (
+        SiteResult,
+        StopTraining,
+        load_site_model,
+        sum_over_sites,
+        train_at_site,
+    )
 
 __all__ = [
     "Batch",
@@ -124,6 +131,7 @@ __all__ = [
     "replicate",
     "runs",
     "shard_step",
+    "sum_over_sites",
     "tasks",
     "train",
     "train_at_site",
@@ -144,7 +152,7 @@ _TRAINER = [
     "train",
     "train_seeds",
 ]
-_SITES = ["SiteResult", "StopTraining", "load_site_model", "train_at_site"]
+_SITES = ["SiteResult", "StopTraining", "load_site_model", "sum_over_sites", "train_at_site"]
 
 _lazy.attach(
     __name__,

@@ -12,6 +12,7 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   outages        the time for which a neighbour has held up training
   roster         the facts about all sites, which are forwarded along the edges
   stop_requests  the step at which the sites end a run early
+  handover       the stored sums that a site offers to a neighbour at an earlier stage
   comparison     the differences between the settings of two sites
   session        the protocol of one connection
   node           one site's gRPC server and clients

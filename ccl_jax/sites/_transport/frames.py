@@ -47,6 +47,7 @@ class Kind(enum.IntEnum):
     PONG = 13
     TIMES = 14
     ALIVE = 15
+    SUM = 16
 
 
 # The fields of control frames and their types.
@@ -77,6 +78,7 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.STOP: {"attempt": int, "step": int},
     Kind.FAILED: {"site": str},
     Kind.ALIVE: {"size": int},
+    Kind.SUM: {"text": str, "is_last": bool},
     Kind.PING: {},
     Kind.PONG: {},
     Kind.TIMES: {

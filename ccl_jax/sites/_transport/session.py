@@ -2,6 +2,8 @@
 
 HELLO     comes first, with the settings and the roster. The connection ends if the settings differ,
           or if the two sites belong to different runs.
+SUM       frames carry a stored sum to a neighbour that is still computing it. Such a connection has
+          no other purpose, and the receiver ends it; see `handover`.
 ROSTER    follows, and is repeated whenever the sender's roster changes.
 READY     is sent once the sender can train. It names its view, and the first byte that is needed.
 DATA      frames carry the messages of the link from there on.
@@ -21,6 +23,7 @@ BYE       ends it because the sender is interrupted or has failed.
 import collections
 import contextlib
 import dataclasses
+import io
 import secrets
 import signal
 import threading
@@ -28,8 +31,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, frames, timing
+from ccl_jax.sites._transport import comparison, frames, handover, timing
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
+from ccl_jax.sites._transport.handover import HandedOver, Handover, Stage
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.stop_requests import StopRequest, StopRequests
@@ -71,6 +75,7 @@ class Process:
       instance: A random name of this process, which distinguishes a restart from a reconnection.
       peer_settings: By name, the settings that a neighbour has sent to a check.
       log: Writes a line to the log file only.
+      handover: The stage of this site, and the sums that it offers.
     """
 
     name: str
@@ -92,6 +97,7 @@ class Process:
     limit_bytes: int | None = None
     stop_requests: StopRequests = dataclasses.field(default_factory=StopRequests)
     times: timing.Reports = dataclasses.field(default_factory=timing.Reports)
+    handover: Handover = dataclasses.field(default_factory=Handover)
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
@@ -148,6 +154,7 @@ class Session:
         self._is_younger = False
         self._chunk_bytes = _FIRST_CHUNK_BYTES
         self._bytes_received = self._bytes_at_last_beat = self._silent_beats = 0
+        self._sum: io.StringIO | None = None  # Set if the neighbour is going to hand over a sum.
         self.closed = threading.Event()
         self.peer_instance: str | None = None
         self.send(
@@ -155,7 +162,7 @@ class Session:
             instance=process.instance,
             uptime_ms=self._uptime_ms,
             is_check=process.is_check,
-            settings=dict(process.settings),
+            settings={**process.settings, **process.handover.to_settings()},
             roster=process.roster.to_fields(),
         )
 
@@ -272,6 +279,7 @@ class Session:
             Kind.FINISHED: self._link.note_finished,
             Kind.REFUSE: self._on_refuse,
             Kind.BYE: self._on_bye,
+            Kind.SUM: self._on_sum,
         }
         handlers[frame.kind](**frame.fields)
 
@@ -288,6 +296,8 @@ class Session:
             raise Refused("a HELLO frame with unexpected fields")
         self.peer_instance = instance
         self._is_younger = (self._uptime_ms, process.instance) < (uptime_ms, instance)
+        if not (is_check or process.is_check or self._meet(handover.stage_in(settings))):
+            return
         difference = self._difference(process.settings, settings)
         difference = difference or self._other_run(roster["agreed"])
         with link.changed:
@@ -319,6 +329,44 @@ class Session:
         process.farewells.pop(link.name, None)
         self.send(Kind.ROSTER, **process.roster.to_fields())
         self.send_ready()
+
+    def _meet(self, peer: Stage) -> bool:
+        """Returns whether both sites are at the same stage, and otherwise deals with the connection."""
+        process, name = self._process, self._link.name
+        own = process.handover.stage
+        if difference := handover.describe_other_sum(process.name, own, name, peer):
+            self._end_because_of(difference)
+            return False
+        process.handover.peers[name] = peer
+        if own.works_with(peer):
+            return True
+        if peer.lacks_sum_of(own):
+            self._send_sum(peer.label)
+        elif own.lacks_sum_of(peer):
+            self._sum = io.StringIO()
+        elif own.will_move_on(peer) or peer.will_move_on(own):
+            self.end()
+        else:
+            self._end_because_of(handover.describe_other_stage(process.name, own, name, peer))
+        return False
+
+    def _send_sum(self, label: str) -> None:
+        process, name = self._process, self._link.name
+        process.log(f"Sending the sum {label!r} to {name} ({self._peer}).")
+        process.handover.transfers[name] = self.closed
+        text = process.handover.texts[label]
+        for start in range(0, len(text), _FIRST_CHUNK_BYTES):
+            end = start + _FIRST_CHUNK_BYTES
+            self.send(Kind.SUM, text=text[start:end], is_last=end >= len(text))
+
+    def _on_sum(self, text: str, is_last: bool) -> None:
+        if self._sum is None:
+            raise Refused("a sum that this site has not asked for")
+        self._sum.write(text)
+        # A sum can be too long because this site's values have changed. A refusal would stop the sender.
+        if is_last or self._sum.tell() > self._process.handover.max_characters:
+            self._process.failure = HandedOver(self._link.name, self._sum.getvalue())
+            self.end()
 
     def _on_roster(self, statuses: dict[str, Any], agreed: list[Any]) -> None:
         process = self._process

@@ -107,7 +107,8 @@ def train_at_site(
       batch_size: The number of examples per step at the largest site, which all sites must pass.
         Omit it for a private step.
       steps: The total number of steps. For a private step, the default is that of its mechanism.
-      workdir: The directory for checkpoints, metrics and the log. The default is runs/NAME.
+      workdir: The directory for checkpoints, metrics and the log. The default is runs/NAME. Results of
+        `sum_over_sites` in it are offered to neighbours that lack them.
       seed: The seed of the shuffling.
       weights: The weights of the losses, as for `batches`.
       groups: The group of each example, as for `private_batches`.

@@ -18,4 +18,5 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   group, replicas        failures during exact averages, and keeping the models identical
   model_mean             the consensus model, without sending the arrays that sites share
   final_report, absences who took part in which steps
+  joint_sum, stored_sums a sum over all sites outside of training, and its file
 """

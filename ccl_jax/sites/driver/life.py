@@ -11,12 +11,13 @@ from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import diagnosis, identity
 from ccl_jax.sites._transport.frames import Key
+from ccl_jax.sites._transport.handover import Handover
 from ccl_jax.sites._transport.link import REJOIN, Link
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites._transport.timing import Reports
-from ccl_jax.sites.driver import absences, checkpoints, run_identity
+from ccl_jax.sites.driver import absences, checkpoints, run_identity, stored_sums
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.ending import Ending, Result, read_result
@@ -70,7 +71,8 @@ class Site:
             )
         self._connection, self._directory, self._log = connection, directory, log
         self._record = record
-        self.node = _make_node(connection, graph, settings, log, is_valid_facts)
+        handover = Handover(stored_sums.texts(directory))
+        self.node = make_node(connection, graph, settings, log, is_valid_facts, handover)
         self._roster = self.node.process.roster
         if record is not None:
             self._roster.agree(record.roster)
@@ -230,13 +232,15 @@ class Site:
             self._log.note(warning)
 
 
-def _make_node(
+def make_node(
     connection: Connection,
     graph: nx.Graph,
     settings: Mapping[str, Any],
     log: SiteLog,
     is_valid_facts: IsValid,
+    handover: Handover,
 ) -> Node:
+    """Returns a site's node, which is not open yet. `Site` documents the arguments."""
     entries, site = connection.entries, connection.site
     names = [entry.name for entry in entries]
     settings = {**settings, "the list of sites": names, "agents": list(connection.agents)}
@@ -246,7 +250,14 @@ def _make_node(
     is_valid_entry = functools.partial(run_identity.is_valid_entry, is_valid_facts=is_valid_facts)
     roster = Roster(len(entries), is_valid_entry)
     process = Process(
-        names[site], settings, roster, links, warn, log=log.write, times=Reports(names)
+        names[site],
+        settings,
+        roster,
+        links,
+        warn,
+        log=log.write,
+        times=Reports(names),
+        handover=handover,
     )
     process.limit_bytes = checkpoints.memory_for_logs() // max(1, len(links))
     return Node(entries, site, connection.key, process, connection.listen, connection.proxy)

@@ -163,7 +163,7 @@ class OwnData:
             reason = "an earlier release began that run and recorded no digest of them"
         elif agreed["certificate"] != self.entry["certificate"]:
             reason = "this site's key has changed since that run began"
-        elif agreed["keyed_digest"] != self._keyed_digest(agreed["salt"]):
+        elif not self.has_digest_of(agreed):
             raise changed_data(roster)
         else:
             return
@@ -172,6 +172,10 @@ class OwnData:
             f"that its data are unchanged, because {reason}. Restore this site's run directory, or "
             f"{_NEW_RUN}."
         )
+
+    def has_digest_of(self, entry: Mapping[str, Any]) -> bool:
+        """Whether an entry of a roster was made from these data, with the same key."""
+        return entry["keyed_digest"] == self._keyed_digest(entry["salt"])
 
     def _keyed_digest(self, salt: str) -> str:
         message = frames.encode_json(["ccl_jax data digest", salt, self.digest])

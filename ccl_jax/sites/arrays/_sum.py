@@ -1,0 +1,187 @@
+"""The public function that sums a pytree over the real sites."""
+
+import contextlib
+import dataclasses
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import numpy as np
+
+from ccl_jax import _messages, graphs
+from ccl_jax._library import arguments
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import site_file
+from ccl_jax.sites.driver.connection import (
+    PATIENCE_SECONDS,
+    default_key_path,
+    from_site_file,
+    proxy_of,
+)
+from ccl_jax.sites.driver.joint_sum import JointSum, Summands
+from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.step.routing import graph_of_sites
+from ccl_jax.sites.driver.task import PyTree
+
+
+@_messages.python_names(_messages.LIBRARY_SPELLINGS)
+def sum_over_sites(
+    values: PyTree,
+    *,
+    sites: str | os.PathLike,
+    name: str,
+    topology: Any = None,
+    label: str = "statistics",
+    workdir: str | os.PathLike | None = None,
+    key: str | os.PathLike | None = None,
+    listen: str | None = None,
+    patience: float = PATIENCE_SECONDS,
+    proxy: str | None = None,
+) -> PyTree:
+    """Sums a pytree over all real sites, for example to standardise their inputs before training.
+
+    Every site makes the same call with its own `name` and `values`. The call waits for all sites, and
+    returns the same bits at each of them.
+
+    The sum is stored in `workdir`, and repeating the call with the same values returns it. Pass the same
+    `workdir` to `train_at_site`. A site that has missed or lost the sum then receives it from a
+    neighbour, even while the others train.
+
+    The values are encrypted between neighbours, but are neither masked nor noised:
+
+    - All sites learn the sum, and the names, shapes and dtypes of the leaves. Each can subtract its own
+      values, so with two sites it learns those of the other.
+    - The values are added along a spanning tree of the graph, whose root is the first site by name. A
+      site sees the partial sum of each subtree below it, and thus the exact values of a neighbour that
+      is a leaf. On a full graph, the first site sees the values of every site.
+    - Differential privacy of the training does not cover the sum, or its effect on the model.
+
+    Args:
+      values: A pytree of real arrays and Python numbers, with the same structure, shapes and dtypes at
+        all sites. After a restart, it must have exactly the same values.
+      sites: The path of the site file.
+      name: This site's name in that file.
+      topology: The graph that is passed to `make_train_step`. Only its edges are used. It can be omitted
+        if the site file specifies the graph.
+      label: The name of this sum, in lowercase letters, digits, hyphens and underscores. Each sum of a
+        program needs its own.
+      workdir: The run directory. The default is runs/NAME.
+      key: The path of this site's private key. The default is NAME.key, next to the site file or in
+        the current directory.
+      listen: The local "HOST:PORT", if it differs from the site's address.
+      patience: The seconds for which a site that has the sum waits for its neighbours to store it, and
+        for which a site with invalid values waits to tell the others.
+      proxy: The HTTP proxy through which this site dials its neighbours, as for `train_at_site`.
+
+    Returns:
+      The sums, in the structure of `values`. Floating-point arrays are added and returned as NumPy
+      arrays of float64, and integer and boolean arrays as int64. Python numbers stay Python numbers.
+
+    Raises:
+      ValueError: If an argument is invalid, or if the values or the list of sites differ from those of
+        the stored sum. If the sites' pytrees differ, or if one has a value that is not finite or could
+        overflow the sum, all sites raise the same error.
+      ConnectionError: If a neighbour refuses this site or sends an invalid message.
+
+    Example:
+      >>> def shared_mean(name, x):
+      ...     ring = ccl_jax.graphs.make("ring", 3)
+      ...     own = {"count": len(x), "sum": x.sum(axis=0, dtype=np.float64)}
+      ...     total = ccl_jax.sum_over_sites(own, sites="sites.toml", name=name, topology=ring)
+      ...     return total["sum"] / total["count"]
+    """
+    if not isinstance(label, str) or not re.fullmatch(r"[a-z0-9_-]{1,100}", label):
+        raise ValueError(
+            f"label is {label!r}, but it becomes part of a file name. Use 1 to 100 lowercase letters, "
+            "digits, hyphens and underscores."
+        )
+    file = site_file.read(Path(sites))
+    graph = _graph(topology, file)
+    connection = dataclasses.replace(
+        from_site_file(file, name, Path(key or default_key_path(Path(sites), name)), agents=1),
+        listen=listen,
+        patience_seconds=patience,
+        proxy=proxy_of(proxy),
+    )
+    summands = _summands(values, name, len(file.entries))
+    directory = RunDirectory(workdir or Path("runs") / name)
+    log = SiteLog(directory.path)
+    with directory.lock(), log.recording_errors():
+        sums = JointSum(connection, directory, log, graph, label, summands).result()
+    leaves, structure = jax.tree.flatten(values)
+    pairs = zip(sums, leaves, strict=True)
+    return structure.unflatten(
+        x.item() if type(own) in (bool, int, float) else x for x, own in pairs
+    )
+
+
+def _graph(topology: Any, file: site_file.SiteFile) -> nx.Graph:
+    """There is no default graph, because firewalls may allow only the edges that training uses."""
+    count = len(file.entries)
+    in_file = None if file.topology is None else graphs.make(file.topology, count)
+    chosen = in_file if topology is None else arguments.as_topology(topology)
+    if chosen is None:
+        raise ValueError(
+            "The site file specifies no graph, so the neighbours of this site are unknown. Pass the "
+            f"graph of the training step, for example topology=ccl_jax.graphs.make('ring', {count})."
+        )
+    if chosen.agents != count:
+        raise ValueError(
+            f"topology has {chosen.agents} agents, but the site file lists {count} sites. Each site is "
+            f"one agent, so build the graph for {count}."
+        )
+    if in_file is not None and not np.array_equal(in_file.adjacency, chosen.adjacency):
+        raise ValueError(
+            f"The site file specifies the graph {file.topology}, but topology has other edges. Omit "
+            "topology, or remove the graph from the site file."
+        )
+    return graph_of_sites(chosen, np.arange(count))
+
+
+def _summands(values: PyTree, site: str, count: int) -> Summands:
+    """A problem is returned instead of raised, because the other sites must learn of it."""
+    arrays, forms = [], {}
+    for path, leaf in jax.tree.leaves_with_path(values):
+        name = f"values{jax.tree_util.keystr(path)}"
+        try:
+            array = _checked_array(leaf, count)
+        except ValueError as error:
+            return Summands([], {}, f"At {site}, {name} {error}")
+        forms[name] = f"{array.dtype.name}{list(array.shape)}"
+        arrays.append(array.astype(np.int64 if array.dtype.kind in "biu" else np.float64))
+    if not any(array.size for array in arrays):
+        return Summands([], {}, f"At {site}, values has no numbers. Pass at least one.")
+    return Summands(arrays, forms)
+
+
+def _checked_array(leaf: Any, count: int) -> np.ndarray:
+    """Converts a leaf that `count` sites can add. An error's message continues the leaf's name."""
+    array = np.array(None)
+    with contextlib.suppress(TypeError, ValueError):  # For example, a random key.
+        array = np.asarray(leaf)
+    if array.dtype.kind in "biu" or type(leaf) is int:  # NumPy has no dtype for a very large int.
+        limit: float = np.iinfo(np.int64).max // count
+        largest: float = max(int(array.max(initial=0)), -int(array.min(initial=0)))
+    elif jnp.issubdtype(array.dtype, jnp.floating) and array.dtype.itemsize <= 8:
+        limit = np.finfo(np.float64).max / (count + 1)  # With a margin for rounding.
+        largest = np.abs(array.astype(np.float64)).max(initial=0)
+    else:
+        raise ValueError(
+            f"has the type {getattr(leaf, 'dtype', type(leaf).__name__)}. Pass booleans, integers or "
+            "real numbers of at most 64 bits."
+        )
+    if not largest < np.inf or np.ma.is_masked(leaf):
+        raise ValueError(
+            "has a value that is missing or not finite. Remove or replace the missing values in the "
+            "data of that site, and start all sites again."
+        )
+    if largest > limit:
+        raise ValueError(
+            f"has a value whose magnitude exceeds {limit:.3g}, so the sum could overflow. Scale the "
+            "values down at all sites."
+        )
+    return array

@@ -1,0 +1,313 @@
+"""A sum over all real sites outside of training, which is computed once and then stored.
+
+1. The sites agree on a roster, as at the `start` of a run. Its entries describe each site's arrays, so
+   all sites find the same mistake. Their keyed digests tie a restarted site to its earlier values.
+2. They add the arrays along a fixed tree. A restarted site receives its neighbours' logs again.
+3. Each site stores the sum, and waits until its neighbours have stored it too.
+
+A site that has stored a sum never computes it again. At every later stage, including training, it hands
+the sum to any neighbour that asks for it; see `_transport.handover`.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import networkx as nx
+import numpy as np
+
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import comparison, diagnosis, frames
+from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
+from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver import fingerprints, life, run_identity, stored_sums
+from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
+from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.run_identity import Entries
+from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.start import Start
+from ccl_jax.sites.driver.stored_sums import StoredSum
+
+_POLL_SECONDS = 0.02
+_NOTE_SECONDS = 15
+
+# The roster of all sites must fit into one frame, so it has only a checksum of a larger pytree.
+_MAX_NAMED_LEAVES = 200
+
+# A float64 takes at most 24 characters in JSON. The rest is for the separators.
+_CHARACTERS_PER_NUMBER = 32
+
+_FACT_TYPES: dict[str, type] = {"layout": str, "forms": dict, "problem": str}
+_SHARED_TYPES: dict[str, type] = {"sites": list, "entries": list, "sums": list}
+_ENTRY_TYPES: dict[str, type] = {"salt": str, "keyed_digest": str, "certificate": str}
+
+_NEW_RUN = "stop all sites, and start again with a new --workdir at every site"
+
+
+class Summands(NamedTuple):
+    """The contribution of one site.
+
+    Attributes:
+      arrays: Its finite float64 and int64 arrays, whose sums cannot overflow.
+      forms: The original dtype and shape of each array, by name.
+      problem: An error message if the site's values cannot be summed, and otherwise "".
+    """
+
+    arrays: list[np.ndarray]
+    forms: dict[str, str]
+    problem: str = ""
+
+
+class JointSum:
+    """One site's part in a sum.
+
+    Args:
+      connection: The information with which the site connects.
+      directory: Its run directory, which the caller has locked.
+      log: Receives its notes.
+      graph: All sites and the links that they may use.
+      label: The name of the sum.
+      summands: This site's contribution.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        directory: RunDirectory,
+        log: SiteLog,
+        graph: nx.Graph,
+        label: str,
+        summands: Summands,
+    ) -> None:
+        self._connection, self._directory, self._log = connection, directory, log
+        self._graph, self._label, self._summands = graph, label, summands
+        self._names = [entry.name for entry in connection.entries]
+        layout = frames.checksum(list(summands.forms.items()))
+        forms = summands.forms if len(summands.forms) <= _MAX_NAMED_LEAVES else {}
+        facts = {"layout": layout, "forms": forms, "problem": summands.problem}
+        digest = f"{layout} {fingerprints.digest(summands.arrays)}"
+        self._own = run_identity.OwnData(digest, facts, {}, connection)
+
+    def result(self) -> list[np.ndarray]:
+        """Returns the sum of each array, from the directory, from a neighbour, or newly computed."""
+        directory, label = self._directory, self._label
+        patience_seconds = self._connection.patience_seconds
+        if (stored := stored_sums.read(directory, label)) is None:
+            stored = StoredSum(self._obtain(), self._own.digest, is_confirmed=False)
+            stored_sums.write(directory, label, stored)
+            self._log.write(f"Stored the sum {label!r}.")
+        else:
+            self._check_stored(stored)
+            self._log.note(f"Using the sum {label!r} that is stored in {directory.path}.")
+            # The neighbours may have left long ago, so even an infinite patience must end.
+            patience_seconds = min(patience_seconds, PATIENCE_SECONDS)
+        if not stored.is_confirmed and self._wait_for_neighbors(patience_seconds):
+            stored_sums.write(directory, label, stored._replace(is_confirmed=True))
+        pairs = zip(stored.shared["sums"], self._summands.arrays, strict=True)
+        return [np.array(numbers, like.dtype).reshape(like.shape) for numbers, like in pairs]
+
+    def _obtain(self) -> dict[str, Any]:
+        """Returns the shared part of the `StoredSum`."""
+        node = self._make_node(Activity.SUMMING)
+        diagnosis.check_proxy(node)
+        self._log.write(f"Starting the sum {self._label!r}.")
+        with node:
+            try:
+                return self._compute(node)
+            except HandedOver as handed_over:
+                return self._accept(handed_over)
+
+    def _compute(self, node: Node) -> dict[str, Any]:
+        process, patience_seconds = node.process, self._connection.patience_seconds
+        neighbors = _AllSites(node, self._graph, patience_seconds, False, self._log.note)
+        if self._summands.problem:
+            neighbors.give_up(patience_seconds, ValueError(self._summands.problem))
+        start = Start(node, neighbors, self._own.entry, self._log.note)
+        while not start.wait_until_ready(start.wait_for_entries(), {}):
+            pass
+        # An error below may close the node before the thread that received the roster forwards it.
+        process.announce_roster()
+        roster = process.roster.agreed
+        _check_facts(roster, self._names)
+        self._check_joined(roster, "the other sites are computing")
+
+        neighbors.start({})
+        neighbors.begin_step(0)
+        sums = neighbors.total("sum over sites", {node.site: self._summands.arrays})
+        while any(link.has_unsent for link in process.links.values()):
+            time.sleep(_POLL_SECONDS)
+        return {
+            "sites": self._names,
+            "entries": [{key: entry[key] for key in _ENTRY_TYPES} for entry in roster],
+            "sums": [x.ravel().tolist() for x in sums],
+        }
+
+    def _accept(self, handed_over: HandedOver) -> dict[str, Any]:
+        """Checks the sum that a neighbour has sent."""
+        source, shared = f"{handed_over.neighbor} has stored", None
+        with contextlib.suppress(frames.Refused):
+            shared = frames.decode_json(handed_over.text.encode(errors="replace"))
+        if shared is None or not _is_valid_shared(
+            shared
+        ):  # Also if it is too long for these arrays.
+            raise self._changed_values(source)
+        self._check_sites(shared, source)
+        self._check_joined(shared["entries"], source)
+        if not _fits(shared["sums"], self._summands.arrays):
+            raise self._changed_values(source)
+        self._log.note(f"Received the sum {self._label!r}, which {source}.")
+        return shared
+
+    def _wait_for_neighbors(self, patience_seconds: float) -> bool:
+        """Offers the stored sum; returns False if the patience runs out before all have stored it."""
+        node = self._make_node(Activity.WAITING)
+        process, began = node.process, time.monotonic()
+        neighbors = [link.name for link in process.links.values()]
+        note_at = began + _NOTE_SECONDS
+        with node:
+            while unconfirmed := ", ".join(process.handover.unconfirmed(neighbors)):
+                if process.failure is not None:
+                    raise process.failure
+                if time.monotonic() - began > patience_seconds and not process.handover.is_sending:
+                    self._log.note(
+                        f"warning: {unconfirmed} did not confirm the sum {self._label!r} within "
+                        f"{patience_seconds:g} seconds. This site continues, and offers the sum again "
+                        "while it trains or repeats this call."
+                    )
+                    return False
+                if time.monotonic() > note_at:
+                    note_at = math.inf
+                    self._log.note(f"Waiting for {unconfirmed} to store the sum {self._label!r}.")
+                time.sleep(_POLL_SECONDS)
+        return True
+
+    def _make_node(self, activity: Activity) -> Node:
+        numbers = sum(x.size + 1 for x in self._summands.arrays)
+        handover = Handover(
+            stored_sums.texts(self._directory),
+            activity,
+            self._label,
+            has_trained=(self._directory.path / "summary.json").exists(),
+            max_characters=frames.MAX_FRAME_BYTES + _CHARACTERS_PER_NUMBER * numbers,
+        )
+        edges = frames.checksum(sorted(map(sorted, self._graph.edges)))
+        settings = {
+            **fingerprints.versions(),
+            "program": "sum_over_sites",
+            "graph": comparison.fingerprint(edges, []),
+        }
+        return life.make_node(
+            self._connection, self._graph, settings, self._log, _is_valid_facts, handover
+        )
+
+    def _check_stored(self, stored: StoredSum) -> None:
+        source = f"is stored in {self._directory.path}"
+        self._check_sites(stored.shared, source)
+        if stored.digest != self._own.digest:
+            raise self._changed_values(source)
+
+    def _check_sites(self, shared: dict[str, Any], source: str) -> None:
+        if shared["sites"] != self._names:
+            raise ValueError(
+                f"The sum {self._label!r} that {source} is over the sites "
+                f"{frames.printable(', '.join(shared['sites']))}, but the site file lists "
+                f"{', '.join(self._names)}. Restore the site file, or {_NEW_RUN}."
+            )
+
+    def _check_joined(self, entries: Entries, source: str) -> None:
+        """Raises ValueError unless this site has the values that it had when the sum began."""
+        entry = entries[self._connection.site]
+        if entry["certificate"] != self._own.entry["certificate"]:
+            raise ValueError(
+                f"This site's key has changed, so it cannot verify that the sum {self._label!r} that "
+                f"{source} contains its values. Restore this site's run directory, or {_NEW_RUN}."
+            )
+        if not self._own.has_digest_of(entry):
+            raise self._changed_values(source)
+
+    def _changed_values(self, source: str) -> ValueError:
+        return ValueError(
+            self._summands.problem
+            or f"This site's values differ from those in the sum {self._label!r} that {source}. To "
+            "continue, pass the original values. For a further sum, pass another label. To use the "
+            f"changed values, {_NEW_RUN}."
+        )
+
+
+class _AllSites(Neighbors):
+    """An exchange that waits for every site, so the tree and the order of additions are fixed."""
+
+    _deadline = math.inf
+    _error: Exception
+
+    @property
+    def has_all_members(self) -> bool:
+        return True
+
+    def give_up(self, seconds: float, error: Exception) -> None:
+        """Makes the wait for the other sites end with an error after some time."""
+        self._deadline, self._error = time.monotonic() + seconds, error
+
+    def check_before_start(self) -> None:
+        super().check_before_start()
+        if time.monotonic() > self._deadline:
+            raise self._error
+
+    def _report_wait(self, neighbor: int) -> None:
+        if not self.is_time_for_note():
+            return
+        link = self.links[neighbor]
+        reason = "It is connected, but is sending or waiting itself."
+        if link.connection is None:
+            reason = diagnosis.explain(self._node, neighbor)
+        self._note(f"Waiting for {link.name} in a sum. {reason}")
+
+
+def _check_facts(roster: Entries, names: Sequence[str]) -> None:
+    """Raises the same ValueError at all sites unless their arrays can be added."""
+    facts = [entry["facts"] for entry in roster]
+    for own in facts:
+        if own["problem"]:
+            raise ValueError(frames.printable(own["problem"]))
+    first = facts[0]
+    for name, other in zip(names, facts, strict=True):
+        if other["layout"] == first["layout"]:
+            continue
+        listed = f"the leaves at {names[0]} and at {name} have other names, order, shapes or dtypes"
+        if first["forms"] and other["forms"] and first["forms"] != other["forms"]:
+            listed = comparison.differences(
+                f"at {names[0]}", first["forms"], f"at {name}", other["forms"]
+            )
+        raise ValueError(
+            f"The sites' values cannot be added: {frames.printable(listed)}. Pass a pytree with the "
+            "same structure, shapes and dtypes at all sites."
+        )
+
+
+def _is_valid_facts(facts: Any) -> bool:
+    has_fields = frames.has_fields(facts, _FACT_TYPES)
+    return has_fields and all(type(form) is str for form in facts["forms"].values())
+
+
+def _is_valid_shared(shared: Any) -> bool:
+    return (
+        frames.has_fields(shared, _SHARED_TYPES)
+        and all(type(name) is str for name in shared["sites"])
+        and len(shared["entries"]) == len(shared["sites"])
+        and all(frames.has_fields(entry, _ENTRY_TYPES) for entry in shared["entries"])
+    )
+
+
+def _fits(sums: list[Any], arrays: Sequence[np.ndarray]) -> bool:
+    """Whether JSON values could be the flattened sums of these arrays."""
+
+    def fits(numbers: Any, array: np.ndarray) -> bool:
+        if not isinstance(numbers, list) or len(numbers) != array.size:
+            return False
+        if array.dtype == np.float64:
+            return all(type(x) is float for x in numbers)
+        return all(type(x) is int and abs(x) < 2**63 for x in numbers)
+
+    return len(sums) == len(arrays) and all(map(fits, sums, arrays))

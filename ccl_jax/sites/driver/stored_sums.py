@@ -1,0 +1,65 @@
+"""The files sum-LABEL.json in a run directory, each of which holds one sum over all sites."""
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites._transport import frames
+
+
+class StoredSum(NamedTuple):
+    """The content of one file.
+
+    Attributes:
+      shared: The part that is identical at all sites, and that a neighbour can receive.
+      digest: The plain digest of this site's values, which never leaves the site.
+      is_confirmed: Whether no neighbour needs this site to wait for it any more.
+    """
+
+    shared: dict[str, Any]
+    digest: str
+    is_confirmed: bool
+
+
+_TYPES: dict[str, type] = dict(zip(StoredSum._fields, (dict, str, bool), strict=True))
+
+
+def path_of(directory: RunDirectory, label: str) -> Path:
+    """Returns the file of a sum."""
+    return directory.path / f"sum-{label}.json"
+
+
+def read(directory: RunDirectory, label: str) -> StoredSum | None:
+    """Returns a stored sum, or None if there is none. Raises ValueError if its file is damaged."""
+    path = path_of(directory, label)
+    if not path.exists():
+        return None
+    with contextlib.suppress(OSError, frames.Refused):
+        content = frames.decode_json(path.read_bytes())
+        checksum = content.pop("checksum", None) if isinstance(content, dict) else None
+        if frames.has_fields(content, _TYPES) and checksum == frames.checksum(content):
+            return StoredSum(**content)
+    raise ValueError(
+        f"{path} is damaged. Restore it, or delete it so that this site receives the sum from a "
+        "neighbour that is training."
+    )
+
+
+def write(directory: RunDirectory, label: str, stored: StoredSum) -> None:
+    """Writes the file of a sum, whole or not at all."""
+    content = stored._asdict()
+    text = json.dumps(content | {"checksum": frames.checksum(content)})
+    directory.write_text(path_of(directory, label).name, text + "\n")
+
+
+def texts(directory: RunDirectory) -> dict[str, str]:
+    """Returns the shared part of every intact sum as JSON, by label."""
+    found = {}
+    for path in sorted(directory.path.glob("sum-*.json")):
+        label = path.stem.removeprefix("sum-")
+        with contextlib.suppress(ValueError):  # Only the call that needs this sum reports it.
+            if (stored := read(directory, label)) is not None:
+                found[label] = frames.encode_json(stored.shared).decode()
+    return found
