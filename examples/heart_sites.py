@@ -14,6 +14,7 @@ import argparse
 import functools
 import sys
 from pathlib import Path
+from typing import Any
 
 import jax
 import local_sites
@@ -33,11 +34,12 @@ def train_and_test(name: str, data_dir: Path, sites: Path, workdir: Path) -> str
     (x, y), (x_test, y_test) = read_hospital(data_dir, name)
     ring = ccl_jax.graphs.make("ring", len(HOSPITALS))
 
-    connection = {"sites": sites, "name": name, "workdir": workdir}
-    total = functools.partial(ccl_jax.sum_over_sites, topology=ring, **connection)
-    count, sums = total((len(x), x.sum(axis=0)), label="mean")
+    connection: dict[str, Any] = {"sites": sites, "name": name, "workdir": workdir}
+    own_sums = (len(x), x.sum(axis=0))
+    count, sums = ccl_jax.sum_over_sites(own_sums, topology=ring, label="mean", **connection)
     mean = sums / count
-    squares = total(np.square(x - mean).sum(axis=0), label="variance")
+    own_squares = np.square(x - mean).sum(axis=0)
+    squares = ccl_jax.sum_over_sites(own_squares, topology=ring, label="variance", **connection)
     deviation = np.sqrt(squares / (count - 1)) + 1e-9
     x, x_test = (((rows - mean) / deviation).astype(np.float32) for rows in (x, x_test))
 

@@ -5,6 +5,7 @@ import functools
 import json
 import shutil
 import signal
+import socket
 import sys
 import threading
 import time
@@ -121,6 +122,7 @@ def test_a_site_that_fails_during_the_sum_must_return_with_its_values(folder, mo
     assert results([a, begin(total, folder, "b"), c]) == [321.0] * 3
 
 
+@pytest.mark.slow_except("wait")
 @pytest.mark.parametrize("others", ["wait", "are restarted"])
 def test_a_site_that_fails_before_it_stores_the_sum_receives_it(others, folder, monkeypatch):
     # The text of these values needs several frames.
@@ -138,6 +140,22 @@ def test_a_site_that_fails_before_it_stores_the_sum_receives_it(others, folder, 
     for found in results([a, begin(total, folder, "b", values), c]):
         np.testing.assert_array_equal(found, 321 * np.arange(5000.0))
     assert "Received the sum" in log_of(folder, "b")
+
+
+@pytest.mark.slow
+def test_a_sum_that_exceeds_the_largest_frame_reaches_a_site_that_only_dials(tmp_path, monkeypatch):
+    (local,) = real_sites.free_addresses(1)
+    random = np.random.default_rng(0)
+    values = {name: random.normal(size=(800, 800)) for name in "ab"}
+    crash_once(monkeypatch, stored_sums, "write", lambda directory, *_: directory.path.name == "b")
+    with real_sites.Proxy(local) as router:
+        real_sites.write_site_file(tmp_path, "ab", [router.address, None], 'topology = "full"')
+        a = begin(total, tmp_path, "a", values, topology=None, listen=local)
+        assert isinstance(begin(total, tmp_path, "b", values, topology=None).exception(60), Crash)
+        wait_until(lambda: "Stored" in log_of(tmp_path, "a"))
+        for found in results([begin(total, tmp_path, "b", values, topology=None), a]):
+            np.testing.assert_array_equal(found, values["a"] + values["b"])
+    assert "Received the sum" in log_of(tmp_path, "b")
 
 
 def test_a_site_with_an_empty_directory_gets_its_sums_while_the_others_train(folder):
@@ -189,6 +207,7 @@ def test_a_stored_sum_is_never_returned_for_other_values_or_sites(folder):
         total(folder, "a")
 
 
+@pytest.mark.slow
 def test_sites_with_the_sums_of_different_runs_do_not_work_together(tmp_path):
     real_sites.write_site_file(tmp_path, "ab", graph='topology = "full"')
     call = functools.partial(total, tmp_path, topology=None)
@@ -255,6 +274,14 @@ INVALID = {
 def test_invalid_arguments_are_reported_without_other_sites(message, folder):
     with pytest.raises(ValueError, match=message):
         total(folder, "a", **{"patience": 0} | INVALID[message])
+
+
+def test_an_unreachable_proxy_is_reported(folder):
+    with socket.socket() as closed:  # It is bound, but does not listen.
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        with pytest.raises(ValueError, match=f"proxy .*{address}"):
+            total(folder, "a", proxy=f"http://{address}")
 
 
 def test_the_graph_must_be_that_of_the_site_file(tmp_path):

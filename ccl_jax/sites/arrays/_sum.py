@@ -114,9 +114,8 @@ def sum_over_sites(
         sums = JointSum(connection, directory, log, graph, label, summands).result()
     leaves, structure = jax.tree.flatten(values)
     pairs = zip(sums, leaves, strict=True)
-    return structure.unflatten(
-        x.item() if type(own) in (bool, int, float) else x for x, own in pairs
-    )
+    results = [x.item() if type(own) in (bool, int, float) else x for x, own in pairs]
+    return jax.tree.unflatten(structure, results)
 
 
 def _graph(topology: Any, file: site_file.SiteFile) -> nx.Graph:
