@@ -184,7 +184,7 @@ def test_all_examples_are_run():
         [*PROGRAMS, "three_sites", "heart_sites", *of_lora]
     )
     with_blocks = [page.stem for page in PAGES if "```python" in page.read_text()]
-    assert with_blocks == ["data", *EXAMPLES, "sites"]
+    assert with_blocks == sorted(["data", *EXAMPLES, "sites"])
     for page in PAGES:
         text = page.read_text()
         assert len(BLOCK.findall(text)) == text.count("```python")

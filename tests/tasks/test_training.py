@@ -254,3 +254,20 @@ def test_a_malformed_task_is_refused_before_training(register, message):
 def test_settings_that_do_not_fit_are_refused(register, settings, message):
     with pytest.raises(ValueError, match=message):
         ccl_jax.prepare(register().replace(**settings))
+
+
+def test_fedavg_weights_clients_by_size_and_reports_an_unfinished_round(register, capsys):
+    config = register(model=lambda w, x: (x, x @ w), params=jnp.zeros(3), metrics=())
+    config = config.replace(algorithm="fedavg", topology="star", hparam=("weighting=samples",))
+    config = config.replace(batch_size=40, steps_per_epoch=3, epochs=1, local_steps=2)
+    result = ccl_jax.train(config.replace(schedule="constant", weight_decay=0), save=False)
+
+    (x, y), _, clients, _ = make_data()
+    expected = np.zeros(3)
+    for name, size in TRAIN_SIZES.items():
+        w, rows = np.zeros(3), clients == name
+        for _ in range(2):
+            w -= 0.1 * 2 * x[rows].T @ (x[rows] @ w - y[rows]) / size
+        expected += w * size / len(x)
+    np.testing.assert_allclose(result.consensus["params"], expected, atol=1e-6)
+    assert "The last 1 of 3 steps do not complete a round" in capsys.readouterr().err

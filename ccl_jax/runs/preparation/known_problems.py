@@ -53,6 +53,7 @@ def of_losses(run: Run) -> Iterator[str]:
 
 def of_state(run: Run, state: TrainState) -> Iterator[str]:
     """Yields the warnings that depend on the state of the optimizer."""
+    yield from _of_server_model(run, state)
     capabilities = _choices.of(run.config).following(run.algorithm).capabilities
     is_local = not capabilities.averages_every_step and capabilities.how != "none"
     if is_local and evaluated_weights.is_schedule_free(evaluated_weights.named(state.algorithm)):
@@ -60,6 +61,23 @@ def of_state(run: Run, state: TrainState) -> Iterator[str]:
             "The agents do not share the state of a schedule-free optimizer. If their data differ, each "
             "agent's averaged weights can become much worse than the consensus model. Use only the "
             "consensus model, or pass --algorithm=tree-all-reduce."
+        )
+
+
+def _of_server_model(run: Run, state: TrainState) -> Iterator[str]:
+    """Yields the warnings for an algorithm that evaluates the model of its last complete round."""
+    if not hasattr(state.algorithm, "server"):
+        return
+    local_steps = run.config.local_steps
+    if unused := run.steps % local_steps:
+        yield (
+            f"The last {unused:,} of {run.steps:,} steps do not complete a round of {local_steps:,}, so "
+            "they do not affect the result. Choose --local_steps as a divisor of the number of steps."
+        )
+    if local_steps > 1 and "mixed_features" in run.objective.needs:
+        yield (
+            f"With these options of {run.config.algorithm}, a feature loss that compares with the mixed "
+            "model, such as MOON, has no effect. Remove the loss, or the weighting and sampling."
         )
 
 

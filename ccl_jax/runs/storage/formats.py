@@ -30,7 +30,8 @@
                           checksums of the syntax of code, including the package's; plan.json has
                           `equivalents` and `kept_runs`. experiments/study also reads files without them;
                           the settings `task` and `steps_per_epoch`; a run of a task has task.json
-                          instead of dataset.json
+                          instead of dataset.json; `fedavg` with weights or sampling stores the server's
+                          model; a real site stores each result of `sum_over_sites` as sum-LABEL.json
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
