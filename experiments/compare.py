@@ -1,4 +1,4 @@
-"""Compares runs: prints a table, draws their accuracy curves, and writes all metrics to a CSV file.
+"""Compares runs: prints a table, draws their learning curves, and writes all metrics to a CSV file.
 
     python -m experiments.compare runs/a runs/b runs/c --output=comparison.csv
 
@@ -11,6 +11,9 @@ Runs that differ only in their seed share a row and a curve, and their averages 
 comparison-mean.csv. Averages omit seeds that are still training, unless none has finished. Diverged runs
 count as chance accuracy, and other metrics omit them. Differences between such groups are paired by seed
 and have 95% intervals.
+
+Runs of tasks are compared by their first metric, which must be the same in all of them. Their extension
+files and data are not needed.
 """
 
 import contextlib
@@ -21,7 +24,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -33,9 +36,10 @@ from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.reporting import chance, curves
-from ccl_jax.runs.storage import saved_settings
+from ccl_jax.runs.storage import saved_settings, task_file
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
+from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
 from experiments._support import commands, csv_files
 from experiments._support.commands import FlagValues
 
@@ -59,23 +63,34 @@ _ACCURACIES = (*summary.ACCURACIES[:3], *_NOT_ALWAYS, *summary.ACCURACIES[3:])
 _COSTS = (summary.DISAGREEMENT, summary.MEGABYTES)
 _COSTS += (Column("seconds", "seconds_training", 1, ".1f", ""),)
 
+_TASK_RULE = (
+    "A diverged run of a task counts as the chance level or as the worst finished run of that task, "
+    "whichever is worse; costs omit it."
+)
+
 
 class Compared(NamedTuple):
-    """A run as far as its directory tells; `status` is "done", "diverged", or how far it has come."""
+    """A run as far as its directory tells; `status` is "done", "diverged", or how far it has come.
+
+    `metrics` is empty for a run of a task that has not stored them yet.
+    """
 
     name: str
     settings: dict[str, Any]
     rows: list[dict[str, Any]]
     status: str
     tested_on: str = "all test images"
-    classes: int | None = None
+    classes: chance.Chance = None
+    metrics: tuple[Metric, ...] = (ACCURACY, LOSS)
 
     def last(self, metric: str) -> float | None:
         """The last value of a metric; None where there is none.
 
-        All accuracies are those of the last evaluation, and so of the same models.
+        All metrics of models are those of the last evaluation, and so of the same models.
         """
         known = "local_accuracy_mean" if "accuracy" in metric else metric
+        if self.settings.get("task") and any(metric in each.keys for each in self.metrics):
+            known = "local_loss_mean"
         values = (row.get(metric) for row in reversed(self.rows) if row.get(known) is not None)
         return next(values, None)
 
@@ -96,7 +111,39 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
         # seed-0 alone would not say of what.
         above = f"{whole.parent.name}/" if re.fullmatch(r"seed-\d+", name) else ""
         runs.append(_read(RunDirectory(path), above + name))
-    return runs
+    return [_with_worst_levels(run, runs) for run in runs]
+
+
+def _with_worst_levels(run: Compared, runs: Sequence[Compared]) -> Compared:
+    """A loss can end worse than chance, and a diverged run must not be ahead of a finished one."""
+    if run.status != "diverged" or not isinstance(run.classes, Mapping):
+        return run
+    finished = [
+        x for x in runs if x.status == "done" and x.settings["task"] == run.settings["task"]
+    ]
+    levels = dict(run.classes)
+    for metric in run.metrics:
+        worst = min if metric.higher_is_better else max
+        for key in metric.keys:
+            values = [levels.get(key), *(other.last(key) for other in finished)]
+            if known := [value for value in values if value is not None]:
+                levels[key] = worst(known)
+    return run._replace(classes=levels)
+
+
+def deciding_metric(runs: Sequence[Compared]) -> Metric:
+    """Returns the first metric of the runs, or raises ValueError if it is not the same in all."""
+    by_metric: dict[str, Compared] = {}
+    for run in runs:
+        for metric in run.metrics[:1]:
+            direction = "higher" if metric.higher_is_better else "lower"
+            by_metric.setdefault(f"{metric.heading}, where {direction} is better", run)
+    if len(by_metric) > 1:
+        listed = "; ".join(f"{run.name} has {text}" for text, run in by_metric.items())
+        raise ValueError(
+            f"The runs have different metrics: {listed}. Compare the runs of each metric separately."
+        )
+    return next((run.metrics[0] for run in by_metric.values()), ACCURACY)
 
 
 def _in_order(workdir: Path, runs: Sequence[Path]) -> list[Path]:
@@ -129,8 +176,13 @@ def _read(directory: RunDirectory, name: str) -> Compared:
         status = "done" if ended.get("complete", True) else "sites absent"
     if curves.has_diverged(rows):
         status = "diverged"
-    classes = chance.read_classes(directory, settings["dataset"])
-    return Compared(name, settings, rows, status, tested_on, classes)
+    run = Compared(
+        name, settings, rows, status, tested_on, chance.read(directory, settings["dataset"])
+    )
+    if settings["task"] is None:
+        return run
+    stored = task_file.read(directory)
+    return run._replace(metrics=stored.metrics if stored else ())
 
 
 def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
@@ -138,7 +190,7 @@ def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
     with contextlib.suppress(ValueError):  # The file that tells may be damaged.
         if sites.agents_in(directory.path) is not None:
             return "the test images of its own site"
-    names = ("dataset", "data_dir", "partition", "domain", "validation", "test_samples")
+    names = ("dataset", "task", "data_dir", "partition", "domain", "validation", "test_samples")
     return summary.describe_test_set(Config(**{name: settings[name] for name in names}))
 
 
@@ -185,7 +237,13 @@ def _counted(group: Sequence[Compared]) -> Sequence[Compared]:
 
 
 def _curves(group: Sequence[Compared]) -> list[list[dict[str, Any]]]:
-    return curves.continue_at_chance([run.rows for run in _counted(group)], group[0].classes)
+    runs, metric = _counted(group), deciding_metric(group)
+    seeds = [run.rows for run in runs]
+    # The chance level of a task can depend on the seed.
+    return [
+        curves.continue_at_chance(seeds, run.classes, metric)[index]
+        for index, run in enumerate(runs)
+    ]
 
 
 def _values(group: Sequence[Compared], metric: str) -> dict[int, float]:
@@ -204,38 +262,61 @@ def differing(runs: Sequence[Compared]) -> list[str]:
 
 
 def table(runs: Sequence[Compared]) -> str:
-    """The settings that differ, accuracies and costs, below each other; and differences over seeds."""
+    """The settings that differ, metrics and costs, below each other; and differences over seeds."""
+    metric, has_tasks = deciding_metric(runs), any(run.settings.get("task") for run in runs)
     groups = by_seed(runs)
     shown = averages(groups)
     names = [run.name for run in shown]
     parts = []
     for columns in (
         [[s, *(_text(run.settings.get(s)) for run in shown)] for s in differing(shown)],
-        _results(groups, _ACCURACIES),
+        _results(groups, _task_columns(runs, metric) if has_tasks else _ACCURACIES),
         [*_results(groups, _COSTS), ["status", *(run.status for run in shown)]],
     ):
         head, *rows = zip(["run", *names], *columns, strict=True)
         parts += [summary.text_table(head, rows)] if columns else []
     if len(groups) < len(runs):
-        accuracies = {
-            name: _values(group, "local_accuracy_mean")
+        means = {
+            name: _values(group, f"local_{metric.name}_mean")
             for name, group in zip(names, groups, strict=True)
         }
-        parts += filter(None, [summary.differences_table(accuracies)])
+        parts += filter(None, [summary.differences_table(means, metric)])
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
-        parts[-1] += f"\n{summary.SEED_INTERVALS}"
-    if any(run.status == "diverged" for run in runs):
-        parts.append(chance.RULE)
-    return "\n\n".join([*parts, _accuracy_legend(runs)])
+        parts[-1] += "\n" + summary.SEED_INTERVALS.replace("images", _examples(runs))
+    diverged = [run for run in runs if run.status == "diverged"]
+    parts += dict.fromkeys(_TASK_RULE if x.settings.get("task") else chance.RULE for x in diverged)
+    return "\n\n".join([*parts, _legend(runs, metric)])
 
 
-def _accuracy_legend(runs: Sequence[Compared]) -> str:
-    """States whose images the accuracies are measured on, for each run if they differ."""
-    if len({run.tested_on for run in runs}) == 1:
-        return f"Accuracy: each agent's model is tested on {runs[0].tested_on}."
-    lines = [f"  {run.name}: {run.tested_on}" for run in runs]
-    return "\n".join(
-        ["The runs use different test images. Each agent's model is tested on:", *lines]
+def _task_columns(runs: Sequence[Compared], metric: Metric) -> list[Column]:
+    """Returns the columns of a task's metric, with those on the clients' own data if there are any."""
+    keys = {x.title: x.metric.replace("accuracy", metric.name) for x in summary.ACCURACIES}
+    own = {f"own {kind}": f"own_{metric.name}_{kind}" for kind in ("mean", "worst", "pooled")}
+    if any(key in row for run in runs for row in run.rows for key in own.values()):
+        keys |= own
+    shown = (metric.scale, summary.number_format(metric), "%" if metric.unit == "%" else "")
+    return [Column(title, key, *shown) for title, key in keys.items()]
+
+
+def _examples(runs: Sequence[Compared]) -> str:
+    return "examples" if any(run.settings.get("task") for run in runs) else "images"
+
+
+def _legend(runs: Sequence[Compared], metric: Metric) -> str:
+    """States the metric and whose examples it is measured on, for each run if they differ."""
+    tested = f"is tested on {runs[0].tested_on}."
+    is_shared = len({run.tested_on for run in runs}) == 1
+    if is_shared:
+        text = f"Each agent's model {tested}"
+    else:
+        text = f"The runs use different test {_examples(runs)}. Each agent's model is tested on:"
+        text += "".join(f"\n  {run.name}: {run.tested_on}" for run in runs)
+    if not any(run.settings.get("task") for run in runs):
+        return f"Accuracy: each agent's model {tested}" if is_shared else text
+    direction = "higher" if metric.higher_is_better else "lower"
+    return (
+        f"Metric: {metric.heading}; {direction} is better. Columns named own use only the test examples "
+        f"of an agent's clients.\n{text}"
     )
 
 
@@ -263,7 +344,7 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
 
 
 def draw(runs: Sequence[Compared], path: Path) -> str:
-    """Draws accuracy against steps, with one curve per group; returns the unit of the axis."""
+    """Draws the first metric against steps, with one curve per group; returns the unit of the axis."""
     groups = by_seed(runs)
     shown, rows = averages(groups), [_curves(group) for group in groups]
     settings = differing(shown)
@@ -272,7 +353,7 @@ def draw(runs: Sequence[Compared], path: Path) -> str:
     if max(map(len, names)) > _LEGEND:  # The table has the settings.
         names = [run.name for run in shown]
     local_steps = max(run.settings["local_steps"] for run in runs)
-    curves.draw(dict(zip(names, rows, strict=True)), path, "", local_steps)
+    curves.draw(dict(zip(names, rows, strict=True)), path, "", local_steps, deciding_metric(runs))
     return plots.step_unit(local_steps)
 
 
@@ -323,6 +404,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 ".csv."
             )
         runs = read(given)
+        name = deciding_metric(runs).name
         for file, table_there in ((output, output), (means, means), (figure, output)):
             ours = table_there.exists() and table_there.read_bytes().startswith(b"run,status,")
             if file.exists() and not ours:
@@ -333,9 +415,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             _keep_other_comparison(runs, output, (output, means, figure))
         write_csv(runs, output)
         print(table(runs))
-        if any(run.last("local_accuracy_mean") is not None for run in runs):
+        if any(run.last(f"local_{name}_mean") is not None for run in runs):
             with plots.attempt(figure):
-                print(f"accuracy against {draw(runs, figure)}: {figure}")
+                print(f"{name} against {draw(runs, figure)}: {figure}")
         else:
             figure.unlink(missing_ok=True)  # Of an earlier comparison.
             print("note: No run has been evaluated yet, so there is no figure.", file=sys.stderr)
