@@ -30,6 +30,7 @@ _SHARED = (
     *("training/", "network/", "privacy/", "fine_tuning/", "trees.py", "losses/needs.py"),
     *("models/__init__.py", "graphs/topology.py", "graphs/weights.py"),
     *("data/augment.py", "data/feature_shift.py", "data/feeds.py", "data/partition.py"),
+    *("tasks/_dataset.py", "tasks/_evaluation.py", "tasks/_feed.py"),
 )
 
 # The functions that return a component by its name, as in `algorithms.create("dsgd")`.
@@ -61,7 +62,24 @@ def of_module(module: str) -> dict[str, str]:
 def used_by(source: bytes) -> dict[str, str]:
     """Returns checksums by path for the built-in components that a user's code builds on."""
     files = _referenced_files(source, package="")
-    return _with_imports(file for file in files if file.startswith(_COMPONENT_FOLDERS))
+    components = _with_imports(file for file in files if file.startswith(_COMPONENT_FOLDERS))
+    return components | _of_tasks(files)
+
+
+def of_task(module: str) -> dict[str, str]:
+    """Like `of_module`, for a built-in task. A study compares its examples, not the code for files."""
+    parts = of_module(module)
+    return {file: parts[file] for file in parts if not file.startswith(f"{NAME}/data/")}
+
+
+def _of_tasks(files: Iterable[str]) -> dict[str, str]:
+    """The public modules of the package `tasks` are the built-in tasks."""
+    folder = f"{NAME}/tasks/"
+    return {
+        file: _checksum(file)
+        for file in sorted(files)
+        if file.startswith(folder) and not file.startswith(f"{folder}_")
+    }
 
 
 @functools.cache

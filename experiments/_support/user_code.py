@@ -9,6 +9,7 @@ import ast
 import contextlib
 import functools
 import importlib.util
+import inspect
 import json
 import sys
 import sysconfig
@@ -18,7 +19,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import algorithms
+from ccl_jax import algorithms, tasks
 from ccl_jax.names import shortest_ends
 from ccl_jax.runs.preparation import provenance
 from experiments._support import package_code, syntax
@@ -35,7 +36,7 @@ EQUIVALENTS: dict[str, str] = {}
 @contextlib.contextmanager
 def registering(extension: Path) -> Iterator[None]:
     """Attributes the components that are registered inside this context to an extension file."""
-    before, modules = provenance.components(), set(sys.modules)
+    before, modules = _components(), set(sys.modules)
     yield
     # Parsing cannot find a module whose name is computed.
     imported = [
@@ -45,14 +46,14 @@ def registering(extension: Path) -> Iterator[None]:
     ]
     nearby = [x for x in imported if x.is_relative_to(extension.parent) and _is_users(x)]
     file_checksums = _with_imports(extension, *nearby)
-    for name, builder in provenance.components().items():
+    for name, builder in _components().items():
         if before.get(name) is not builder:
             _loaded[name] = builder, file_checksums
 
 
 def checksums(component: str) -> dict[str, str]:
     """Returns checksums by file name for a component such as "model mine"; {} for an unknown one."""
-    builder = provenance.components().get(component)
+    builder = _components().get(component)
     if builder is None:
         return {}
     if component not in _loaded or _loaded[component][0] is not builder:
@@ -60,7 +61,36 @@ def checksums(component: str) -> dict[str, str]:
     return _loaded[component][1]
 
 
+def _components() -> dict[str, Any]:
+    """A task is more than the function that reads its examples, so it stands for itself here."""
+    return provenance.components() | {f"task {name}": tasks.get(name) for name in tasks.names()}
+
+
+def _of_task(task: tasks.Task) -> dict[str, str]:
+    """Returns the checksums of a task that is built in, or registered in a script or a notebook."""
+    functions = task.model if isinstance(task.model, tuple) else [task.model]
+    parts = [task.read, *functions, task.params, task.loss_fn, *(x.function for x in task.metrics)]
+    by_name: dict[str, str] = {}
+    files = []
+    for part in filter(callable, parts):
+        part = part.func if isinstance(part, functools.partial) else part
+        code: Any = part if inspect.isroutine(part) else type(part)
+        module = getattr(code, "__module__", None) or ""
+        file = Path(getattr(sys.modules.get(module), "__file__", None) or "")
+        if module.startswith(f"{package_code.NAME}.tasks."):
+            by_name |= package_code.of_task(module)
+        elif not file.is_file():
+            by_name |= _of_source(code)
+        elif module.partition(".")[0] != package_code.NAME and (
+            part is task.read or _is_users(file)
+        ):
+            files.append(file)
+    return by_name | _with_imports(*files)
+
+
 def _of_builder(component: str, builder: Any) -> dict[str, str]:
+    if isinstance(builder, tasks.Task):
+        return _of_task(builder)
     kind, _, name = component.partition(" ")
     arguments: list[Any] = [algorithms.get(name).fixed] if kind == "algorithm" else []
     if isinstance(builder, functools.partial):
@@ -74,6 +104,10 @@ def _of_builder(component: str, builder: Any) -> dict[str, str]:
     file = getattr(sys.modules.get(module), "__file__", None)
     if file is not None and Path(file).is_file():
         return _with_imports(Path(file))
+    return _of_source(builder)
+
+
+def _of_source(builder: Any) -> dict[str, str]:
     if not (text := provenance.source_of(builder)):
         return {}
     return {f"code of {builder.__name__}": _checksum(text.encode(), textwrap.dedent(text).encode())}

@@ -37,7 +37,10 @@ def results_flag(results: Path) -> str:
 
 def define() -> flags.FlagValues:
     """The flags that study and report share."""
-    data = "dataset of the study, or a comma-separated list that is processed in order; repeatable"
+    data = (
+        "[data.NAME] table of the plan, or a comma-separated list that is processed in order; "
+        "repeatable; default: the plan's only table, or digits"
+    )
     seeds = "comma-separated seeds, such as 0,1,2; default: as in the plan"
     epochs = "number of epochs of every run; default: as in the plan"
     only = (
@@ -51,7 +54,7 @@ def define() -> flags.FlagValues:
     return add_flags(
         FlagValues(),
         (flags.DEFINE_string, "study", None, "name of a built-in study, or path to a .toml plan"),
-        (text_flags.define, "data", "digits", data),
+        (text_flags.define, "data", None, data),
         (flags.DEFINE_string, "data_dir", None, "dataset directory; a report does not read it"),
         (flags.DEFINE_list, "seeds", [], seeds),
         (flags.DEFINE_integer, "epochs", None, epochs, 1),
@@ -76,6 +79,8 @@ def requested(values: flags.FlagValues, **changes: object) -> Study:
 def requested_studies(values: flags.FlagValues, **changes: object) -> list[Study]:
     """The study that the flags ask for, once for each dataset in `--data`, in that order."""
     text = values.data
+    if text is None:
+        return [_requested(values, None, changes)]
     tables = catalogue.read(_study_name(values)).get("data")
     # The name of a table in a user's plan may itself contain a comma.
     is_one_name = isinstance(tables, dict) and text in tables
@@ -93,7 +98,7 @@ def _study_name(values: flags.FlagValues) -> str:
     return name
 
 
-def _requested(values: flags.FlagValues, data: str, changes: Mapping[str, Any]) -> Study:
+def _requested(values: flags.FlagValues, data: str | None, changes: Mapping[str, Any]) -> Study:
     seeds = tuple(map(literal, values.seeds))
     if (data_dir := values.data_dir) is not None:
         changes = {"data_dir": data_dir, **changes}

@@ -12,6 +12,8 @@ from experiments.study import (
 from experiments.study.plan import Job, Study
 from experiments.study.records import Record
 
+_MOST_STORED_CLIENTS = 100
+
 
 def folder(study: Study, results: Path) -> Path:
     """Where a study's results lie."""
@@ -37,10 +39,11 @@ def all_jobs(study: Study, results: Path, known: tuning.Known) -> list[Job]:
 
 
 def lean(study: Study, record: Record) -> Record:
-    """The record without its split, but of the first seed: one split is enough to look at."""
-    if record["seed"] == study.seeds[0]:
-        return record
-    return {k: v for k, v in record.items() if k != "samples_by_agent_and_class"}
+    """Omits the split, except for the first seed, and the results of very many clients."""
+    omitted = set() if record["seed"] == study.seeds[0] else {"samples_by_agent_and_class"}
+    if len(record.get("clients", ())) > _MOST_STORED_CLIENTS:
+        omitted.add("clients")
+    return {key: value for key, value in record.items() if key not in omitted}
 
 
 def collect(study: Study, results: Path) -> list[tuple[Job, Record]]:

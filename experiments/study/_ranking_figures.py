@@ -8,12 +8,13 @@ import numpy as np
 
 from ccl_jax import plots
 from ccl_jax.runs.reporting import statistics
-from experiments.study import figures, ranking, scores
-from experiments.study.figure_files import BASELINE_COLOR, Drawing, label
+from experiments.study import figures, ranking
+from experiments.study.figure_files import BASELINE_COLOR, Drawing
 from experiments.study.figures import (
     MOST_CELLS,
     _cell_title,
     _color,
+    _name_axis,
     _name_rows,
     _remark,
     _rows_height,
@@ -21,7 +22,7 @@ from experiments.study.figures import (
     _title,
     _with_counts,
 )
-from experiments.study.outcome import AXES, Outcome, heading
+from experiments.study.outcome import AXES, Outcome
 from experiments.study.plan import Cell
 
 if TYPE_CHECKING:
@@ -44,29 +45,34 @@ def _ranked(outcome: Outcome) -> Drawing:
     cells = outcome.cells[:MOST_CELLS]
     methods = [*dict.fromkeys(m for cell in cells for m in ranking.ranked(outcome, cell))]
     columns = min(3, len(cells))
+    quantity = outcome.deciding
 
     def draw(cell: Cell, axes: "Axes") -> None:
         for row, method in enumerate(methods):
             color = plots.COLORS[0] if len(methods) > len(plots.COLORS) else _color(outcome, method)
             if outcome.runs(cell, method):
                 _, mean, std = outcome.spread(cell, method, outcome.metric)
-                axes.barh(row, 100 * mean, xerr=np.nan_to_num(100 * std), color=color, height=0.7)
+                length, error = quantity.scale * mean, np.nan_to_num(quantity.scale * std)
+                axes.barh(row, length, xerr=error, color=color, height=0.7)
+                has_percent = quantity.is_share and np.isfinite(mean)
+                value = f"{length:.1f}" if has_percent else quantity.show(mean)
                 diverged = outcome.diverged(cell, method)
-                _remark(
-                    axes, row, f"{100 * mean:.1f}" + (f" ({diverged} div.)" if diverged else "")
-                )
+                _remark(axes, row, value + (f" ({diverged} div.)" if diverged else ""))
             else:
                 reason = "not run" if outcome.study.applies(method, cell) else "not supported"
-                axes.text(1, row, reason, va="center", fontsize="small")
+                if quantity.is_image_accuracy:
+                    axes.text(1, row, reason, va="center", fontsize="small")
+                else:
+                    _remark(axes, row, reason)
         _name_rows(axes, methods)
         axes.tick_params(labelleft=cells.index(cell) % columns == 0)
         axes.grid(False, axis="y")
         axes.set_axisbelow(True)
-        axes.set_xlabel(label(heading(outcome.metric), 30))
+        _name_axis(axes, "x", outcome, outcome.metric, 30)
 
     panels = [(_cell_title(outcome, cell, outcome.metric), partial(draw, cell)) for cell in cells]
     caption = "Bars show the mean over seeds, and lines the standard deviation."
-    title = f"{_title(outcome.metric)} by method"
+    title = f"{_title(quantity)} by method"
     height = 1 + _rows_height(methods, gap=0.03)
     return Drawing("ranking", title, caption, panels, height, columns, shared="x")
 
@@ -88,8 +94,8 @@ def _costs(outcome: Outcome) -> Drawing:
             cost = statistics.spread(ranking.final_costs(outcome, cell, method, axis)).mean
             if not cost > 0:  # A logarithmic axis cannot show a method that sends nothing.
                 continue
-            accuracy = 100 * outcome.spread(cell, method, outcome.metric).mean
-            axes.plot(cost, accuracy, **styles.get(method, unnamed))
+            value = outcome.deciding.scale * outcome.spread(cell, method, outcome.metric).mean
+            axes.plot(cost, value, **styles.get(method, unnamed))
         axes.set_xscale("log")
         # The default labels of a logarithmic axis overlap if it spans about one decade.
         low, high = axes.get_xlim()
@@ -99,14 +105,14 @@ def _costs(outcome: Outcome) -> Drawing:
         axes.xaxis.set_major_formatter("{x:,.10g}")
         axes.xaxis.set_minor_formatter(ticker.NullFormatter())
         axes.set_xlabel(AXES[axis])
-        axes.set_ylabel(label(heading(outcome.metric), 30))
+        _name_axis(axes, "y", outcome, outcome.metric, 30)
 
-    treatment = f"{scores.treatment(outcome.metric)}, not in costs"
+    treatment = f"{outcome.deciding.treatment}, not in costs"
     panels = [
         (_with_counts(", ".join(cell), outcome, [cell], treatment), partial(draw, cell, axis))
         for cell, axis in itertools.product(cells, ("rounds", "megabytes"))
     ]
-    title = f"{_title(outcome.metric)} against communication rounds and traffic"
+    title = f"{_title(outcome.deciding)} against communication rounds and traffic"
     caption = "Each point is the mean of a method's runs. A method needs a complete run to appear."
     if len(outcome.study.methods) > _MOST_NAMED:
         caption += f" The best {_MOST_NAMED} methods are named."

@@ -20,6 +20,7 @@ from ccl_jax.runs.signals import stop_signals
 from experiments import extensions
 from experiments._support import commands
 from experiments.study import (
+    _clients,
     claims,
     findings,
     inputs,
@@ -67,7 +68,10 @@ def run(
                 _run_all(study, free, results, workers)
             else:
                 _wait(others, results)
-        if failures := tuning.failures(study, reuse.current(study, results)):
+        known = reuse.current(study, results)
+        if failures := tuning.failures(study, known):
+            if tuning.lacks_metric(study, known):
+                raise ValueError(" ".join(failures))
             raise TuningError(f"{' '.join(failures)} {TUNING_ADVICE}")
     except Stopped as stopped:
         stopped.args = (f"Stopped by signal {stopped.signal}. Run the same command to continue.",)
@@ -100,8 +104,9 @@ def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], l
 
 
 def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> None:
+    _clients.check(study)
     began, count = time.monotonic(), 0
-    make = functools.partial(_make, results=results)
+    make = functools.partial(_make, results=results, keys=study.metrics)
     load = functools.partial(_load, tuple(extensions.LOADED))
     for job, record in pool.run_all(jobs, make, workers, load):
         if record is None:  # Another process was quicker.
@@ -113,9 +118,15 @@ def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> 
         _check_inputs(study, results, record)
         count += 1
         left = duration((time.monotonic() - began) / count * (len(jobs) - count))
-        number = record["summary"].get(study.metrics[0], math.nan)
-        status = f"{record['status']}, {study.metrics[0]} {number:.4g}"
-        tell(f"{count}/{len(jobs)} {job}: {status}; {left} left")
+        key, summary = study.metrics[0], record["summary"]
+        number = math.nan if summary.get(key) is None else summary[key]
+        tell(f"{count}/{len(jobs)} {job}: {record['status']}, {key} {number:.4g}; {left} left")
+        # An undefined value is recorded as None. A missing key would be missing for every candidate.
+        if job.candidate and record["status"] == "done" and key not in summary:
+            raise ValueError(
+                f"Tuning decides by {key}, but the validation runs of {job.method} do not measure it. "
+                "Put another metric first in metrics, or omit this method from tune.methods."
+            )
 
 
 def _wait(jobs: Sequence[Job], results: Path) -> None:
@@ -129,13 +140,17 @@ def _wait(jobs: Sequence[Job], results: Path) -> None:
             raise Stopped(number)
 
 
-def _make(job: Job, results: Path) -> Record | None:
-    """The record of a run; None if another process is at work on it. An error names the run."""
+def _make(job: Job, results: Path, keys: Sequence[str]) -> Record | None:
+    """The record of a run; None if another process is at work on it. An error names the run.
+
+    `keys` are the metrics that the study needs.
+    """
     try:
         with claims.take(records.folder(job.identity, results)) as mine:
             if not mine:
                 return None
             records.set_aside_unverified(job.config, results)
+            records.set_aside_incomplete(job.config, results, keys)
             return records.run(job.config, results)
     except Stopped:
         raise

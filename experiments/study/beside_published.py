@@ -1,12 +1,14 @@
 """Published accuracies beside ours, in the ways in which papers report them; and at equal megabytes."""
 
 import itertools
+import math
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL, FEWEST_SEEDS, WIDEST_POINTS, Spread
 from experiments._support import published
 from experiments._support.published import Accuracy
-from experiments.study import ranking, scores
+from experiments.study import plan, ranking, scores
+from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Study
 
@@ -78,12 +80,23 @@ def others(outcome: Outcome) -> Table:
     return head, [row for row in rows if row[0] != rows[0][0]]
 
 
+def budget_quantity(study: Study) -> Quantity:
+    """Returns the deciding metric, or its local mean if it has no curves or is the image accuracy."""
+    quantity = study.quality
+    assert quantity.metric is not None
+    is_usual = quantity.is_image_accuracy and quantity.key in plan.METRICS
+    if is_usual or quantity.key not in plan.curve_keys(study.defaults):
+        return study.quantity(f"local_{quantity.metric.name}_mean")
+    return quantity
+
+
 def at_equal_megabytes(outcome: Outcome) -> Table:
-    """Head and rows of the accuracies when an agent has sent parts of what the cheapest method sends.
+    """Head and rows of the results when an agent has sent parts of what the cheapest method sends.
 
     Each run contributes its last evaluation within the budget.
     """
     study, rows = outcome.study, []
+    quantity = budget_quantity(study)
     for cell in outcome.cells if study.budgets else []:
         methods = [method for method in study.methods if outcome.runs(cell, method)]
         totals = [x for m in methods for x in ranking.final_costs(outcome, cell, m, "megabytes")]
@@ -92,22 +105,23 @@ def at_equal_megabytes(outcome: Outcome) -> Table:
             row = study.place(cell, method) | {"budget (MB)": _megabytes(budget)}
             for part in study.budgets:
                 entry = _within_budget(outcome, cell, method, part * budget)
-                row[f"accuracy at {100 * part:g}% of budget (%)"] = entry
+                row[quantity.with_unit(f"{quantity.name} at {100 * part:g}% of budget")] = entry
             rows.append(row)
     return as_table(rows)
 
 
 def _within_budget(outcome: Outcome, cell: Cell, method: str, megabytes: float) -> str:
-    """Formats the mean local accuracy at a budget, with the traffic if it was evaluated earlier."""
-    metric = "local_accuracy_mean"
+    """Formats the result at a budget, with the traffic if it was evaluated earlier."""
+    quantity = budget_quantity(outcome.study)
+    metric = quantity.key
     limit = megabytes * (1 + _ROUNDING)
     values, positions = [], []
     for run in outcome.runs(cell, method).values():
         if outcome.diverged_at(run, "megabytes") <= limit:
-            values.append(scores.score(run, metric))
+            values.append(scores.values({0: run}, metric).get(0, math.nan))
             continue
-        curve = zip(outcome.along(run, "megabytes"), run["rows"].get(metric, []), strict=True)
-        evaluations = [(sent, value) for sent, value in curve if sent <= limit]
+        curve = zip(outcome.along(run, "megabytes"), run["rows"].get(metric, []), strict=False)
+        evaluations = [(sent, x) for sent, x in curve if sent <= limit and x is not None]
         if not evaluations:
             return "not evaluated"
         position, value = evaluations[-1]
@@ -120,7 +134,7 @@ def _within_budget(outcome: Outcome, cell: Cell, method: str, megabytes: float) 
         remarks.append(f"{diverged} diverged")
     if later := outcome.diverged(cell, method) - diverged:
         remarks.append(f"{later} diverged later")
-    text = statistics.spread(values).text()
+    text = quantity.show_spread(statistics.spread(values))
     return f"{text} ({', '.join(remarks)})" if remarks else text
 
 

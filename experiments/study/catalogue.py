@@ -4,7 +4,6 @@ docs/studies.md describes all fields.
 """
 
 import dataclasses
-import importlib
 import inspect
 import itertools
 import math
@@ -20,14 +19,15 @@ from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support.resolver import Layer, resolve
-from experiments.study import _paths, figures
-from experiments.study.plan import METRICS, Job, Settings, Study, Tune, comparable
+from experiments.study import _defaults, _paths, _quantities, figures, plan
+from experiments.study._defaults import MAINS  # noqa: F401 (released name of this module)
+from experiments.study._quantities import Quantity
+from experiments.study.plan import Job, Settings, Study, Tune, comparable
 from experiments.study.run_identity import default_of
 
 __getattr__ = compat.names(__name__)
 
 FOLDER = Path(__file__).with_name("plans")
-MAINS = ("digits", "fmnist", "cifar10", "cifar100", "imagenette", "imagenet", "solar")
 
 # A study's seeds are a list of their own; files and what is shown are the study's business.
 _RESERVED = {
@@ -65,20 +65,20 @@ def names(folder: Path = FOLDER) -> list[str]:
 
 def datasets(name: str, folder: Path = FOLDER) -> list[str]:
     """The names of a study's data tables; ValueError as of `load`."""
-    return list(read(name, folder).get("data", {}))
+    return list(_data_tables(read(name, folder)))
 
 
 def load(
     name: str,
-    data: str = "digits",
+    data: str | None = None,
     seeds: Sequence[int] = (),
     folder: Path = FOLDER,
     **changes: Any,
 ) -> Study:
     """Reads a study by its name, or the path of a file of one's own; ValueError if it is wrong.
 
-    It is on the dataset `data`, with its own seeds unless others are given. `changes` are settings of
-    all runs, stronger than the study's own.
+    It is on the dataset `data`, by default its only one or digits, and has its own seeds unless others
+    are given. `changes` are settings of all runs, stronger than the study's own.
     """
     table, short = read(name, folder), name
     if _is_file(name):
@@ -108,18 +108,27 @@ def read(name: str, folder: Path = FOLDER) -> dict[str, Any]:
         raise ValueError(f"study {name}: {error}") from error
 
 
-def _study(
-    name: str, data: str, table: dict[str, Any], seeds: tuple[int, ...], changes: Settings
-) -> Study:
+def _data_tables(table: dict[str, Any]) -> dict[str, Any]:
+    """Returns the [data.NAME] tables. A plan without any has one, named after its task or its main."""
     _check_table("the study", table, _KEYS)
-    if not table.get("data"):
-        raise ValueError("The plan has no [data.NAME] table. Add one, such as [data.digits].")
-    own = look_up("dataset of this study", data, table["data"])
+    name = table.get("settings", {}).get("task") or table.get("main")
+    return table.get("data") or ({str(name): {}} if name else {})
+
+
+def _study(
+    name: str, data: str | None, table: dict[str, Any], seeds: tuple[int, ...], changes: Settings
+) -> Study:
+    tables = _data_tables(table)
+    if not tables:
+        raise ValueError(
+            "The plan has no [data.NAME] table and no task. Add a table such as [data.digits], or "
+            'task = "NAME" under [settings].'
+        )
+    if data is None:
+        data = next(iter(tables)) if len(tables) == 1 else "digits"
+    own = look_up("dataset of this study", data, tables)
     _check_table(f"data.{data}", own, _KEYS)
     whole = table | own
-    main = whole.get("main", data)
-    look_up("main", main, dict.fromkeys(MAINS))
-    defaults: Config = importlib.import_module(f"experiments.{main}").DEFAULTS
     every = {"eval_every": default_of("eval_every")}  # Whatever the mains' is, now or later.
     layers = (
         Layer("[settings]", _settings("settings", table.get("settings", {}))),
@@ -127,6 +136,10 @@ def _study(
         Layer("flags", changes),
     )
     shown = {"progress": False, "figures": False}
+    given = resolve(layers).settings
+    defaults = _defaults.of(data, whole.get("main"), given.get("task"))
+    defaults = defaults.replace(**every | shown | given)
+    metrics = _metrics(whole, defaults)
     axes = {axis: _labels(f"axes.{axis}", x, "preset") for axis, x in whole.get("axes", {}).items()}
     methods = _labels("methods", whole.get("methods"), "preset")
     reference = whole.get("reference", next(iter(methods)))
@@ -139,34 +152,27 @@ def _study(
     study = Study(
         name,
         data,
-        defaults.replace(**every | shown | resolve(layers).settings),
+        defaults,
         reference,
         against,
         axes,
         methods,
-        tuple(map(_figure, whole.get("figures", []))),
+        tuple(_figure(figure, defaults) for figure in whole.get("figures", [])),
         _tune(whole["tune"], axes, methods) if whole.get("tune") else None,
         whole.get("title", name),
         whole.get("claim", ""),
         whole.get("question", ""),
         _seeds("seeds", seeds or whole.get("seeds", [])),
-        tuple(whole.get("metrics") or METRICS),
-        _fractions("target", whole.get("target", [])),
+        metrics,
+        _targets(whole.get("target", []), _quantities.of(metrics[0], defaults)),
         tuple(whole.get("seeds", [])),
         cell_by_cell=whole.get("cell_by_cell", False),
         budgets=_fractions("budgets", whole.get("budgets", [])),
         overrides=_overrides(whole.get("overrides", {}), axes, methods),
         ranking=whole.get("ranking", False),
         layers=layers,
+        optional_metrics=() if whole.get("metrics") else plan.own_data_metrics(defaults),
     )
-    for metric in study.metrics:
-        look_up_own("metric", str(metric), dict.fromkeys(comparable()))
-    check_distinct("metrics", study.metrics)
-    if (study.tune is not None or study.ranking) and study.metrics[0] not in METRICS:
-        reason = "ranking" if study.tune is None else "[tune]"
-        raise ValueError(
-            f"With {reason}, the first entry of metrics must be {' or '.join(METRICS)}."
-        )
     for axis, labels in axes.items():
         _check_different(f"axes.{axis}", labels)
     controls = study.tune.same_lr if study.tune else {}
@@ -174,8 +180,45 @@ def _study(
     _check_different(
         "methods", {m: (x, study.tuned(m), controls.get(m)) for m, x in methods.items()}
     )
-    _any_jobs(study)  # Building their Configs has checked them.
+    _check_same_metrics(study, _any_jobs(study))  # Building their Configs has checked them.
     return study
+
+
+def _metrics(table: dict[str, Any], defaults: Config) -> tuple[str, ...]:
+    """Returns the keys that a plan reports. The first one decides."""
+    usual = plan.default_metrics(defaults)
+    keys = tuple(table.get("metrics") or usual)
+    for key in keys:
+        look_up_own("metric", str(key), dict.fromkeys(comparable(defaults)))
+    check_distinct("metrics", keys)
+    if (table.get("tune") or table.get("ranking")) and not _quantities.of(keys[0], defaults).metric:
+        raise ValueError(
+            f"With {'[tune]' if table.get('tune') else 'ranking'}, the first entry of metrics must "
+            f"have a direction, but {keys[0]} has none. Put a metric such as {usual[0]} first."
+        )
+    return keys
+
+
+def _check_same_metrics(study: Study, jobs: Sequence[Job]) -> None:
+    """Raises ValueError if a method or an axis selects a task that lacks the metrics of the study."""
+
+    def declared(config: Config) -> set[tuple[str, bool, str]]:
+        return {(x.name, x.higher_is_better, x.unit) for x in config.metrics()}
+
+    used = {x.metric.name for x in map(study.quantity, study.metrics) if x.metric}
+    for job in jobs:
+        if (job.config.task is None) != (study.defaults.task is None):
+            raise ValueError(
+                f"{job} changes between images and a task. Set task under [settings] too, or give "
+                "each of them its own [data.NAME] table."
+            )
+        lacking = {name for name, *_ in declared(study.defaults) - declared(job.config)}
+        if names := sorted(lacking & used):
+            raise ValueError(
+                f"The task {job.config.task} does not have the metric {names[0]} of the task "
+                f"{study.defaults.task} with the same direction and unit. Give each task its own "
+                "[data.NAME] table."
+            )
 
 
 def _check_inherited_rates(study: Study) -> None:
@@ -366,7 +409,7 @@ def _ends(where: str, given: Any) -> tuple[float, float]:
     raise ValueError(f"{where} must be a range [LOW, HIGH] with 0 < LOW < HIGH, but is {given!r}.")
 
 
-def _figure(table: Any) -> dict[str, Any]:
+def _figure(table: Any, defaults: Config) -> dict[str, Any]:
     """A figure's table; its other keys are the arguments of the function that draws this kind."""
     _check_table("figures", table, _FIGURE_KEYS)
     draw = look_up("kind of figure", table.get("kind", ""), figures.KINDS)
@@ -375,10 +418,11 @@ def _figure(table: Any) -> dict[str, Any]:
         inspect.signature(draw).bind(None, **options)
     except TypeError as error:
         raise ValueError(f"figures.{table['kind']}: {error}") from error
+    recorded = comparable(defaults)
     for key in options.keys() & {"x", "y", "metric"}:
-        look_up(f"{key} of a figure", options[key], dict.fromkeys([*comparable(), *_DECLARED]))
+        look_up(f"{key} of a figure", options[key], dict.fromkeys([*recorded, *_DECLARED]))
     for metric in options.get("metrics", ()):
-        look_up_own("metric of a figure", str(metric), dict.fromkeys(comparable()))
+        look_up_own("metric of a figure", str(metric), dict.fromkeys(recorded))
     return table
 
 
@@ -430,6 +474,19 @@ def _seeds(where: str, given: Sequence[Any]) -> tuple[int, ...]:
         raise ValueError(f"{where} must be a non-empty list of integers, but is {list(given)}.")
     check_distinct(where, given)
     return tuple(given)
+
+
+def _targets(given: Any, quantity: Quantity) -> tuple[float, ...]:
+    """Returns values of the deciding metric. A percentage is written as a fraction."""
+    if quantity.is_share:
+        return _fractions("target", given)
+    values = given if isinstance(given, list) else [given]
+    if not all(type(value) in (int, float) and math.isfinite(value) for value in values):
+        raise ValueError(
+            f"target must be a finite number or a list of such numbers, but is {given}."
+        )
+    check_distinct("target", values)
+    return tuple(map(float, values))
 
 
 def _fractions(where: str, given: Any) -> tuple[float, ...]:

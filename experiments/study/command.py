@@ -7,6 +7,7 @@
     python -m experiments.study --study=main_table --only="ring 16" --only="alpha 0.01" --hours=12
     python -m experiments.study --study=main_table --slurm="--gpus=1 --time=4:00:00" --jobs=20
     python -m experiments.study --study=which_method --data=cifar10 --extension=mine.py --add=mine
+    python -m experiments.study --study=survival.toml --extension=survival.py --data_dir=DIR
 
 Results are written to RESULTS/STUDY-DATA/runs.jsonl (with --epochs=5, to RESULTS/STUDY-DATA-5-epochs).
 RESULTS is set by --results; it defaults to experiments/results in the root of a checkout and to results
@@ -132,10 +133,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def overview(names: Iterable[str]) -> str:
     """All studies with their titles and the datasets they are ready for."""
-    tables = {name: catalogue.read(name) for name in names}
     return "\n".join(
-        f"{name:24} {table.get('title', '')} ({', '.join(table['data'])})"
-        for name, table in tables.items()
+        f"{name:24} {catalogue.read(name).get('title', '')} ({', '.join(catalogue.datasets(name))})"
+        for name in names
     )
 
 

@@ -11,20 +11,11 @@ import numpy as np
 from ccl_jax import plots
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.curves import shared_epochs
-from experiments.study import scores
+from experiments.study import plan, scores
+from experiments.study._quantities import Quantity
 from experiments.study.figure_files import BASELINE_COLOR, Drawing, Panel, label
-from experiments.study.outcome import (
-    AXES,
-    Outcome,
-    Table,
-    as_table,
-    capital,
-    heading,
-    is_share,
-    lost,
-    scale,
-)
-from experiments.study.plan import CURVES, Cell
+from experiments.study.outcome import AXES, Outcome, Table, as_table, capital, lost
+from experiments.study.plan import Cell
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,6 +28,8 @@ _ROW_NAME_CHARACTERS = 28
 _MOST_DIFFERENCES = 12
 # A longer list of methods does not fit the title of a panel.
 _LIST_CHARACTERS = 60
+# If the values of a metric span more than this factor, a linear axis would hide all but the largest.
+_LINEAR_RANGE = 30
 
 
 def of_page(outcome: Outcome) -> list[Drawing]:
@@ -74,17 +67,17 @@ def differences(outcome: Outcome) -> Drawing:
         outcome.metric,
         outcome.short_comparisons(_MOST_DIFFERENCES),
     )
-    found = []
+    quantity, found = outcome.deciding, []
     for method, cells, average in rows:
         single = [outcome.difference(c, method, metric).mean for c in cells if len(cells) > 1]
-        found.append(scale(metric) * np.array([*average[1:], *single]))
+        found.append(quantity.scale * np.array([*average[1:], *single]))
     # Two seeds that disagree can have an interval beside which nothing else would be seen.
     # All means are shown.
     widths = sorted(high - low for _, low, high, *_ in found if high > low)
     widest = 10 * widths[(len(widths) - 1) // 2] if widths else 0.0
     shown = (np.delete(x, (1, 2)) if x[2] - x[1] > widest else x for x in found)
     ends = np.nan_to_num([0.0, *itertools.chain(*shown)])
-    if is_share(metric):  # An interval can exceed the range of possible differences.
+    if quantity.is_share:  # An interval can exceed the range of possible differences.
         ends = np.clip(ends, -100, 100)
     margin = 0.05 * np.ptp(ends) or 1.0
     names, any_diverged = [], False
@@ -102,7 +95,7 @@ def differences(outcome: Outcome) -> Drawing:
         _name_rows(axes, names)
         axes.axvline(0, color="black", linewidth=0.8)
         axes.set_xlim(ends.min() - margin, ends.max() + margin)
-        axes.set_xlabel(label(f"difference in {heading(metric, of_share='points')}", 80))
+        axes.set_xlabel(label(f"difference in {quantity.difference_heading}{_hint(quantity)}", 80))
 
     title = "Difference between each method and its baseline"
     caption = (
@@ -113,7 +106,7 @@ def differences(outcome: Outcome) -> Drawing:
     selection = (
         f"the {len(rows)} most significant of {total} comparisons" if len(rows) < total else ""
     )
-    panels = [(_with_rule(selection, metric, any_diverged), draw)] if rows else []
+    panels = [(_with_rule(selection, quantity, any_diverged), draw)] if rows else []
     return Drawing(
         "differences", title, caption, panels, 1 + max(0.9, _rows_height(names, gap=0.12))
     )
@@ -146,14 +139,29 @@ def _remark(axes: "Axes", y: float, text: str) -> None:
     axes.text(1.02, y, text, transform=axes.get_yaxis_transform(), va="center", fontsize="small")
 
 
-def _with_rule(title: str, metric: str, any_diverged: bool) -> str:
+def _hint(quantity: Quantity) -> str:
+    return "; lower is better" if quantity.sign < 0 else ""
+
+
+def _name_axis(axes: "Axes", axis: str, outcome: Outcome, key: str, width: int = 48) -> None:
+    """Labels the axis "x" or "y" with a metric, and makes it logarithmic if the values require it."""
+    quantity = outcome.study.quantity(key)
+    axes.set(**{f"{axis}label": label(quantity.heading + _hint(quantity), width)})
+    if quantity.follows_metric and not quantity.is_share:
+        values = [x for pair in outcome.pairs for x in outcome.values(*pair, key).values()]
+        values += [x for run in outcome.records for x in run["rows"].get(key, ()) if x is not None]
+        if values and 0 < _LINEAR_RANGE * min(values) < max(values):
+            axes.set(**{f"{axis}scale": "log"})
+
+
+def _with_rule(title: str, quantity: Quantity, any_diverged: bool) -> str:
     """Adds the treatment of diverged runs to the title of a panel that has some."""
-    return f"{title}\ndiverged runs: {scores.treatment(metric)}".strip() if any_diverged else title
+    return f"{title}\ndiverged runs: {quantity.treatment}".strip() if any_diverged else title
 
 
 def _cell_title(outcome: Outcome, cell: Cell, metric: str) -> str:
     any_diverged = any(outcome.diverged(cell, method) for method in outcome.study.methods)
-    return _with_rule(", ".join(cell), metric, any_diverged)
+    return _with_rule(", ".join(cell), outcome.study.quantity(metric), any_diverged)
 
 
 def _with_counts(title: str, outcome: Outcome, cells: Sequence[Cell], treatment: str) -> str:
@@ -182,8 +190,8 @@ def _legend(outcome: Outcome, line: bool = True) -> list[tuple[str, dict[str, An
     ]
 
 
-def _title(metric: str) -> str:
-    return capital(heading(metric, unit=False))
+def _title(quantity: Quantity) -> str:
+    return capital(quantity.title)
 
 
 def _color(outcome: Outcome, method: str) -> str:
@@ -193,6 +201,7 @@ def _color(outcome: Outcome, method: str) -> str:
 def dots(outcome: Outcome, metric: str = "") -> Drawing:
     """A metric of a method and of what it is compared with, a panel a comparison, a row a cell."""
     metric, study = metric or outcome.metric, outcome.study
+    quantity = study.quantity(metric)
     names = [", ".join(cell) for cell in study.cells]
 
     def draw(method: str, axes: "Axes") -> None:
@@ -201,7 +210,7 @@ def dots(outcome: Outcome, metric: str = "") -> Drawing:
                 (-0.13, study.reference_of(method) or "", BASELINE_COLOR),
                 (0.13, method, _color(outcome, method)),
             ):
-                values = [scale(metric) * x for x in outcome.values(cell, each, metric).values()]
+                values = [quantity.scale * x for x in outcome.values(cell, each, metric).values()]
                 if values:
                     _, mean, std = statistics.spread(values)
                     _mark(axes, row + shift, color, values, mean, std)
@@ -213,18 +222,18 @@ def dots(outcome: Outcome, metric: str = "") -> Drawing:
                 remarks.append("not run")
             _remark(axes, row, "\n".join(remarks))
         _name_rows(axes, names)
-        axes.set_xlabel(label(heading(metric)))
+        _name_axis(axes, "x", outcome, metric)
 
     compared = dict.fromkeys(row.method for row in outcome.comparisons(average=True))
     panels: list[Panel] = []
     for method in compared:
         reference = study.reference_of(method) or ""
         diverged = any(outcome.diverged(c, m) for c in study.cells for m in (method, reference))
-        title = _with_rule(f"{method}\nagainst {reference} (grey squares)", metric, diverged)
+        title = _with_rule(f"{method}\nagainst {reference} (grey squares)", quantity, diverged)
         panels.append((title, partial(draw, method)))
     caption = "Ticks mark individual seeds. Dots and bars show their mean and standard deviation."
     height = 1 + _rows_height(names, gap=0.11 if len(names) <= 12 else 0.03)
-    return Drawing("dots", f"{_title(metric)} by seed", caption, panels, height, shared="xy")
+    return Drawing("dots", f"{_title(quantity)} by seed", caption, panels, height, shared="xy")
 
 
 def seeds(outcome: Outcome, metrics: Sequence[str] = ()) -> Drawing:
@@ -233,20 +242,21 @@ def seeds(outcome: Outcome, metrics: Sequence[str] = ()) -> Drawing:
     Lines join the runs of a seed, which shows how much of the spread is common to all methods.
     """
     study = outcome.study
-    metrics = metrics or study.metrics
+    metrics = metrics or outcome.metrics
 
     def draw(cell: Cell, metric: str, axes: "Axes") -> None:
         methods = [method for method in study.methods if outcome.runs(cell, method)]
+        scale = study.quantity(metric).scale
         by_row = [outcome.values(cell, method, metric) for method in methods]
         for seed in sorted(set().union(*by_row)):
-            values = [scale(metric) * by_seed.get(seed, math.nan) for by_seed in by_row]
+            values = [scale * by_seed.get(seed, math.nan) for by_seed in by_row]
             axes.plot(values, range(len(methods)), ".-", color=BASELINE_COLOR, linewidth=0.8)
         for row, method in enumerate(methods):
-            mean = scale(metric) * outcome.spread(cell, method, metric).mean
+            mean = scale * outcome.spread(cell, method, metric).mean
             axes.plot(mean, row, "o", color=_color(outcome, method), markersize=8)
         _name_rows(axes, [method + lost(outcome.runs(cell, method).values()) for method in methods])
         axes.tick_params(labelleft=metric == metrics[0])
-        axes.set_xlabel(label(heading(metric)))
+        _name_axis(axes, "x", outcome, metric)
 
     cells = outcome.cells
     panels = [
@@ -272,27 +282,30 @@ def scatter(outcome: Outcome, x: str, y: str) -> Drawing:
 
 def _against(kind: str, outcome: Outcome, x: str, y: str, log: bool = False) -> Drawing:
     has_lines = kind == "lines"
+    of_x, of_y = quantities = [outcome.study.quantity(name) for name in (x, y)]
 
     def draw(axes: "Axes") -> None:
         for index, method in enumerate(outcome.study.methods):
             means, runs = [], []
             for cell in outcome.cells:
                 at, values = (outcome.values(cell, method, name) for name in (x, y))
-                runs += [(scale(x) * at[s], scale(y) * values[s]) for s in at if s in values]
+                runs += [(of_x.scale * at[s], of_y.scale * values[s]) for s in at if s in values]
                 if at and values:
-                    means.append([scale(n) * outcome.spread(cell, method, n).mean for n in (x, y)])
+                    means.append(
+                        [q.scale * outcome.spread(cell, method, q.key).mean for q in quantities]
+                    )
             style = _style(index, line=False)
             style |= {"alpha": 0.45, "markersize": 3} if has_lines else {"alpha": 0.75}
             axes.plot(*np.transpose(runs), **style)
             if has_lines:
                 axes.plot(*np.transpose(sorted(means)), **_style(index))
         axes.set_xscale("log" if log else "linear")
-        axes.set_xlabel(label(heading(x)))
-        axes.set_ylabel(label(heading(y), 30))
+        _name_axis(axes, "x", outcome, x)
+        _name_axis(axes, "y", outcome, y, 30)
 
-    title = f"{_title(y)} against {heading(x)}"
+    title = f"{_title(of_y)} against {of_x.heading}"
     # A run needs both coordinates to be drawn, but counts in a mean without the horizontal one.
-    treatment = scores.treatment(y if has_lines or scores.includes_diverged(x) else x)
+    treatment = (of_y if has_lines or of_x.includes_diverged else of_x).treatment
     panels = [(_with_counts("", outcome, outcome.cells, treatment), draw)]
     caption = (
         "Small markers are runs, and lines join means." if has_lines else "Each marker is a run."
@@ -305,14 +318,16 @@ def heatmap(
 ) -> Drawing:
     """A metric, or its difference to the baseline, over two settings of the methods; a panel a cell."""
     metric, study = metric or outcome.metric, outcome.study
+    quantity = study.quantity(metric)
     kind = outcome.difference if difference else outcome.spread
-    numbers = {pair: scale(metric) * kind(*pair, metric).mean for pair in outcome.pairs}
-    # One scale for all panels; for differences white is 0.
+    numbers = {pair: quantity.scale * kind(*pair, metric).mean for pair in outcome.pairs}
+    # One scale for all panels; for differences white is 0. Better values are bluer.
+    reverse = "_r" if quantity.sign < 0 else ""
     known = [value for value in numbers.values() if math.isfinite(value)] or [0.0]
-    limits = {"vmin": min(known), "vmax": max(known), "cmap": "Blues"}
+    limits = {"vmin": min(known), "vmax": max(known), "cmap": f"Blues{reverse}"}
     if difference:
         most = max(*map(abs, known), 1e-9)
-        limits = {"vmin": -most, "vmax": most, "cmap": "RdBu"}
+        limits = {"vmin": -most, "vmax": most, "cmap": f"RdBu{reverse}"}
 
     def draw(cell: Cell, axes: "Axes") -> None:
         configs = {method: study.config(method, cell) for method in study.methods}
@@ -323,7 +338,8 @@ def heatmap(
             at = ys.index(getattr(config, y)), xs.index(getattr(config, x))
             grid[at] = number = numbers.get((cell, method), math.nan)
             seen = outcome.difference(cell, method, metric).verdict in ("higher", "lower")
-            shown = f"{number:+.2f}{' *' * seen}" if difference else f"{number:.2f}"
+            form = "#.3g" if quantity.follows_metric and not quantity.is_share else ".2f"
+            shown = f"{number:+{form}}{' *' * seen}" if difference else f"{number:{form}}"
             count = outcome.diverged(cell, method)
             diverged = f"\n{count} div." if count else ""
             texts[at] = ("–" if math.isnan(number) else shown.replace("-", "−")) + diverged
@@ -334,9 +350,10 @@ def heatmap(
         axes.set_ylabel(label(y, 30))
 
     star = " A star marks a difference whose 95% interval excludes 0." * difference
-    title = capital(f"{'Difference in ' * difference}{heading(metric)} by {x} and {y}")
+    title = capital(f"{'Difference in ' * difference}{quantity.heading} by {x} and {y}")
     panels = [(_cell_title(outcome, cell, metric), partial(draw, cell)) for cell in study.cells]
-    return Drawing("heatmap", title, f"Mean over seeds.{star}", panels, columns=3)
+    caption = f"Mean over seeds.{star} {quantity.direction}".strip()
+    return Drawing("heatmap", title, caption, panels, columns=3)
 
 
 KINDS: dict[str, Callable[..., Drawing]] = {
@@ -356,21 +373,21 @@ def curves(outcome: Outcome) -> Drawing:
                 at, mean, low, high, _ = zip(*points, strict=True)
                 plots.curve(axes, at, mean, index, (low, high), len(outcome.study.methods))
         axes.set_xlabel(AXES[axis])
-        axes.set_ylabel(label(heading(outcome.metric), 30))
+        _name_axis(axes, "y", outcome, outcome.metric, 30)
         axes.label_outer(remove_inner_ticks=False)
         axes.locator_params(axis="x", nbins=4)
 
     known = any(outcome.metric in record["rows"] for record in outcome.records)
     cells = outcome.cells[:MOST_CELLS] if known else []
-    treatment = scores.treatment(outcome.metric)
+    treatment = outcome.deciding.treatment
     panels = [
         (_with_counts(", ".join(cell), outcome, [cell], treatment), partial(draw, cell, axis))
         for cell, axis in itertools.product(cells, AXES)
     ]
-    title = f"{_title(outcome.metric)} during training"
+    title = f"{_title(outcome.deciding)} during training"
     caption = f"Mean over seeds; bands span the lowest to the highest seed. {outcome.link.text()}"
     if not has_curves(outcome):
-        title = f"Final {heading(outcome.metric, unit=False)} against the cost of a run"
+        title = f"Final {outcome.deciding.title} against the cost of a run"
         caption = (
             "Each run was evaluated only once; for learning curves, lower `eval_every`. Markers are "
             f"means, and bars span the lowest to the highest seed. {outcome.link.text()}"
@@ -403,7 +420,8 @@ def _over_seeds(
 ) -> Iterator[tuple[float, float, float, float, int]]:
     """Yields the points of a curve: position, mean, lowest and highest seed, and diverged runs so far.
 
-    A diverged run continues at chance accuracy. If all runs diverged, the curve ends with the last one.
+    A diverged run continues with the value at which it counts. If all runs diverged, the curve ends with
+    the last one.
     """
     metric, runs = outcome.metric, outcome.runs(cell, method)
     evaluations = {}
@@ -417,11 +435,15 @@ def _over_seeds(
     for epoch in shared_epochs([run for run in evaluations.values() if run]):
         measured = {seed: run[epoch] for seed, run in evaluations.items() if epoch in run}
         counted = at_chance | {seed: y for seed, (_, y) in measured.items()}
-        shown = scale(metric) * np.array(list(counted.values()))
+        shown = outcome.deciding.scale * np.array(list(counted.values()))
         position = next(x for x, _ in measured.values())
         yield position, shown.mean(), shown.min(), shown.max(), len(diverged.keys() - measured)
-    if at_chance and len(diverged) == len(runs) and metric in CURVES:
-        level = scale(metric) * outcome.spread(cell, method, metric).mean
+    if (
+        at_chance
+        and len(diverged) == len(runs)
+        and metric in plan.curve_keys(outcome.study.defaults)
+    ):
+        level = outcome.deciding.scale * outcome.spread(cell, method, metric).mean
         end = max(outcome.diverged_at(record, axis) for record in runs.values())
         yield end, level, level, level, len(runs)
 

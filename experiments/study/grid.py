@@ -8,15 +8,8 @@ from typing import NamedTuple
 from ccl_jax.runs.reporting.statistics import Spread
 from ccl_jax.runs.summary import describe_test_set
 from experiments.study import records, scores
-from experiments.study.outcome import (
-    Outcome,
-    Table,
-    as_table,
-    capital,
-    describe_cells,
-    heading,
-    show_spread,
-)
+from experiments.study._quantities import Quantity
+from experiments.study.outcome import Outcome, Table, as_table, capital, describe_cells
 from experiments.study.plan import Cell
 
 
@@ -37,14 +30,14 @@ class Grid:
     """The table of one metric.
 
     Attributes:
-      metric: The name of the metric in the records.
+      quantity: The metric.
       columns: The grid points, each with one label per axis.
       rows: The entries of each method, in the order of the columns.
       seeds: The seeds of the runs.
-      caption: States the metric, the test images and the seeds.
+      caption: States the metric, the test set and the seeds.
     """
 
-    metric: str
+    quantity: Quantity
     columns: list[Cell]
     rows: dict[str, list[Entry]]
     seeds: list[int]
@@ -52,7 +45,7 @@ class Grid:
 
     def headings(self) -> list[str]:
         """Returns the heading of each column. A study without axes has only one."""
-        return [", ".join(cell) or heading(self.metric) for cell in self.columns]
+        return [", ".join(cell) or self.quantity.heading for cell in self.columns]
 
     def text(self, entry: Entry) -> str:
         """Returns `93.21 ± 0.45`, with the number of runs if it differs from the caption's."""
@@ -61,7 +54,7 @@ class Grid:
             remarks.append(f"n = {entry.spread.n}")
         if entry.diverged:
             remarks.append(f"{entry.diverged} diverged")
-        text = show_spread(entry.spread, self.metric)
+        text = self.quantity.show_spread(entry.spread)
         return f"{text} ({', '.join(remarks)})" if remarks else text
 
     def table(self) -> Table:
@@ -80,7 +73,7 @@ def of(outcome: Outcome, metric: str) -> Grid:
         if any(outcome.runs(cell, method) for cell in columns)
     }
     seeds = sorted({record["seed"] for record in outcome.records})
-    return Grid(metric, columns, rows, seeds, _caption(outcome, metric, seeds))
+    return Grid(study.quantity(metric), columns, rows, seeds, _caption(outcome, metric, seeds))
 
 
 def _entry(outcome: Outcome, cell: Cell, method: str, metric: str) -> Entry:
@@ -103,11 +96,13 @@ def differences(outcome: Outcome, metric: str) -> Table:
 
 def differences_caption(outcome: Outcome, metric: str) -> str:
     """Returns the caption of `differences`."""
+    quantity = outcome.study.quantity(metric)
     subject = (
-        f"Difference in {heading(metric, of_share='points')} from the baseline, paired by seed, "
+        f"Difference in {quantity.difference_heading} from the baseline, paired by seed, "
         "with its 95% confidence interval."
     )
-    return " ".join(filter(None, [subject, outcome.omissions(), _diverged_note(outcome, metric)]))
+    notes = [quantity.direction, outcome.omissions(), _diverged_note(outcome, metric)]
+    return " ".join(filter(None, [subject, *notes]))
 
 
 def learning_rate(outcome: Outcome, cell: Cell, method: str) -> str:
@@ -145,28 +140,30 @@ def blocks(count: int, largest: int) -> list[slice]:
 
 def _diverged_note(outcome: Outcome, metric: str) -> str:
     diverged = scores.count_diverged(outcome.records)
-    return f"Diverged runs are {scores.treatment(metric)}." if diverged else ""
+    return f"Diverged runs are {outcome.study.quantity(metric).treatment}." if diverged else ""
 
 
 def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
-    subject = capital(heading(metric))
-    # Losses and the training accuracy are not measured on test images.
-    if metric.startswith(("consensus_accuracy", "local_")):
+    quantity = outcome.study.quantity(metric)
+    subject = capital(quantity.heading)
+    # Feature losses and the metrics of training are not measured on the test set.
+    if quantity.needs_clients:
+        subject += f", by client from {describe_test_sets(outcome)}"
+    elif metric.startswith(("consensus_", "local_")) and metric != "consensus_distance":
         subject += f" on {describe_test_sets(outcome)}"
     listed = ", ".join(map(str, seeds))
     if len(seeds) == 1:
         sentences = [f"{subject}, for one seed ({listed})."]
     else:
         sentences = [f"{subject}: mean ± standard deviation over {len(seeds)} seeds ({listed})."]
-    if note := _diverged_note(outcome, metric):
-        sentences.append(note)
+    sentences += filter(None, [quantity.direction, _diverged_note(outcome, metric)])
     if len({record["id"] for record in outcome.records}) < len(outcome.records):
         sentences.append("Entries with identical settings show the same runs.")
     return " ".join(sentences)
 
 
 def describe_test_sets(outcome: Outcome) -> str:
-    """Names the images on which the accuracies are measured, by grid point if they differ."""
+    """Names the examples on which the metrics are measured, by grid point if they differ."""
     cells_by_test_set: dict[str, list[Cell]] = {}
     for cell, method in outcome.pairs:
         test_set = describe_test_set(outcome.study.config(method, cell))

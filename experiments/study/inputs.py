@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from tqdm import tqdm
 
+from ccl_jax import tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
@@ -53,7 +54,7 @@ class Change(NamedTuple):
 
 def dataset(config: Config) -> run_data.AnyDataset:
     """Returns the dataset of a run, which is read once for many runs."""
-    names = ["dataset", "data_dir", "verify_checksums", "download", "mirror", *_READING]
+    names = ["dataset", "task", "data_dir", "verify_checksums", "download", "mirror", *_READING]
     # These select the sites of a folder, the default image size and the normalisation.
     names += ["partition", "model", "dp_epsilon"]
     return _first_set(Config(**{name: getattr(config, name) for name in names}))
@@ -144,6 +145,8 @@ def digest(value: Any) -> str:
 
 
 def _data_name(settings: plan.Settings) -> str:
+    if settings["task"]:
+        return f"{DATA}{settings['task']}"
     names = list(_READING)
     if settings["data_dir"]:
         names.append("dataset")
@@ -161,6 +164,8 @@ def _qualifiers(settings: plan.Settings, names: list[str]) -> str:
 
 def _data(config: Config) -> Parts:
     first = dataset(config)
+    if isinstance(first, tasks.TaskDataset):
+        return {"examples": digest([first.checksum, first.client_names])}
     if first not in _parts_by_dataset:
         _parts_by_dataset[first] = _of_datasets(run_data.all_sets(config, first))
     return _parts_by_dataset[first]

@@ -50,7 +50,7 @@ def tables(outcome: Outcome) -> str:
         label = re.sub(r"[^A-Za-z0-9.]+", "-", f"{study.name}-{study.label}-{name}")
         parts.extend(_floats(tabulars, f"{study.title.rstrip('.')}. {caption}", f"tab:{label}"))
 
-    for metric in study.metrics:
+    for metric in outcome.metrics:
         means = grid.of(outcome, metric)
         add(metric, means.caption, _grid_tabulars(means.table(), means.columns))
         header, rows = differences = grid.differences(outcome, metric)

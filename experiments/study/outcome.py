@@ -9,7 +9,7 @@ import numpy as np
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import Difference, Spread
-from experiments.study import effects, records, scores
+from experiments.study import _quantities, effects, records, scores
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
 from experiments.study.wall_clock import Cost, Link
@@ -53,10 +53,13 @@ class Outcome:
         self.study = study
         self.link = link or Link()
         self.metric = study.metrics[0]  # It decides.
-        stored = [record for _, record in found]
-        self.records = [scores.with_classes(record, stored) for record in stored]
+        self.deciding = study.quantity(self.metric)
+        found = scores.with_levels(study, found)
+        self.records = [record for _, record in found]
+        recorded = {key for record in self.records for key in record["summary"]}
+        self.metrics = (*study.metrics, *(x for x in study.optional_metrics if x in recorded))
         self._runs: dict[tuple[Cell, str], dict[int, Record]] = {}
-        for (job, _), record in zip(found, self.records, strict=True):
+        for job, record in found:
             self._runs.setdefault((job.cell, job.method), {})[record["seed"]] = record
         every = itertools.product(study.cells, study.methods)
         self.pairs = [pair for pair in every if pair in self._runs]
@@ -133,19 +136,22 @@ class Outcome:
         return [row for row in rows if row in kept]
 
     def table_of(self, comparisons: Iterable[Comparison]) -> Table:
-        """The difference and the verdict of each comparison, with both accuracies for a single cell.
+        """The difference and the verdict of each comparison, with both values for a single cell.
 
-        A mean over cells has no accuracies, because it depends on which two methods are compared.
+        A mean over cells has no such values, because it depends on which two methods are compared.
         """
         rows = []
         for method, cells, _ in comparisons:
             reference = self.study.reference_of(method) or ""
             row = {"grid point": describe_cells(cells), "method": method, "baseline": reference}
             if len(cells) == 1:
-                baseline_heading = "baseline (%)" if is_share(self.metric) else "baseline value"
+                quantity = self.deciding
+                baseline_heading = quantity.with_unit(
+                    "baseline" if quantity.unit else "baseline value"
+                )
                 own, baseline = self._paired_spreads(cells[0], method, reference)
-                row[heading(self.metric)] = show_spread(own, self.metric)
-                row[baseline_heading] = show_spread(baseline, self.metric)
+                row[quantity.heading] = quantity.show_spread(own)
+                row[baseline_heading] = quantity.show_spread(baseline)
             rows.append(row | self.effect_columns(cells, method, self.metric))
         return as_table(rows)
 
@@ -153,7 +159,8 @@ class Outcome:
         """Returns the columns of a difference, with the numbers of seeds and diverged runs."""
         difference, _, diverged = self.effect(cells, method, name)
         counts = ", ".join(map(str, diverged)) if any(diverged) else ""
-        return said(difference, name) | {"seeds": str(difference.n), DIVERGED: counts}
+        columns = self.study.quantity(name).columns(difference)
+        return columns | {"seeds": str(difference.n), DIVERGED: counts}
 
     def omissions(self) -> str:
         """Names the partly finished grid points that the means over grid points omit, if any."""
@@ -184,21 +191,21 @@ class Outcome:
         for method, cells, _ in self.comparisons(average=True):
             row = {"grid point": describe_cells(cells), "method": method}
             row["baseline"] = self.study.reference_of(method) or ""
-            for name in self.study.metrics[1:]:
-                difference = self.effect(cells, method, name).difference
-                row[heading(name, of_share="points")] = show_difference(difference, name)
+            for quantity in map(self.study.quantity, self.metrics[1:]):
+                difference = self.effect(cells, method, quantity.key).difference
+                row[quantity.difference_heading] = quantity.show_difference(difference)
             row[DIVERGED] = self.effect_columns(cells, method, self.metric)[DIVERGED]
             rows.append(row)
-        return as_table(rows if len(self.study.metrics) > 1 else [])
+        return as_table(rows if len(self.metrics) > 1 else [])
 
     def headline(self) -> str:
         """All comparisons in short."""
         by_verdict: dict[str, list[str]] = {}
         needed = []
         for method, _, found in self.comparisons(average=True):
-            if is_share(self.metric) and found.seeds_needed:
+            if self.deciding.is_share and found.seeds_needed:
                 needed.append(found.seeds_needed)
-            by_verdict.setdefault(verdict(found, self.metric), []).append(method)
+            by_verdict.setdefault(self.deciding.verdict(found), []).append(method)
         if not by_verdict:
             return "No comparison is complete yet."
         text = "; ".join(f"{each} for {', '.join(names)}" for each, names in by_verdict.items())
@@ -206,8 +213,8 @@ class Outcome:
             seeds = " to ".join(f"{n:,}" for n in sorted({min(needed), max(needed)}))
             text += f". Inconclusive comparisons need about {seeds} {statistics.SEEDS_NEEDED}"
         if diverged := scores.count_diverged(self.records):
-            text += f". Diverged runs, {scores.treatment(self.metric)}: {diverged}"
-        return f"{capital(heading(self.metric, unit=False))} compared with the baselines: {text}."
+            text += f". Diverged runs, {self.deciding.treatment}: {diverged}"
+        return f"{capital(self.deciding.title)} compared with the baselines: {text}."
 
     def header(self) -> list[str]:
         """Heads of the columns of `rows`."""
@@ -217,16 +224,22 @@ class Outcome:
         """The table of the study: a row for each cell and method that has a run."""
         return self._results()[1]
 
+    def metric_columns(self, cell: Cell, method: str) -> dict[str, str]:
+        """Returns the mean and the standard deviation of each metric, by its heading."""
+        return {
+            quantity.heading: quantity.show_spread(self.spread(cell, method, quantity.key))
+            for quantity in map(self.study.quantity, self.metrics)
+        }
+
     def _results(self) -> Table:
         rows = []
         for cell, method in self.pairs:
             runs = self.runs(cell, method).values()
             row = self.study.place(cell, method) | {"runs": f"{len(runs)}{lost(runs)}"}
-            for name in self.study.metrics:
-                row[heading(name)] = show_spread(self.spread(cell, method, name), name)
+            row |= self.metric_columns(cell, method)
             if reference := self.study.reference_of(method):
                 found = self.difference(cell, method, self.metric)
-                row |= said(found, self.metric) | {"baseline": reference}
+                row |= self.deciding.columns(found) | {"baseline": reference}
                 # As of a control for which tuning chose the same.
                 if {one == other for one, other in self._compared(cell, method)} == {True}:
                     row |= {"verdict": "identical runs", statistics.SEEDS_NEEDED: ""}
@@ -263,13 +276,15 @@ class Outcome:
         return self.along(record | {"rows": rows, "summary": last}, axis)[0]
 
     def reached(self, cell: Cell, method: str, axis: str, target: float) -> Reached:
-        """When the deciding accuracy first reached a target, of the evaluated epochs."""
-        runs = self.runs(cell, method).values()
-        when = [
-            statistics.first_reaching(self.along(record, axis), record["rows"][self.metric], target)
-            for record in runs
-            if record["rows"].get(self.metric)
-        ]
+        """When the deciding metric was first at least as good as a target, of the evaluated epochs."""
+        runs, sign = self.runs(cell, method).values(), self.deciding.sign
+        when = []
+        for record in runs:
+            if curve := record["rows"].get(self.metric):
+                signed = [None if value is None else sign * value for value in curve]
+                when.append(
+                    statistics.first_reaching(self.along(record, axis), signed, sign * target)
+                )
         there = [x for x in when if x is not None]
         return Reached(len(there), len(runs), sum(there) / len(there) if there else math.nan)
 
@@ -279,49 +294,9 @@ def describe_cells(cells: Sequence[Cell]) -> str:
     return ", ".join(cells[0]) if len(cells) == 1 else f"mean of {len(cells)}"
 
 
-_HEADINGS = {
-    "local_accuracy_mean": "mean local accuracy",
-    "local_accuracy_min": "worst local accuracy",
-    "local_accuracy_last5": "mean local accuracy of the last five epochs",
-    "local_accuracy_after_gossip": "mean local accuracy after further gossip",
-    "local_accuracy_own_distribution": "mean local accuracy on the agent's own distribution",
-    "consensus_distance": "disagreement",
-    "model_variant_loss": "L_mv",
-    "data_variant_loss": "L_dv",
-    "model_variant_loss_mean": "L_mv averaged over epochs",
-    "data_variant_loss_mean": "L_dv averaged over epochs",
-}
-
-
-def heading(name: str, unit: bool = True, of_share: str = "%") -> str:
-    """What a metric is called in tables and figures, with its unit."""
-    text = _HEADINGS.get(name, name.replace("_", " "))
-    return f"{text} ({of_share})" if unit and is_share(name) else text
-
-
 def capital(title: str) -> str:
     """With a capital letter; the others stay, as those of L_mv."""
     return title[:1].upper() + title[1:]
-
-
-def is_share(name: str) -> bool:
-    """Whether a metric is shown in percent."""
-    return "accuracy" in name
-
-
-def scale(name: str) -> float:
-    """What a metric is multiplied by to be shown."""
-    return 100.0 if is_share(name) else 1.0
-
-
-def verdict(found: Difference, name: str) -> str:
-    """What can be said of a difference in a metric: "cannot tell" where its interval is too wide."""
-    return found.verdict_on_accuracy if is_share(name) else found.verdict
-
-
-def show_spread(spread: Spread, name: str) -> str:
-    """`93.21 ± 0.45`; a dash without any value."""
-    return spread.text(scale(name), _form(name))
 
 
 def show_amount(value: float, decimals: int = 0, separator: str = "") -> str:
@@ -331,24 +306,6 @@ def show_amount(value: float, decimals: int = 0, separator: str = "") -> str:
     if value > 0:
         decimals = max(decimals, 1 - math.floor(math.log10(value)))
     return f"{value:{separator}.{decimals}f}"
-
-
-def show_difference(found: Difference, name: str) -> str:
-    """`+1.20 [−0.31, +2.71]`; a dash without any pair."""
-    return found.text(scale(name), _form(name))
-
-
-def _form(name: str) -> str:
-    return ".2f" if is_share(name) else "#.3g"
-
-
-def said(found: Difference, name: str) -> dict[str, str]:
-    """The columns of a difference."""
-    return {
-        "difference [95% interval]": show_difference(found, name),
-        "verdict": verdict(found, name),
-        statistics.SEEDS_NEEDED: found.seeds_needed_text() if is_share(name) else "",
-    }
 
 
 def lost(found: Iterable[Record]) -> str:
@@ -362,3 +319,42 @@ def as_table(rows: Sequence[Mapping[str, str]]) -> Table:
     every = dict.fromkeys(head for row in sorted(rows, key=len, reverse=True) for head in row)
     heads = [head for head in every if any(row.get(head) for row in rows)]
     return heads, [[row.get(head, "") for head in heads] for row in rows]
+
+
+# The following functions know only the keys of runs on images. For any run, use `Study.quantity`.
+
+
+def heading(name: str, unit: bool = True, of_share: str = "%") -> str:
+    """What a metric is called in tables and figures, with its unit."""
+    quantity = _quantities.of(name)
+    return quantity.with_unit(quantity.title, of_share) if unit else quantity.title
+
+
+def is_share(name: str) -> bool:
+    """Whether a metric is shown in percent."""
+    return _quantities.of(name).is_share
+
+
+def scale(name: str) -> float:
+    """What a metric is multiplied by to be shown."""
+    return _quantities.of(name).scale
+
+
+def verdict(found: Difference, name: str) -> str:
+    """What can be said of a difference in a metric: "cannot tell" where its interval is too wide."""
+    return _quantities.of(name).verdict(found)
+
+
+def show_spread(spread: Spread, name: str) -> str:
+    """`93.21 ± 0.45`; a dash without any value."""
+    return _quantities.of(name).show_spread(spread)
+
+
+def show_difference(found: Difference, name: str) -> str:
+    """`+1.20 [−0.31, +2.71]`; a dash without any pair."""
+    return _quantities.of(name).show_difference(found)
+
+
+def said(found: Difference, name: str) -> dict[str, str]:
+    """The columns of a difference."""
+    return _quantities.of(name).columns(found)

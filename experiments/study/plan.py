@@ -6,14 +6,15 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from ccl_jax import compat, losses
+from ccl_jax import compat, losses, tasks
 from ccl_jax.runs.config import Config
 from ccl_jax.settings import AUTO
 from ccl_jax.training import metrics
 from experiments import presets
 from experiments._support import recommended_preset, resolver
 from experiments._support.resolver import HPARAM, Layer
-from experiments.study import run_identity
+from experiments.study import _quantities, run_identity
+from experiments.study._quantities import Quantity
 from experiments.study.run_identity import Settings
 from experiments.study.search import Space, Trial
 
@@ -24,14 +25,14 @@ CURVES = (
     *("local_accuracy_std", "consensus_accuracy", "consensus_distance", "cross_entropy"),
     *("bytes_sent_per_agent_max", "communication_rounds"),
 )
-"""What is recorded of every evaluation."""
+"""The keys of every evaluation on images that all releases have recorded."""
 SUMMARY = (
     *CURVES[2:],
     *("local_accuracy_last5", "local_accuracy_after_gossip", "local_accuracy_own_distribution"),
     *("train_accuracy", "bytes_sent_per_agent", "steps", "parameters", "label_divergence"),
     *("spectral_gap", "seconds_compile", "seconds_training", "seconds_evaluation"),
 )
-"""What is recorded at the end."""
+"""The same for the end of a run."""
 
 Cell = tuple[str, ...]
 """A label for each axis."""
@@ -120,6 +121,7 @@ class Study:
       data_dir: The value of `--data_dir`.
       parent: The study of which this one is a `part`.
       keep_runs: The value of `--keep_runs`.
+      optional_metrics: The metrics that a report adds to `metrics` if its records have them.
     """
 
     name: str
@@ -152,6 +154,17 @@ class Study:
     data_dir: str | None = None
     parent: "Study | None" = dataclasses.field(default=None, repr=False, compare=False)
     keep_runs: bool = False
+    optional_metrics: tuple[str, ...] = ()
+
+    def quantity(self, key: str) -> Quantity:
+        """Returns the direction, unit and heading of a key of the records, or of a setting."""
+        return _quantities.of(key, self.defaults)
+
+    @property
+    def quality(self) -> Quantity:
+        """The first of `metrics` if it has a direction, or else the first of the default metrics."""
+        first = self.quantity(self.metrics[0])
+        return first if first.metric else self.quantity(default_metrics(self.defaults)[0])
 
     @property
     def whole(self) -> "Study":
@@ -303,7 +316,7 @@ class Study:
             entry = f"{key.removeprefix(HPARAM)}={tuned.pop(key)}"
             tuned["hparam"] = (*tuned.get("hparam", ()), entry)
         if name := self.preset(method, cell):
-            preset = presets.load(name, self.defaults.dataset)
+            preset = presets.load(name, self.defaults.task or self.defaults.dataset)
             if name == recommended_preset.NAME:
                 # A tuned value must not change the preset's kind of step, as a stated one does.
                 preset = recommended_preset.suited_to(resolver.resolve(layers).settings)
@@ -449,6 +462,48 @@ def registered() -> list[str]:
     return [*losses_recorded(), *metrics.recorded()]
 
 
-def comparable() -> list[str]:
-    """What is recorded of a whole run: at the end, and means of losses over all epochs."""
-    return [*SUMMARY, *registered(), *(f"{name}_mean" for name in losses_recorded())]
+def default_metrics(config: Config) -> tuple[str, ...]:
+    """Returns the keys of the first metric for the consensus model, the mean and the worst agent."""
+    metric = config.metrics()[0]
+    return f"consensus_{metric.name}", f"local_{metric.name}_mean", _quantities.worst_agent(metric)
+
+
+def own_data_metrics(config: Config) -> tuple[str, ...]:
+    """Returns the keys of the first metric on the clients' own test examples."""
+    name = config.metrics()[0].name
+    return tuple(f"own_{name}_{kind}" for kind in ("mean", "worst", "pooled"))
+
+
+def further_image_keys() -> list[str]:
+    """Returns the keys that every new record on images has, but that an earlier one may lack."""
+    return [
+        "consensus_loss",
+        "local_loss_mean",
+        "local_balanced_accuracy_mean",
+        *metrics.recorded(),
+    ]
+
+
+def curve_keys(config: Config) -> list[str]:
+    """Returns the keys that a record can have for every evaluation."""
+    return [*_keys_of(config, CURVES), *losses_recorded()]
+
+
+def comparable(config: Config | None = None) -> list[str]:
+    """Returns the keys that a record can have for a whole run; by default, for a run on images.
+
+    These are the final values, and the means of the feature losses over all epochs.
+    """
+    means = (f"{name}_mean" for name in losses_recorded())
+    return [*_keys_of(config, SUMMARY), *losses_recorded(), *means]
+
+
+def _keys_of(config: Config | None, image_keys: Sequence[str]) -> list[str]:
+    """Completes `CURVES` or `SUMMARY`. For a task, its metrics replace the accuracies."""
+    if config is None or config.task is None:
+        return [*image_keys, *further_image_keys()]
+    task = tasks.get(config.task)
+    of_metrics = [key for metric in task.metrics for key in metric.keys]
+    of_training = ["train_loss"] if task.loss_fn else ["cross_entropy", "train_accuracy"]
+    others = [key for key in image_keys if "accuracy" not in key and key != "cross_entropy"]
+    return [*of_metrics, *of_training, *others]

@@ -5,34 +5,31 @@ from collections.abc import Sequence
 
 from ccl_jax.runs.reporting import statistics
 from experiments.study import grid
-from experiments.study.outcome import (
-    Outcome,
-    Table,
-    as_table,
-    heading,
-    lost,
-    show_amount,
-    show_spread,
-)
+from experiments.study.outcome import Outcome, Table, as_table, lost, show_amount
 from experiments.study.plan import Cell
 
 
 def ranked(outcome: Outcome, cell: Cell) -> list[str]:
-    """Returns the methods that have runs at a grid point, the most accurate first."""
-    methods = [method for method in outcome.study.methods if outcome.runs(cell, method)]
-    means = {method: outcome.spread(cell, method, outcome.metric).mean for method in methods}
-    return sorted(methods, key=lambda m: math.inf if math.isnan(means[m]) else -means[m])
+    """Returns the methods that have runs at a grid point, the best first."""
+    quantity = outcome.deciding
+
+    def position(method: str) -> tuple[float, int]:
+        mean = outcome.spread(cell, method, quantity.key).mean
+        # A diverged run can count as the worst finished run, which must then be ahead of it.
+        diverged = outcome.diverged(cell, method) if quantity.follows_metric else 0
+        return math.inf if math.isnan(mean) else -quantity.sign * mean, diverged
+
+    return sorted((m for m in outcome.study.methods if outcome.runs(cell, m)), key=position)
 
 
 def table(outcome: Outcome) -> Table:
-    """Returns a row for each method at each grid point, with its accuracy and its cost."""
+    """Returns a row for each method at each grid point, with its metrics and its cost."""
     study, rows = outcome.study, []
     for cell in study.cells:
         for method in ranked(outcome, cell):
             runs = list(outcome.runs(cell, method).values())
             row = study.place(cell, method) if len(study.cells) > 1 else {"method": method}
-            for name in study.metrics:
-                row[heading(name)] = show_spread(outcome.spread(cell, method, name), name)
+            row |= outcome.metric_columns(cell, method)
             row["learning rate"] = grid.learning_rate(outcome, cell, method)
             row["steps"] = _mean_text(list(outcome.values(cell, method, "steps").values()))
             row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
@@ -40,7 +37,8 @@ def table(outcome: Outcome) -> Table:
             row["MB sent"] = show_amount(megabytes, separator=",")
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
-                row["runs"] += " (at chance; not in costs)"
+                level = "at chance or worse" if outcome.deciding.follows_metric else "at chance"
+                row["runs"] += f" ({level}; not in costs)"
             rows.append(row)
     return as_table(rows)
 

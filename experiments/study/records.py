@@ -5,9 +5,12 @@
                `eval_every` is 1 (see `value`); tuning runs have a `validation`
     inputs     checksums of the data and the code, see `inputs`; since format 6
     seed       of all that is random
-    classes    how many there are, which makes chance; older records have none
+    classes    how many there are, which makes chance; older records and those of tasks have none
+    metrics    of a task: the name, direction, unit and declared chance level of each metric
+    chance     of a task: the chance level of each key
+    clients    of a task: each client's agent, number of test examples, and metrics on these
     status     "done", or "diverged" with `step` and `reason`
-    summary    numbers at the end, or those of the last epoch before divergence
+    summary    numbers at the end, or those of the last epoch before divergence; null if undefined
     rows       name -> list over the evaluated epochs
     cost       floating-point operations and communication rounds (`exchanges`) of a step, for
                `wall_clock`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
@@ -50,7 +53,8 @@ from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.runs.preparation import provenance
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.preparation.task_model import PreparedTask
+from ccl_jax.runs.storage import formats, task_file
 from ccl_jax.training.loop import Diverged
 from experiments._support import package_code
 from experiments.study import claims, inputs, plan, run_identity, wall_clock
@@ -95,7 +99,7 @@ def run(config: Config, results: Path) -> Record:
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
-    record = of(directory, config)
+    record = of(directory, config, prepared.task)
     if identity in to_replace(results):
         # The clock of the host that made an earlier record may have been ahead of this one.
         earlier = [_finished(other) + 1 for other in versions(results) if other["id"] == identity]
@@ -125,6 +129,20 @@ def set_aside_unverified(config: Config, results: Path) -> None:
         _set_aside(directory.path)
 
 
+def lacks_keys(record: Record, keys: Iterable[str]) -> bool:
+    """Whether a finished run on images was recorded before one of these keys existed."""
+    further = set(keys) & set(plan.further_image_keys())
+    if not further or record["status"] != "done" or "task" in record["settings"]:
+        return False
+    return not further <= record["summary"].keys()
+
+
+def set_aside_incomplete(config: Config, results: Path, keys: Iterable[str]) -> None:
+    """Moves a finished run out of the way if its record `lacks_keys`."""
+    if (record := made(config, results)) is not None and lacks_keys(record, keys):
+        _set_aside(folder(record["id"], results))
+
+
 def _set_aside(path: Path) -> None:
     """Moves the files of a run to a new folder. Claims stay, because they must never be deleted."""
     target = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}")
@@ -134,30 +152,37 @@ def _set_aside(path: Path) -> None:
         entry.rename(target / entry.name)
 
 
-def of(directory: RunDirectory, config: Config) -> Record:
+def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None) -> Record:
     """The record of a run that has ended, from its directory.
 
-    The settings are those that were asked for: the run has a batch size of its own in place of 0.
+    The settings are those that were asked for: the run has a batch size of its own in place of 0. The
+    operations of a task's model are counted only if the `task` is passed.
     """
     rows, summary, diverged = directory.read_metrics(), directory.summary(), {}
     if summary is None:
         summary = rows[-1]
         diverged = {"step": summary["step"], "reason": summary["diverged"]}
-    names = plan.registered()
-    ends = {
-        name: summary[name] for name in (*plan.SUMMARY, *names) if summary.get(name) is not None
-    }
+    ends = {name: summary[name] for name in plan.comparable(config) if name in summary}
+    if config.task is None:
+        ends = {name: value for name, value in ends.items() if value is not None}
+        ends |= {name: summary.get(name) for name in plan.further_image_keys()}
     for name in plan.losses_recorded():
         # Over all epochs, as they are small at the end whatever the data.
         if values := [row[name] for row in rows if row.get(name) is not None]:
             ends[f"{name}_mean"] = sum(values) / len(values)
-    evaluated = [row for row in rows if row.get("local_accuracy_mean") is not None]
-    curves = {name: [row.get(name) for row in evaluated] for name in (*plan.CURVES, *names)}
-    info = DatasetInfo.from_json(directory.read_json("dataset.json"))
-    cost = _cost(config.replace(batch_size=directory.settings()["batch_size"]), info)
+    key = "local_accuracy_mean" if config.task is None else "local_loss_mean"
+    evaluated = [row for row in rows if row.get(key) is not None]
+    curves = {name: [row.get(name) for row in evaluated] for name in plan.curve_keys(config)}
+    trained = config.replace(batch_size=directory.settings()["batch_size"])
+    if (stored := task_file.read(directory)) is None:
+        info = DatasetInfo.from_json(directory.read_json("dataset.json"))
+        described, cost = {"classes": info.num_classes}, _cost(trained, info)
+    else:
+        described, cost = _describe_task(stored, summary), _cost_of_task(trained, task)
     if summary.get("communication_rounds") is not None and rows[-1]["step"]:
         cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
-    split = directory.read_json("partition.json")
+    counts = directory.read_json("partition.json")["samples_by_agent_and_class"]
+    has_classes = stored is None or len(counts[0]) > 1
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
     has_inputs = (directory.path / _INPUTS).exists()
     return plain(
@@ -166,18 +191,38 @@ def of(directory: RunDirectory, config: Config) -> Record:
             "settings": run_identity.settings_of(config),
             **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
-            "classes": info.num_classes,
+            **described,
             "status": "diverged" if diverged else "done",
             **diverged,
             "summary": {name: _short(value) for name, value in ends.items()},
             "rows": {name: [*map(_short, own)] for name, own in curves.items() if {*own} - {None}},
             "cost": cost._asdict(),
-            "samples_by_agent_and_class": split["samples_by_agent_and_class"],
+            **({"samples_by_agent_and_class": counts} if has_classes else {}),
             "made_with": made_with
             | {"cpu": _processor(), "date": datetime.date.today().isoformat()}
             | {"shared_code": package_code.shared(), "finished": round(time.time(), 3)},
         }
     )
+
+
+def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Record:
+    clients = {
+        name: {key: _short(value) for key, value in results.items()}
+        for name, results in summary.get("clients", {}).items()
+    }
+    return {
+        "metrics": [metric.to_json() for metric in stored.metrics],
+        "chance": {key: _short(level) for key, level in stored.chance.items()},
+        **({"clients": clients} if clients else {}),
+    }
+
+
+def _cost_of_task(config: Config, task: PreparedTask | None) -> wall_clock.Cost:
+    if task is not None:
+        # A user's model or method may not be traceable here, which must not lose the finished run.
+        with contextlib.suppress(Exception):
+            return wall_clock.cost_of_task(config, task.initial)
+    return wall_clock.Cost(flops=None, exchanges=1 / config.local_steps)
 
 
 def _cost(config: Config, info: DatasetInfo) -> wall_clock.Cost:

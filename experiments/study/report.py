@@ -25,7 +25,6 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax import plots
-from ccl_jax.runs.reporting import chance
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
@@ -34,6 +33,7 @@ from ccl_jax.runs.reporting.statistics import (
 )
 from experiments._support import commands, csv_files
 from experiments.study import (
+    _clients,
     _ranking_figures,
     beside_published,
     command,
@@ -48,8 +48,9 @@ from experiments.study import (
     table_formats,
     tuning,
 )
-from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, heading
-from experiments.study.plan import CURVES, Study, Tune
+from experiments.study._quantities import Quantity
+from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, capital
+from experiments.study.plan import Study, Tune, curve_keys
 from experiments.study.records import Record
 from experiments.study.table_formats import escape_markdown as escape
 from experiments.study.table_formats import markdown
@@ -65,7 +66,7 @@ _MEANS = (
 )
 _READING = (
     "Mean ± standard deviation over seeds. Differences refer to the first "
-    "metric. Worst local accuracy is the minimum over agents. Disagreement is the root mean squared "
+    "metric. Worst local {name} is the {extreme} over agents. Disagreement is the root mean squared "
     "distance of the agents' models from their average. MB sent is the traffic per agent, and "
     "rounds are sequential messages between neighbours."
 )
@@ -76,7 +77,7 @@ _RANKING = (
 _OTHER_METRICS = "Method minus baseline, paired by seed: the mean and its 95% confidence interval."
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
 _MEGABYTES = (
-    "Mean local accuracy at the last evaluation within the budget, with its traffic if that is lower. "
+    "{title} at the last evaluation within the budget, with its traffic if that is lower. "
     "The budget is the traffic per agent in a complete run of the method that sends the least."
 )
 _TARGET = "The means omit runs that ended or diverged before they reached the target."
@@ -129,18 +130,25 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     known = reuse.check(study, results).known if study.tune is not None else {}
     tuning_runs = [known[x.identity] for x in tuning.wanted(study, known) if x.identity in known]
     published, every = beside_published.first(outcome), (outcome.header(), outcome.rows())
-    rule = chance.RULE if scores.count_diverged(outcome.records) else ""
+    quality = study.quality
+    rule = ""
+    if scores.count_diverged(outcome.records):
+        rule = scores.rule(map(study.quantity, outcome.metrics))
+    reading = _READING.format(
+        name=quality.name, extreme="minimum" if quality.sign > 0 else "maximum"
+    )
+    budgets = _MEGABYTES.format(title=capital(beside_published.budget_quantity(study).title))
     omissions = escape(outcome.omissions())
 
     def annotated(table: Table, *notes: str) -> str:
         return markdown(table, " ".join(filter(None, [*notes, rule])))
 
     if study.ranking:
-        summary = [annotated(ranking.table(outcome), _RANKING)]
+        summary = [annotated(ranking.table(outcome), _RANKING, _direction_of_ranking(outcome))]
     else:
-        accuracies = grid.of(outcome, outcome.metric)
+        means = grid.of(outcome, outcome.metric)
         summary = [
-            markdown(accuracies.table(), escape(accuracies.caption)),
+            markdown(means.table(), escape(means.caption)),
             annotated(outcome.table_of(outcome.short_comparisons()), _MEANS, omissions),
         ]
     assumed = outcome.link._asdict().items() - Link()._asdict().items()
@@ -148,11 +156,12 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     parts = [
         f"# {escape(study.title)} ({study.label})",
         f"**{verdict}**",
-        *(f"> {escape(note)}" for note in _notes(study, results)),
-        _test_images(outcome),
+        *(f"> {escape(note)}" for note in (*_notes(study, results), *_missing_values(outcome))),
+        escape(_test_set(outcome)),
         *map(_image, drawings[:1]),
         annotated(published, _PUBLISHED),
         *summary,
+        markdown(_clients.table(outcome), escape(_clients.caption(outcome))),
         found,
         f"Question: {escape(study.question)}" if study.question else "",
         f"Claim: {escape(study.claim)}" if study.claim else "",
@@ -171,14 +180,14 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             "Differences in the other metrics",
             annotated(outcome.table_of_other_metrics(), _OTHER_METRICS),
         ),
-        ("All results", annotated(every, _READING)),
+        ("All results", annotated(every, reading)),
         ("Other published metrics", annotated(beside_published.others(outcome))),
         (
-            "Accuracy at equal traffic",
-            annotated(beside_published.at_equal_megabytes(outcome), _MEGABYTES),
+            f"{capital(quality.name)} at equal traffic",
+            annotated(beside_published.at_equal_megabytes(outcome), budgets),
         ),
         (
-            "Cost to reach the target accuracy",
+            f"Cost to reach the target {outcome.deciding.name}",
             markdown(_to_target(outcome), f"{_TARGET} {outcome.link.text()}"),
         ),
         ("Runs that diverged", markdown(_diverged(outcome))),
@@ -188,8 +197,8 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             tuning.table_of_tuning(study, known),
             tuning.table_of_runners_up(study, known),
         )
-        folded += [("Tuning", markdown(tuned, _how_tuned(study.tune)))]
-        folded += [("Tuning runners-up on the test set", markdown(second, chance.RULE))]
+        folded += [("Tuning", markdown(tuned, _how_tuned(study.tune, quality)))]
+        folded += [("Tuning runners-up on the test set", markdown(second, scores.rule([quality])))]
     folded += [(drawing.title, _image(drawing)) for drawing in drawings[1:]]
     folded += [
         ("Settings and environment", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))
@@ -212,15 +221,42 @@ def _notes(study: Study, results: Path) -> list[str]:
     return list(filter(None, notes))
 
 
-def _test_images(outcome: Outcome) -> str:
-    """States whose images the accuracies are measured on."""
+def _missing_values(outcome: Outcome) -> list[str]:
+    """Returns a sentence if finished runs lack a deciding metric that has a direction."""
+    finished = [record for record in outcome.records if not scores.has_diverged(record)]
+    missing = sum(record["summary"].get(outcome.metric) is None for record in finished)
+    if not (missing and outcome.deciding.follows_metric):
+        return []
+    return [
+        f"{outcome.metric} is undefined or was not measured in {missing} of {len(finished)} finished "
+        "runs. Means and differences omit these runs."
+    ]
+
+
+def _test_set(outcome: Outcome) -> str:
+    """States whose examples the metrics are measured on."""
     if not outcome.pairs:
         return ""
-    return (
-        f"Accuracy is measured on {escape(grid.describe_test_sets(outcome))}. All agents share this "
-        "test set. Consensus accuracy evaluates the average of the agents' models; local accuracy "
-        "evaluates each agent's own model."
-    )
+    quality = outcome.study.quality
+    name = quality.name
+    sentences = [
+        f"{capital(name)} is measured on {grid.describe_test_sets(outcome)}.",
+        quality.direction,
+        f"All agents share this test set. Consensus {name} evaluates the average of the agents' models; "
+        f"local {name} evaluates each agent's own model.",
+    ]
+    if any(outcome.study.quantity(key).needs_clients for key in outcome.metrics):
+        sentences.append(
+            "Values on own data evaluate each client's test examples with the model of its agent. "
+            "Their mean counts every client once, and the pooled value joins all these predictions."
+        )
+    return " ".join(filter(None, sentences))
+
+
+def _direction_of_ranking(outcome: Outcome) -> str:
+    if not outcome.deciding.follows_metric:
+        return ""
+    return f"Methods are ranked by {escape(outcome.deciding.title)}, with the best first."
 
 
 def _image(drawing: figures.Drawing) -> str:
@@ -245,23 +281,32 @@ def _finding(outcome: Outcome, file: Path) -> tuple[str, str]:
 
 def caution(outcome: Outcome) -> str:
     """How to read the verdicts of so many comparisons."""
-    return (
-        f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
-        f"“{CANNOT_TELL}” if such an interval is wider than {WIDEST_POINTS} points, or if there are "
-        f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
-        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance. "
-        "The number of seeds to detect 1 point is for a paired t-test at the observed standard "
-        "deviation, so it is a rough estimate."
+    has_points = outcome.deciding.is_share or not outcome.deciding.follows_metric
+    too_wide = (
+        f"if such an interval is wider than {WIDEST_POINTS} points, or " if has_points else ""
     )
+    text = (
+        f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
+        f"“{CANNOT_TELL}” {too_wide}if there are "
+        f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
+        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance."
+    )
+    if has_points:
+        text += (
+            " The number of seeds to detect 1 point is for a paired t-test at the observed standard "
+            "deviation, so it is a rough estimate."
+        )
+    return text
 
 
 def _to_target(outcome: Outcome) -> Table:
     """When targets were reached first; no rows for a metric that is known at the end of runs only."""
-    rows = []
-    targets = outcome.study.targets if outcome.metric in CURVES else ()
+    study, quantity, rows = outcome.study, outcome.deciding, []
+    targets = study.targets if quantity.key in curve_keys(study.defaults) else ()
+    unit = "%" if quantity.is_share else f" {quantity.unit}".rstrip()
     for target, pair in itertools.product(targets, outcome.pairs):
-        row = {f"target {heading(outcome.metric, unit=False)}": f"{100 * target:g}%"}
-        row |= outcome.study.place(*pair)
+        row = {f"target {quantity.title}": f"{quantity.scale * target:g}{unit}"}
+        row |= study.place(*pair)
         for axis, name in ({"steps": "steps"} | AXES).items():
             seeds, runs, mean = outcome.reached(*pair, axis, target)
             row["runs reaching the target"] = f"{seeds} of {runs}"
@@ -277,7 +322,7 @@ def _cost_text(value: float) -> str:
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _how_tuned(tune: Tune) -> str:
+def _how_tuned(tune: Tune, quantity: Quantity) -> str:
     length = f"; {tune.epochs} epochs" if tune.epochs else ""
     sentences = [
         f"Candidates are ranked by the study's first metric on a validation set of "
@@ -292,11 +337,21 @@ def _how_tuned(tune: Tune) -> str:
             f"If the best learning rate is at an end of the grid, up to {tune.extend} more are tried "
             "beyond that end."
         )
-    sentences.append("A diverged run counts as chance accuracy, and its candidate is not eligible.")
+    if quantity.is_image_accuracy:
+        ineligible = "A diverged run counts as chance accuracy, and its candidate is not eligible."
+        lost, control_fails = "accuracy", "reaches less than half of the tuned method's accuracy"
+    else:
+        ineligible = (
+            f"{quantity.direction} A candidate is not eligible if one of its runs diverged or has no "
+            "value of the metric."
+        )
+        lost = "lead over chance"
+        control_fails = "keeps less than a quarter of the tuned method's lead over chance"
+    sentences.append(ineligible)
     if tune.margin_counts_collapse:
         sentences.append(
             f"An eligible rate is a factor of {tune.margin:g} below every one that diverged, or that "
-            "collapsed to a fraction of the accuracy of a lower rate."
+            f"collapsed to a fraction of the {lost} of a lower rate."
         )
     elif tune.margin:
         sentences.append(
@@ -305,8 +360,7 @@ def _how_tuned(tune: Tune) -> str:
         )
     if tune.check_same_lr:
         sentences.append(
-            "A rate is also rejected if a method that inherits it diverges, or reaches less than half "
-            "of the tuned method's accuracy."
+            f"A rate is also rejected if a method that inherits it diverges, or {control_fails}."
         )
     sentences += [
         "If the winner's lead is within the standard deviation over seeds, the runner-up is also "
@@ -319,11 +373,16 @@ def _how_tuned(tune: Tune) -> str:
 
 
 def _diverged(outcome: Outcome) -> Table:
+    quality = outcome.study.quality
+
+    def level(run: Record) -> str:
+        return quality.show(scores.values({0: run}, quality.key).get(0, math.nan))
+
     return as_table(
         [
             outcome.study.place(*pair)
             | {"seed": str(seed), "step": str(run["step"]), "reason": run["reason"]}
-            | {"counted as (%)": f"{100 * chance.accuracy(scores.classes(run)):.2f}"}
+            | {quality.with_unit("counted as"): level(run)}
             for pair in outcome.pairs
             for seed, run in outcome.runs(*pair).items()
             if run["status"] == "diverged"
@@ -334,6 +393,10 @@ def _diverged(outcome: Outcome) -> Table:
 _SETTINGS = (
     *("dataset", "model", "epochs", "eval_every", "batch_size", "lr", "schedule", "agents"),
     *("topology", "alpha", "seed"),
+)
+_TASK_SETTINGS = (
+    *("task", "epochs", "eval_every", "batch_size", "lr", "schedule", "agents", "topology"),
+    *("partition", "seed"),
 )
 _VERSIONS = (
     "ccl_jax",
@@ -352,7 +415,8 @@ _VERSIONS = (
 def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     """Settings, versions, hardware, dates and time; what differs between runs has all its values."""
     made = [run["made_with"] for run in (*outcome.records, *tuning_runs)]
-    facts = {name: [records.value(run, name) for run in outcome.records] for name in _SETTINGS}
+    settings = _SETTINGS if outcome.study.defaults.task is None else _TASK_SETTINGS
+    facts = {name: [records.value(run, name) for run in outcome.records] for name in settings}
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
     facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
     runs = [*outcome.records, *tuning_runs]

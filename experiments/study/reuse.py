@@ -70,11 +70,13 @@ class Check:
       known: The usable records, by the identity of a run.
       matches: The comparison of the usable record of each run, or else of its best other record.
       equivalents: As in `StoredPlan`.
+      incomplete: The identities of the runs that were recorded before one of the study's metrics.
     """
 
     known: dict[str, Record] = dataclasses.field(default_factory=dict)
     matches: dict[str, Match] = dataclasses.field(default_factory=dict)
     equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
+    incomplete: set[str] = dataclasses.field(default_factory=set)
 
     def add(self, identity: str, record: Record, match: Match) -> None:
         """Considers a record that is later than all records so far."""
@@ -109,7 +111,12 @@ class Check:
                 )
         if subject := self._describe(jobs, Fit.KEPT):
             sentences.append(f"{subject} are still used, because --keep_runs was passed.")
-        identities = {job.identity for job in jobs} & self.known.keys()
+        planned = {job.identity for job in jobs}
+        if count := len(planned & self.incomplete - self.known.keys()):
+            sentences.append(
+                f"Earlier runs that did not record all metrics of this study ({count}) are not used."
+            )
+        identities = planned & self.known.keys()
         used = [self.known[x] for x in identities if not self.matches[x].changes]
         checksums = checksums_of(used, self.equivalents)
         if mixed := [name for name, versions in checksums.items() if len(versions) > 1]:
@@ -153,6 +160,9 @@ def check(study: Study, results: Path, stored: StoredPlan | None = None) -> Chec
     for record in records.versions(results, preferred=file):
         assumed_labels = stored.first_labels if record["id"] in own_ids else {}
         for identity, settings in records.filed_under(record, results, assumed_labels).items():
+            if records.lacks_keys(record, study.metrics):
+                result.incomplete.add(identity)
+                continue
             match = matcher.compare(record, settings)
             result.add(identity, record, match)
             if implied_data_dir and settings.get("data_dir") == implied_data_dir:

@@ -1,14 +1,27 @@
-"""Applies the rule for diverged runs (`ccl_jax.runs.reporting.chance`) to the records of a study."""
+"""Applies the rule for diverged runs (`ccl_jax.runs.reporting.chance`) to the records of a study.
 
+An accuracy on images counts as chance. Other metrics can end far worse than chance, or have no chance
+level. A diverged run therefore counts as the worse of that level and the worst finished run at its grid
+point, so that diverging never improves the rank of a method.
+"""
+
+import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import chance
-from experiments.study import records
+from experiments.study import plan, records
+from experiments.study._quantities import Quantity
+from experiments.study.plan import Job, Study
 from experiments.study.records import Record
 
 Runs = Mapping[int, Record]
 """The records of one method at one grid point, by seed."""
+
+_RULE = (
+    "A diverged run counts as the chance level or as the worst finished run at its grid point, "
+    "whichever is worse. Costs and other values without a direction omit it."
+)
 
 _LABEL_SETTINGS = ("dataset", "data_dir", "domain", "labels", "label_column", "skip")
 
@@ -44,9 +57,46 @@ def with_classes(record: Record, others: Sequence[Record]) -> Record:
     return record
 
 
-def includes_diverged(name: str) -> bool:
-    """Returns whether diverged runs have a value of a metric or setting."""
-    return name in chance.ACCURACIES or name in Config.__dataclass_fields__
+def rule(quantities: Iterable[Quantity]) -> str:
+    """Returns the sentences that explain how diverged runs count in a table of these quantities."""
+    return _RULE if any(x.follows_metric or x.is_of_task for x in quantities) else chance.RULE
+
+
+def chance_level(record: Record, quantity: Quantity) -> float | None:
+    """Returns the value of a model that has learned nothing, or None if it is unknown."""
+    level = chance.summary(_levels(record)).get(quantity.key)
+    if level is not None or quantity.metric is None or quantity.is_of_task:
+        return level
+    if quantity.metric.name == "loss" and (count := classes(record)):
+        return math.log(count)
+    return quantity.metric.chance
+
+
+def with_levels(study: Study, found: Sequence[tuple[Job, Record]]) -> list[tuple[Job, Record]]:
+    """Stores in each diverged record the values with which it counts among these runs."""
+    stored = [record for _, record in found]
+    if not count_diverged(stored):
+        return list(found)
+    quantities = [
+        x for x in map(study.quantity, plan.comparable(study.defaults)) if x.follows_metric
+    ]
+
+    def completed(job: Job, record: Record) -> Record:
+        record = with_classes(record, stored)
+        levels = chance.summary(_levels(record))
+        finished = [x for other, x in found if other.cell == job.cell and not has_diverged(x)]
+        for quantity in quantities:
+            measured = [other["summary"].get(quantity.key) for other in finished]
+            known = [x for x in (chance_level(record, quantity), *measured) if x is not None]
+            if known:
+                levels[quantity.key] = min(known) if quantity.sign > 0 else max(known)
+        return record | {"chance": levels}
+
+    return [(job, completed(job, x) if has_diverged(x) else x) for job, x in found]
+
+
+def _levels(record: Record) -> chance.Chance:
+    return record["chance"] if "chance" in record else classes(record)
 
 
 def values(runs: Runs, name: str) -> dict[int, float]:
@@ -54,18 +104,22 @@ def values(runs: Runs, name: str) -> dict[int, float]:
     measured, diverged = {}, {}
     for seed, record in runs.items():
         if has_diverged(record) and name not in Config.__dataclass_fields__:
-            diverged[seed] = classes(record)
+            diverged[seed] = _levels(record)
         else:
             measured[seed] = records.value(record, name)
     return chance.values(name, measured, diverged)
 
 
 def score(record: Record, metric: str) -> float:
-    """Returns the metric by which tuning ranks a run, or 0 if the run has no such value."""
-    summary = chance.summary(classes(record)) if has_diverged(record) else record["summary"]
-    return summary.get(metric, 0.0)
+    """Returns the value with which a run counts, or 0 if the run has no such value."""
+    summary = chance.summary(_levels(record)) if has_diverged(record) else record["summary"]
+    return summary.get(metric) or 0.0
 
 
-def treatment(metric: str) -> str:
-    """Describes how a summary of a metric treats diverged runs."""
-    return "counted as chance accuracy" if includes_diverged(metric) else "omitted"
+def merit(record: Record, quantity: Quantity) -> float:
+    """Returns the number that tuning maximizes. It is lowest for a run without a final value."""
+    if not has_diverged(record) and record["summary"].get(quantity.key) is None:
+        return -math.inf
+    if has_diverged(record) and not quantity.is_image_accuracy:
+        return -math.inf
+    return quantity.sign * score(record, quantity.key)

@@ -2,8 +2,8 @@
 
 1. All candidates run with the first seed. The best fraction `keep` of them, and at least two, advance
    to each further seed (successive halving).
-2. A candidate that diverged with any seed is rejected. With a `margin`, so is every learning rate that
-   is not at least this factor below all rates that diverged or collapsed.
+2. A candidate that diverged or lacks the deciding metric with any seed is rejected. With a `margin`, so
+   is every learning rate that is not at least this factor below all rates that diverged or collapsed.
 3. With `extend`, the grid grows by one rate while its best rate is at an end, or all are rejected.
 4. With `check_same_lr`, the methods that inherit the best rate also run with it. If one of them diverges
    or collapses, the rate is rejected and the selection is repeated.
@@ -12,11 +12,12 @@
 import dataclasses
 import math
 from collections.abc import Mapping
+from statistics import fmean
 
-from ccl_jax.runs.reporting import chance
+from experiments.study._quantities import Quantity
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
-from experiments.study.scores import classes, score
+from experiments.study.scores import chance_level, has_diverged, merit
 
 # An unstable run often ends near chance accuracy with finite losses. A method has collapsed if it has
 # less than this fraction of the accuracy of the method whose rate it inherits.
@@ -30,6 +31,13 @@ _COLLAPSE_FRACTION_OF_LEAD = 0.25
 # with many classes, has this multiple of chance accuracy.
 _LEARNED_LEAD = 0.1
 _LEARNED_MULTIPLE = 3
+
+# For a metric that is not a percentage, the lead is relative to the chance level. With two classes, this
+# fraction equals the lead above.
+_LEARNED_FRACTION_OF_CHANCE = 0.2
+
+UNDEFINED = "the metric is undefined"
+"""The reason for rejecting a candidate that has finished without a value of the deciding metric."""
 
 
 @dataclasses.dataclass
@@ -51,18 +59,32 @@ class Selection:
     rejected: dict[str, str] = dataclasses.field(default_factory=dict)
     next_rate: float | None = None
 
+    @property
+    def lacks_metric(self) -> bool:
+        """Whether tuning has failed, and the deciding metric was undefined in some of its runs."""
+        return self.finished and not self.ranked and UNDEFINED in self.rejected.values()
+
 
 def select(study: Study, known: Mapping[str, Record], method: str, cell: Cell) -> Selection:
     """Applies the rule as far as the records in `known` allow."""
     return _Selector(study, known, method, cell).select()
 
 
-def _has_collapsed(accuracy: float, reference: float, chance_level: float) -> bool:
-    """Whether a run has lost most of the accuracy of a reference run that has learned."""
-    if reference < min(chance_level + _LEARNED_LEAD, _LEARNED_MULTIPLE * chance_level):
+def _has_collapsed(quantity: Quantity, value: float, reference: float, level: float | None) -> bool:
+    """Whether a run has lost most of the lead over chance of a reference run that has learned.
+
+    `value` and `reference` are results of `merit`, and `level` is the chance level.
+    """
+    if level is None:
         return False
-    near_chance = chance_level + _COLLAPSE_FRACTION_OF_LEAD * (reference - chance_level)
-    return accuracy < max(COLLAPSE_FRACTION * reference, near_chance)
+    level *= quantity.sign
+    limit = level + _COLLAPSE_FRACTION_OF_LEAD * (reference - level)
+    lead = _LEARNED_LEAD if quantity.is_share else _LEARNED_FRACTION_OF_CHANCE * abs(level)
+    learned = level + lead
+    if quantity.is_image_accuracy:
+        limit = max(limit, COLLAPSE_FRACTION * reference)
+        learned = min(learned, _LEARNED_MULTIPLE * level)
+    return reference >= learned and value < limit
 
 
 class _MissingRunsError(Exception):
@@ -74,6 +96,7 @@ class _Selector:
         assert study.tune is not None
         self.study = study
         self.tune = study.tune
+        self.quantity = study.quantity(study.metrics[0])
         self.known = known
         self.method = method
         self.cell = cell
@@ -91,7 +114,9 @@ class _Selector:
         except _MissingRunsError:
             return Selection(list(self.jobs.values()), rejected=self.rejected)
         jobs = list(self.jobs.values())
-        return Selection(jobs, True, ranked, self.rejected, self._next_rate(ranked))
+        selection = Selection(jobs, True, ranked, self.rejected)
+        selection.next_rate = None if selection.lacks_metric else self._next_rate(ranked)
+        return selection
 
     def _rank(self) -> list[str]:
         """Ranks the eligible candidates. If all finalists are rejected, the others compete again."""
@@ -109,9 +134,11 @@ class _Selector:
             if index:
                 labels = labels[: max(2, math.ceil(self.tune.keep * len(labels)))]
             for label, record in zip(labels, self._records(self.method, labels, seed), strict=True):
-                totals[label] += score(record, self.study.metrics[0])
-                if record["status"] == "diverged":
+                totals[label] += merit(record, self.quantity)
+                if has_diverged(record):
                     self._reject_unstable(label, "diverged")
+                elif record["summary"].get(self.quantity.key) is None:
+                    self.rejected.setdefault(label, UNDEFINED)
                 else:
                     self.finished_runs[label, seed] = record
             if self.tune.margin_counts_collapse:
@@ -126,25 +153,36 @@ class _Selector:
             if not self.study.applies(control, self.cell):
                 continue
             records = [self._records(control, [label], seed)[0] for seed in self.tune.seeds]
-            total = sum(score(record, self.study.metrics[0]) for record in records)
-            if any(record["status"] == "diverged" for record in records):
+            if any(map(has_diverged, records)):
                 self._reject_unstable(label, "diverged", control)
-            elif total < COLLAPSE_FRACTION * self.total_scores[label]:
+            elif self._has_control_collapsed(label, records):
                 self._reject_unstable(label, "collapsed", control)
         return label not in self.rejected
 
+    def _has_control_collapsed(self, label: str, records: list[Record]) -> bool:
+        """Compares the runs of a control with those of the candidate whose rate it inherits."""
+        total = sum(merit(record, self.quantity) for record in records)
+        if self.quantity.is_image_accuracy:
+            return total < COLLAPSE_FRACTION * self.total_scores[label]
+        levels = [x for record in records if (x := chance_level(record, self.quantity)) is not None]
+        mean, reference = total / len(records), self.total_scores[label] / len(records)
+        return _has_collapsed(self.quantity, mean, reference, fmean(levels) if levels else None)
+
     def _reject_collapsed(self) -> None:
         """Compares each run with the best one of at most its rate, because a low rate is only slow."""
-        metric = self.study.metrics[0]
-        for (label, _), record in self.finished_runs.items():
+        quantity = self.quantity
+        for (label, seed), record in self.finished_runs.items():
             trial = self.candidates[label]
             reference = max(
-                score(other_record, metric)
-                for (other, _), other_record in self.finished_runs.items()
+                merit(other_record, quantity)
+                for (other, other_seed), other_record in self.finished_runs.items()
                 if self.candidates[other].get("option") == trial.get("option")
                 and self.candidates[other]["lr"] <= trial["lr"]
+                # The seed selects the validation examples, on which a loss depends strongly.
+                and (other_seed == seed or quantity.is_image_accuracy)
             )
-            if _has_collapsed(score(record, metric), reference, chance.accuracy(classes(record))):
+            level = chance_level(record, quantity)
+            if _has_collapsed(quantity, merit(record, quantity), reference, level):
                 self._reject_unstable(label, "collapsed")
 
     def _reject_unstable(self, label: str, failure: str, control: str = "") -> None:

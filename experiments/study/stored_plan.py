@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from ccl_jax import tasks
 from ccl_jax.data import datasets
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import plain
@@ -132,21 +133,20 @@ def measure(study: Study) -> tuple[Inputs, list[str]]:
       ValueError: If the plan uses different data under one name, or the user's data are invalid.
     """
     inputs.forget_datasets()
-    tasks = {
+    readers = {
         (name, config.data_dir, config.labels): (reader, config)
         for config in _configs(study)
         for name, reader in inputs.readers(run_identity.settings_of(config)).items()
     }
     measured: Inputs = {}
     unreadable = []
-    for (name, *_), (reader, config) in tasks.items():
-        may_download = config.dataset in datasets.downloadable() or config.dataset.startswith(
-            "hub:"
-        )
+    for (name, *_), (reader, config) in readers.items():
+        may_download = _may_download(config)
         try:
             parts = reader(config.replace(download=False) if may_download else config)
         except (OSError, ValueError, ImportError):
-            if config.dataset in OWN and config.data_dir and Path(config.data_dir).exists():
+            is_own = config.dataset in OWN or (config.task is not None and not may_download)
+            if is_own and config.data_dir and Path(config.data_dir).exists():
                 raise
             # Finished runs stay usable without their files. A missing run will report the error.
             unreadable.append(name)
@@ -157,6 +157,12 @@ def measure(study: Study) -> tuple[Inputs, list[str]]:
                 "Give each path its own [data.NAME] table."
             )
     return measured, unreadable
+
+
+def _may_download(config: Config) -> bool:
+    if config.task is not None:
+        return tasks.get(config.task).download is not None
+    return config.dataset in datasets.downloadable() or config.dataset.startswith("hub:")
 
 
 def _configs(study: Study) -> list[Config]:

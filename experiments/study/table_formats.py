@@ -10,9 +10,10 @@ from pathlib import Path
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
 from experiments._support import csv_files
-from experiments.study import grid, latex, scores, symbols
+from experiments.study import grid, latex, symbols
+from experiments.study._quantities import Quantity
 from experiments.study.grid import Grid
-from experiments.study.outcome import Outcome, Table, heading, is_share, scale, verdict
+from experiments.study.outcome import Outcome, Table
 from experiments.study.plan import Cell
 
 # So many entries and their row's label fit the width of a terminal.
@@ -32,7 +33,7 @@ def write(outcome: Outcome, folder: Path) -> None:
 
 def _markdown_page(outcome: Outcome) -> str:
     tables = []
-    for metric in outcome.study.metrics:
+    for metric in outcome.metrics:
         means = grid.of(outcome, metric)
         tables.append((means.table(), means.caption))
         tables.append(
@@ -78,7 +79,7 @@ def csv(outcome: Outcome) -> str:
     """Returns a row per metric and method, with columns for each grid point and for their mean."""
     rows = [
         _csv_row(outcome, method, metric)
-        for metric in outcome.study.metrics
+        for metric in outcome.metrics
         for method in grid.of(outcome, metric).rows
     ]
     file = io.StringIO()
@@ -87,7 +88,8 @@ def csv(outcome: Outcome) -> str:
 
 
 def _csv_row(outcome: Outcome, method: str, metric: str) -> dict[str, str]:
-    row = {"method": method, "metric": heading(metric)}
+    quantity = outcome.study.quantity(metric)
+    row = {"method": method, "metric": quantity.heading}
 
     def add(labels: Sequence[str], columns: dict[str, str]) -> None:
         prefix = f"{', '.join(labels)}: " if labels else ""
@@ -95,9 +97,9 @@ def _csv_row(outcome: Outcome, method: str, metric: str) -> dict[str, str]:
 
     for cell in outcome.cells:
         runs, mean, std = outcome.spread(cell, method, metric)
-        add(cell, {"mean": _number(mean, metric), "std": _number(std, metric)})
+        add(cell, {"mean": _number(mean, quantity), "std": _number(std, quantity)})
         add(cell, {"runs": str(runs), "diverged": str(outcome.diverged(cell, method))})
-    row["treatment of diverged runs"] = scores.treatment(metric)
+    row["treatment of diverged runs"] = quantity.treatment
     row["baseline"] = outcome.study.reference_of(method) or ""
     for cell in outcome.cells:
         add(cell, {"learning rate": grid.learning_rate(outcome, cell, method)})
@@ -114,17 +116,18 @@ def _csv_difference(
     outcome: Outcome, cells: Sequence[Cell], method: str, metric: str
 ) -> dict[str, str]:
     difference = outcome.effect(cells, method, metric).difference
+    quantity = outcome.study.quantity(metric)
     columns = {
-        "difference": _number(difference.mean, metric),
-        "95% interval low": _number(difference.low, metric),
-        "95% interval high": _number(difference.high, metric),
+        "difference": _number(difference.mean, quantity),
+        "95% interval low": _number(difference.low, quantity),
+        "95% interval high": _number(difference.high, quantity),
         "paired seeds": str(difference.n),
-        "verdict": verdict(difference, metric),
-        statistics.SEEDS_NEEDED: str(difference.seeds_needed or "") if is_share(metric) else "",
+        "verdict": quantity.verdict(difference),
+        statistics.SEEDS_NEEDED: str(difference.seeds_needed or "") if quantity.is_share else "",
     }
     is_compared = difference.n and outcome.study.reference_of(method)
     return columns if is_compared else dict.fromkeys(columns, "")
 
 
-def _number(value: float, metric: str) -> str:
-    return "" if math.isnan(value) else f"{scale(metric) * value:.6g}"
+def _number(value: float, quantity: Quantity) -> str:
+    return "" if math.isnan(value) else f"{quantity.scale * value:.6g}"

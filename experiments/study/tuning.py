@@ -19,11 +19,12 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import inputs, records, reuse, run_identity, search, stored_plan
-from experiments.study.outcome import Outcome, Table, as_table, lost, said, show_spread
+from experiments.study import inputs, records, reuse, run_identity, scores, search, stored_plan
+from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
-from experiments.study.selection import score, select
+from experiments.study.scores import merit, score  # noqa: F401 (released name of this module)
+from experiments.study.selection import select
 
 Known = Mapping[str, Record]
 """Records by identity."""
@@ -35,7 +36,7 @@ class Choice(NamedTuple):
     """What tuning has chosen for a method in a cell: a candidate's label and settings.
 
     The runner-up is the second best with as many seeds, if there is one. `lead` is by how much the
-    deciding metric is higher, mean over seeds, and `spread` its standard deviation; NaN where unknown.
+    deciding metric is better, mean over seeds, and `spread` its standard deviation; NaN where unknown.
     """
 
     label: str
@@ -74,11 +75,21 @@ def failures(study: Study, known: Known) -> list[str]:
     sentences = []
     for method, cell in study.tuning_pairs():
         selection = select(study, known, method, cell)
-        if selection.finished and not selection.ranked:
+        where = ", ".join([method, *cell])
+        if selection.lacks_metric:
+            sentences.append(
+                f"Tuning cannot choose for {where}, because {study.metrics[0]} is undefined on the "
+                "validation data. Increase tune.validation, or put another metric first in metrics."
+            )
+        elif selection.finished and not selection.ranked:
             reasons = "; ".join(f"{label}: {why}" for label, why in selection.rejected.items())
-            where = ", ".join([method, *cell])
             sentences.append(f"Tuning found no stable learning rate for {where} ({reasons}).")
     return sentences
+
+
+def lacks_metric(study: Study, known: Known) -> bool:
+    """Whether any of the `failures` is due to an undefined metric, which lower rates do not mend."""
+    return any(select(study, known, *pair).lacks_metric for pair in study.tuning_pairs())
 
 
 def recall(study: Study, folder: Path) -> None:
@@ -105,8 +116,8 @@ def propose(study: Study, known: Known, folder: Path) -> None:
             left = min(study.tune.trials - len(trials), search.TOGETHER)
             runs = [study.tuning_job(*pair, label_of(trial), seed).identity for trial in trials]
             if left and all(run in known for run in runs):
-                scores = [score(known[run], study.metrics[0]) for run in runs]
-                tried = zip(trials, scores, strict=True)
+                merits = [merit(known[run], study.quality) for run in runs]
+                tried = zip(trials, merits, strict=True)
                 new[pair] = trials + study.space(*pair).propose(tried, left, seed + len(trials))
         study.tune.proposed.update(new)
         kept = _kept(folder / _TRIALS)
@@ -188,7 +199,7 @@ def chosen(study: Study, known: Known) -> dict[tuple[str, Cell], Choice]:
             leads = []
             for seed in study.tune.seeds if second else ():
                 runs = (study.tuning_job(*pair, x, seed).identity for x in (label, second))
-                leads.append(np.subtract(*(score(known[run], study.metrics[0]) for run in runs)))
+                leads.append(np.subtract(*(merit(known[run], study.quality) for run in runs)))
             _, lead, std = statistics.spread(leads)
             settings = candidates[label], candidates.get(second, {})
             found[pair] = Choice(label, settings[0], second, settings[1], lead, std)
@@ -216,19 +227,20 @@ def runner_up_jobs(study: Study, known: Known) -> list[Job]:
 
 def table_of_tuning(study: Study, known: Known) -> Table:
     """Head and rows of what tuning tried: mean of the deciding metric on the held-out part."""
-    picked, metric, rows = chosen(study, known), study.metrics[0], []
+    picked, quantity, rows = chosen(study, known), study.quality, []
     for method, cell in study.tuning_pairs():
         selection = select(study, known, method, cell)
         runs: dict[tuple[str, str], list[Record]] = {
             (method, label): [] for label in study.candidates(method, cell)
         }
-        for job in selection.jobs:
-            if job.identity in known:
-                runs.setdefault((job.method, job.candidate), []).append(known[job.identity])
+        for job, record in scores.with_levels(study, _finished(selection.jobs, known)):
+            runs.setdefault((job.method, job.candidate), []).append(record)
         choice = picked.get((method, cell))
         for (tried_method, label), found in runs.items():
-            scores = statistics.spread([score(record, metric) for record in found])
-            row = {"candidate": label, "accuracy (%)": show_spread(scores, metric)}
+            values = scores.values(dict(enumerate(found)), quantity.key)
+            spread = statistics.spread(list(values.values()))
+            row = {"candidate": label}
+            row[quantity.with_unit(quantity.name)] = quantity.show_spread(spread)
             row["runs"] = f"{len(found)}{lost(found)}"
             if tried_method != method:
                 row["chosen"] = f"checks the rate of {method}"
@@ -242,33 +254,40 @@ def table_of_tuning(study: Study, known: Known) -> Table:
     return as_table(rows)
 
 
+def _finished(jobs: list[Job], known: Known) -> list[tuple[Job, Record]]:
+    return [(job, known[job.identity]) for job in jobs if job.identity in known]
+
+
 def _told(study: Study, method: str, cell: Cell, choice: Choice) -> str:
     """Whether a choice is near an end of its range, and whether its lead is clear."""
     ends = study.space(method, cell).near_end(choice.settings)
     told = ["yes: best eligible score", *(f"{name} is near the end of its range" for name in ends)]
     if choice.close:
-        points = f"{100 * choice.lead:.2f} points, standard deviation {100 * choice.spread:.2f}"
-        told += [f"not clearly ahead of {choice.runner_up} ({points})"]
+        quantity = study.quality
+        lead = f"{quantity.show(choice.lead)} {'points' if quantity.is_share else quantity.unit}"
+        spread = f"standard deviation {quantity.show(choice.spread)}"
+        told += [f"not clearly ahead of {choice.runner_up} ({lead.strip()}, {spread})"]
     return "; ".join(told)
 
 
 def table_of_runners_up(study: Study, known: Known) -> Table:
     """Head and rows of what the runners-up gave on the test set, beside what was chosen."""
-    picked, metric, rows = chosen(study, known), study.metrics[0], []
-    first, second = (
-        Outcome(study, [(job, known[job.identity]) for job in jobs if job.identity in known])
-        for jobs in (study.jobs(choices(study, known)), runner_up_jobs(study, known))
-    )
+    picked, quantity, rows = chosen(study, known), study.quality, []
+    metric, heading = quantity.key, quantity.with_unit(quantity.name)
+    winners = _finished(study.jobs(choices(study, known)), known)
+    # Diverged runs must count alike on both sides of a difference.
+    both = scores.with_levels(study, winners + _finished(runner_up_jobs(study, known), known))
+    first, second = Outcome(study, both[: len(winners)]), Outcome(study, both[len(winners) :])
     for cell, method in second.pairs:
         choice = picked[method, study.tuning_cell(cell, method)]
         own, other = (found.spread(cell, method, metric) for found in (first, second))
-        row = {"chosen": choice.label, "accuracy (%)": show_spread(own, metric)}
-        row |= {"runner-up": choice.runner_up, "runner-up accuracy (%)": show_spread(other, metric)}
+        row = {"chosen": choice.label, heading: quantity.show_spread(own)}
+        row |= {"runner-up": choice.runner_up, f"runner-up {heading}": quantity.show_spread(other)}
         if first.diverged(cell, method) or second.diverged(cell, method):
             row["diverged"] = str(first.diverged(cell, method))
             row["runner-up diverged"] = str(second.diverged(cell, method))
         values = (found.values(cell, method, metric) for found in (second, first))
         difference = statistics.paired(*values)
-        row |= said(difference, metric) | {"seeds": str(difference.n)}
+        row |= quantity.columns(difference) | {"seeds": str(difference.n)}
         rows.append(study.place(cell, method) | row)
     return as_table(rows)

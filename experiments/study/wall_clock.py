@@ -11,12 +11,15 @@ import functools
 import math
 from typing import NamedTuple
 
+import jax
+
 from ccl_jax import algorithms, losses
 from ccl_jax.algorithms.base import Method
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation.task_model import InitialModel
 from ccl_jax.training import Objective
 from experiments import flops, methods
 
@@ -68,6 +71,17 @@ def cost(
 
     The rounds are an estimate. The record of a run replaces it with the count of the run.
     """
+    per_image = flops.forward_by_xla(model or config.model, num_classes, image_shape, config.norm)
+    return _of_step(config, num_classes, per_image)
+
+
+def cost_of_task(config: Config, initial: InitialModel) -> Cost:
+    """Like `cost`, but counts only the matrix products and convolutions of a task's model."""
+    forward = jax.make_jaxpr(initial.model.forward)(initial.variables, initial.inputs)
+    return _of_step(config, initial.num_classes or 0, flops.count(forward.jaxpr))
+
+
+def _of_step(config: Config, num_classes: int, forward_flops: float) -> Cost:
     topology = preparation.make_topology(config)
     neighbors = int(topology.mask.sum(axis=-1).max())
     # On a small graph the same is measured faster, and once for all runs.
@@ -87,14 +101,13 @@ def cost(
         cross_neighbors=config.cross_neighbors,
     )
     passes = objective.passes(neighbors, crossed, 1 / config.local_steps)
-    per_image = flops.forward_by_xla(model or config.model, num_classes, image_shape, config.norm)
     # Models that the method itself does not send, and replies, come once, however often agents mix.
     apart = losses.needs.foreign(objective.needs) and not measured.sends_models
     replies = crossed + ("class_sums" in objective.needs)
     waits = (measured.exchanges - crossed) * config.gossip_steps + apart + replies
     # What else losses send goes with what is sent anyway, if anything is.
     waits = max(waits, any(losses.needs.NEEDS[need].sends for need in objective.needs))
-    return Cost(passes * config.batch_size * per_image, waits / config.local_steps)
+    return Cost(passes * config.batch_size * forward_flops, waits / config.local_steps)
 
 
 @functools.cache

@@ -1,0 +1,61 @@
+"""The results of a task's clients, each on its own test examples."""
+
+from ccl_jax import tasks
+from ccl_jax.runs.reporting import statistics
+from experiments.study import inputs, scores
+from experiments.study.outcome import Outcome, Table, as_table, lost
+from experiments.study.plan import Study
+
+# Each client is a column of the table.
+_MOST_CLIENTS = 12
+
+
+def check(study: Study) -> None:
+    """Raises ValueError if the deciding metric needs clients that the test examples do not have."""
+    quantity = study.quantity(study.metrics[0])
+    if quantity.metric is None or not quantity.needs_clients:
+        return
+    for pair in study.planned_pairs():
+        dataset = inputs.dataset(study.config(*pair))
+        if isinstance(dataset, tasks.TaskDataset) and dataset.test.clients is None:
+            raise ValueError(
+                f"The study decides by {quantity.key}, but the test examples of the task "
+                f"{dataset.name} have no clients. Return train_clients and test_clients in its "
+                f"TaskData, or put consensus_{quantity.metric.name} first in metrics."
+            )
+
+
+def table(outcome: Outcome) -> Table:
+    """Returns a row per method and a column per client. It is empty if there are many clients."""
+    quality = outcome.study.quality
+    assert quality.metric is not None
+    names = sorted({name for record in outcome.records for name in record.get("clients", ())})
+    rows = []
+    for pair in outcome.pairs if 0 < len(names) <= _MOST_CLIENTS else ():
+        runs = outcome.runs(*pair).values()
+        finished = [run.get("clients", {}) for run in runs if not scores.has_diverged(run)]
+        row = outcome.study.place(*pair) | {"runs": f"{len(runs)}{lost(runs)}"}
+        for name in names:
+            values = [clients.get(name, {}).get(quality.metric.name) for clients in finished]
+            spread = statistics.spread([value for value in values if value is not None])
+            row[f"client {name}"] = quality.show_spread(spread)
+        rows.append(row)
+    return as_table(rows)
+
+
+def caption(outcome: Outcome) -> str:
+    """Returns the caption of `table`."""
+    quality = outcome.study.quality
+    sizes: dict[str, set[int]] = {}
+    for record in outcome.records:
+        for name, client in record.get("clients", {}).items():
+            sizes.setdefault(name, set()).add(client["test_examples"])
+    listed = "; ".join(
+        f"{name}: {' or '.join(f'{size:,}' for size in sorted(sizes[name]))}"
+        for name in sorted(sizes)
+    )
+    return (
+        f"The {quality.with_unit(quality.name)} on each client's test examples, with the model of its "
+        "agent: mean ± standard deviation over the seeds that did not diverge. A dash marks an "
+        f"undefined value. The numbers of test examples are {listed}."
+    )
