@@ -140,7 +140,7 @@ def _remark(axes: "Axes", y: float, text: str) -> None:
 
 
 def _hint(quantity: Quantity) -> str:
-    return "; lower is better" if quantity.sign < 0 else ""
+    return "\n(lower is better)" if quantity.sign < 0 else ""
 
 
 def _name_axis(axes: "Axes", axis: str, outcome: Outcome, key: str, width: int = 48) -> None:

@@ -377,7 +377,7 @@ def test_a_list_of_datasets_writes_a_page_for_each(tmp_path, capsys, monkeypatch
 
 def test_the_page_names_the_test_images_of_each_grid_point():
     plan = catalogue.load("finetuning", "elpv", seeds=[0])
-    text = report._test_images(outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()]))
+    text = report._test_set(outcome.Outcome(plan, [(job, made_up(job)) for job in plan.jobs()]))
     assert "elpv-random (known modules)" in text and "elpv (new modules)" in text
 
 

@@ -170,7 +170,7 @@ def test_the_default_metrics_follow_the_direction(write):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (PLAN + 'model = "lenet5"', "--model applies only to image datasets"),
+        (PLAN + 'model = "lenet5"', "`model` applies only to image datasets"),
         (PLAN.replace('"line"', '"lines"'), "unknown task 'lines'.*--extension=FILE"),
         ('metrics = ["consensus_accuracy"]' + PLAN, "unknown metric 'consensus_accuracy'"),
         ('metrics = ["consensus_distance"]' + PLAN + TUNE, "must have a direction"),
@@ -328,7 +328,7 @@ def test_figures_use_the_unit_and_the_direction(write):
     outcome = outcome_of(write(PLAN), alone=(300.0, 400.0, 500.0), gossip=(1.0, 2.0, 3.0))
     bars = drawn(_ranking_figures.of_page(outcome)[0])
     assert [bar.get_width() for bar in bars.patches] == [2, 400]
-    assert " ".join(bars.get_xlabel().split()) == "consensus error (days); lower is better"
+    assert " ".join(bars.get_xlabel().split()) == "consensus error (days) (lower is better)"
     assert bars.get_xscale() == drawn(figures.curves(outcome)).get_yscale() == "log"
     assert drawn(figures.heatmap(outcome, "lr", "agents")).images[0].cmap.name == "Blues_r"
 
@@ -400,3 +400,23 @@ def test_workers_find_the_task_and_an_edit_repeats_its_runs(capsys):
     assert report.main(["report", *FLAGS]) == 0
     assert "warning" not in capsys.readouterr().err
     assert (FOLDER / "ranking.png").exists()
+
+
+@pytest.mark.slow
+def test_a_stored_run_on_images_gains_its_test_loss(write, tmp_path):
+    text = IMAGES.replace("[0, 1, 2]", "[0]").replace("alone =", "# alone =")
+    text += "[settings]\nagents = 2\nepochs = 1\nbatch_size = 256\ndevices = 1\n"
+    command.run(catalogue.load(write(text)), tmp_path)
+    file = tmp_path / "mine-digits/runs.jsonl"
+    (record,) = records.read(file)
+    folder = records.folder(record["id"], tmp_path)
+    loss = json.loads((folder / "summary.json").read_text())["consensus_loss"]
+    del record["summary"]["consensus_loss"]
+    records.write(file, [record])
+    (folder / "record.json").write_text(json.dumps(record))
+
+    command.run(catalogue.load(write('metrics = ["consensus_loss"]\n' + text)), tmp_path)
+    (record,) = records.read(file)
+    # Records have six significant digits.
+    assert record["summary"]["consensus_loss"] == pytest.approx(loss, 1e-5)
+    assert record["rows"]["consensus_loss"] == [record["summary"]["consensus_loss"]]
