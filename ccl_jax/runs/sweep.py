@@ -281,9 +281,10 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
     if hosts.is_first() and (summaries := done(_results(ended))):
         if config.seeds == 1:
             workdir.write_json("comparison.json", {each["label"]: each for each in summaries})
-            print(results_table([_marked(_counted(run)) for run in ended]))
+            print(results_table([_marked(_counted(run, summaries)) for run in ended]))
         else:
-            tell({name: [_counted(x) for x in ended if x.config.label == name] for name in labels})
+            counted = [_counted(run, summaries) for run in ended]
+            tell({name: [x for x in counted if x["label"] == name] for name in labels})
         if len(summaries) < len(ended):
             print(chance.rule(config.task))
         print(accuracy_legend(config))
@@ -297,15 +298,17 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
             print(f"data partition: {split}")
 
 
-def _counted(run: Ended) -> dict[str, Any]:
+def _counted(run: Ended, finished: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Returns the summary of a run, at chance level if it diverged."""
     if not isinstance(run.result, Diverged):
         return run.result
     config = run.config
-    names = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
+    names: dict[str, Any] = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
     levels = chance.summary(chance.read(run.directory, config.dataset))
-    metrics = {"metrics": [metric.to_json() for metric in config.metrics()]} if config.task else {}
-    return {**names, **metrics, **levels, "diverged": str(run.result)}
+    if config.task is not None:
+        names["metrics"] = [metric.to_json() for metric in config.metrics()]
+        levels = chance.at_most_worst(levels, finished, config.metrics())
+    return {**names, **levels, "diverged": str(run.result)}
 
 
 def _marked(summary: dict[str, Any]) -> dict[str, Any]:

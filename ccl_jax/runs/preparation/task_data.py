@@ -130,8 +130,8 @@ def _by_client(config: Config, dataset: TaskDataset) -> Partition:
     if config.agents > len(by_client):
         raise ValueError(
             f"The task {dataset.name} has training examples of {len(by_client)} clients, but there are "
-            f"{config.agents} agents. Pass --agents={len(by_client)}. To ignore the clients, pass "
-            "--partition=iid."
+            f"{config.agents} agents. Set --agents to at most {len(by_client)}. To ignore the "
+            "clients, set --partition to iid."
         )
     if config.agents == len(by_client):
         return Partition("clients", tuple(rows.astype(np.int32) for rows in by_client))

@@ -5,20 +5,24 @@ Omitting the run would favour unstable methods. Other metrics, such as losses an
 level, so their summaries omit diverged runs.
 
 Every metric of a task has such a level: the one that it declares, or else the value of the untrained
-model. Functions that take the number of `classes` also accept these levels, as `read` returns them.
+model. A loss can end far worse than that, so tables also apply `at_most_worst`.
+Functions that take the number of `classes` also accept these levels, as `read` returns them.
 """
 
 import contextlib
+import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.storage import task_file
+from ccl_jax.training.metrics import Metric
 
 Chance = int | Mapping[str, float] | None
 """The number of classes of a run on images, or the level of each recorded key of a task."""
 
 RULE = "Diverged runs count as chance accuracy; other metrics and costs omit them."
-TASK_RULE = "Diverged runs count at chance level, or as the untrained model; costs omit them."
+TASK_RULE = "Diverged runs count as chance or as the worst finished run, whichever is worse."
 
 ACCURACIES = (
     "consensus_accuracy",
@@ -58,6 +62,20 @@ def summary(classes: Chance) -> dict[str, float]:
     if isinstance(classes, Mapping):
         return dict(classes)
     return dict.fromkeys(ACCURACIES, accuracy(classes))
+
+
+def at_most_worst(
+    levels: Mapping[str, float], finished: Sequence[Mapping[str, Any]], metrics: Sequence[Metric]
+) -> dict[str, float]:
+    """Returns the levels of a task's diverged run, none of which is better than a finished run."""
+    bounded = {}
+    for metric in metrics:
+        for key in levels.keys() & metric.keys:
+            measured = [
+                x for run in finished if (x := run.get(key)) is not None and not math.isnan(x)
+            ]
+            bounded[key] = (min if metric.higher_is_better else max)([levels[key], *measured])
+    return bounded
 
 
 def values(

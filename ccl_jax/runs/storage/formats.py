@@ -31,7 +31,9 @@
                           `equivalents` and `kept_runs`. experiments/study also reads files without them;
                           the settings `task` and `steps_per_epoch`; a run of a task has task.json
                           instead of dataset.json; `fedavg` with weights or sampling stores the server's
-                          model; a real site stores each result of `sum_over_sites` as sum-LABEL.json
+                          model; a real site stores each result of `sum_over_sites` as sum-LABEL.json;
+                          study records on images have the test losses and the balanced accuracy, and
+                          those of tasks have `metrics`, `chance` and `clients` instead of `classes`
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

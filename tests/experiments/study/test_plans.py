@@ -24,7 +24,7 @@ def test_all_are_there():
     )
     expected += " partitions heterogeneity_measure stability claim feature_losses published"
     expected += " finetuning cifar10_small ccl_verdict which_method fast record equal_budget"
-    expected += " paper paper_reduced first_look ccl_cost"
+    expected += " paper paper_reduced first_look ccl_cost heart shakespeare"
     assert set(catalogue.names()) == set(expected.split())
     assert {"digits", "fmnist", "cifar10"} <= {data for name, data in ALL if name == "first_three"}
 
@@ -55,5 +55,5 @@ def test_every_study_file_expands_to_runs_that_can_be_made(name, where):
         check_method(
             config.algorithm, hyperparameters, config.topology, config.agents, config.weights
         )
-    if not pretrained.source_of(config.model):
+    if config.task is None and not pretrained.source_of(config.model):
         models.make(config.model, 10, norm=config.norm)
