@@ -126,6 +126,11 @@ def shapes_of_one(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), tree)
 
 
+def pandas_labels(x: Any) -> list[list[str]]:
+    """Returns the labels along each axis of a pandas object; [] for anything else."""
+    return [list(map(str, axis)) for axis in x.axes] if hasattr(x, "iloc") else []
+
+
 def name_of(path: tuple[Any, ...]) -> str:
     """Returns the path of a leaf as text, such as "block/0/kernel"."""
     # The array of an NNX variable is its attribute `value`.

@@ -192,9 +192,9 @@ def help_text(defaults: Config, description: str | None, full: bool = True) -> s
     """Flags by group, with their defaults; the common ones, or all."""
     values = define(defaults)
     groups: dict[str, list[str]] = {}
+    unused = ("task",) if defaults.task is None else ("dataset", "model", "partition", "alpha")
     for field in dataclasses.fields(defaults):
-        is_replaced = defaults.task is not None and field.name in ("dataset", "model")
-        if full or (field.name in _COMMON and not is_replaced):
+        if full or (field.name in _COMMON and field.name not in unused):
             groups.setdefault(field.metadata["group"], []).append(field.name)
     groups["Extensions"], groups["Cluster"] = ["extension"], ["slurm"]
     parts = [textwrap.dedent(description or "").strip()]

@@ -106,7 +106,7 @@ def of(name: str, data: Any, weights: Any = None) -> Examples:
         if leaf.dtype.kind in "OSUMm" or leaf.dtype.names:
             raise ValueError(
                 f"{name}{jax.tree_util.keystr(path)} has dtype {leaf.dtype}. Convert it to numbers, "
-                "in the same way at all sites."
+                "in the same way for all agents."
             )
     return examples
 

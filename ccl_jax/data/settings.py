@@ -28,8 +28,7 @@ class DataSettings:
     partition: str = setting(
         "dirichlet",
         f"division of the training data among agents: {listed(partitions.NAMES)}; dirichlet is the CCL "
-        "paper's, users and sites require each image's user or site; the default with --task is task, "
-        "which follows its clients",
+        "paper's, users and sites require each image's user or site",
     )
     alpha: float = setting(
         0.1,
@@ -139,7 +138,7 @@ class DataSettings:
     task: str | None = setting(
         None,
         "registered task with its own examples, model, loss and metrics, such as heart or shakespeare; "
-        "it replaces --dataset and --model",
+        "it replaces --dataset and --model, and its clients replace the default --partition",
     )
     steps_per_epoch: int | None = setting(
         None,

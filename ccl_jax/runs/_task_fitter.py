@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -12,6 +13,7 @@ from ccl_jax import jaxprs, tasks, trees
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.evaluation import evaluation_params
 from ccl_jax.data.feeds import Feed, Shuffler
+from ccl_jax.devices import hosts
 from ccl_jax.runs import _components, _loaded_task, loading, summary
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.fitting import Fitter
@@ -21,6 +23,7 @@ from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.summary import Trained
 from ccl_jax.training import TrainState, loop, programs
 from ccl_jax.training.merge import make_merge
+from ccl_jax.training.metrics import Metric
 from ccl_jax.training.step import StepMetrics
 
 PyTree = Any
@@ -123,6 +126,7 @@ class TaskFitter(Fitter):
                 )
                 for client, scores in self.task.evaluator.by_client(models).items()
             }
+            _note_undefined(self.task.definition.metrics, entries["clients"])
         return entries
 
     def loader(self, trained: Trained) -> loading.Loader:
@@ -141,3 +145,13 @@ class TaskFitter(Fitter):
 
     def _fetch(self, state: TrainState) -> tuple[PyTree, PyTree]:
         return self.run.plan.fetch(self.models_of(state))
+
+
+def _note_undefined(metrics: Sequence[Metric], clients: Mapping[str, Mapping[str, float]]) -> None:
+    for metric in metrics:
+        if names := [name for name, scores in clients.items() if math.isnan(scores[metric.name])]:
+            hosts.note(
+                f"note: The metric {metric.name} is undefined for {len(names):,} of {len(clients):,} "
+                f"clients ({', '.join(names[:5])}{', ...' if len(names) > 5 else ''}), so its mean and "
+                "worst value over the clients do not cover them."
+            )

@@ -34,6 +34,8 @@ from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import task_file
 from ccl_jax.training import TrainState, evaluated_weights, evaluation
 from ccl_jax.training.evaluation import consensus
+from ccl_jax.training.metrics import Metric
+from ccl_jax.training.progress import Row
 
 PyTree = Any
 
@@ -77,6 +79,8 @@ def load_run(
     if config.task is not None:
         if model is not None:
             raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
+        if checkpoint == "best":
+            _warn_about_better_epoch(files, config.metrics()[0], saved.row(step))
         with jax.enable_x64(False):
             return _load_task(files, config, saved, step)
     info = _info(files, config)
@@ -97,6 +101,17 @@ def load_run(
         )
         run = dataclasses.replace(run, privacy=_guarantee(files))
         return run if held is None or config.process_id is None else _at_real_site(run, saved)
+
+
+def _warn_about_better_epoch(files: RunDirectory, metric: Metric, loaded: Row | None) -> None:
+    key = f"consensus_{metric.name}"
+    rows = [row for row in files.read_metrics() if row.get(key) is not None]
+    best = max(rows, key=lambda row: metric.sign * row[key], default=None)
+    if best and loaded and metric.sign * (best[key] - loaded[key]) > 0:
+        _messages.warn(
+            f"The best checkpoint is that of epoch {loaded['epoch']}. Epoch {best['epoch']} had a "
+            f"better {key}, but was not saved. To save every epoch, train with --checkpoint_every=1."
+        )
 
 
 def _load_task(files: RunDirectory, config: Config, saved: Checkpoints, step: int) -> LoadedTask:

@@ -121,7 +121,7 @@ def load(
             "ccl_jax.tasks.TaskData(train=(inputs, targets), test=(inputs, targets))."
         )
     try:
-        return _checked(task.name, data)
+        return _checked(task.name, data, is_classifier=task.loss_fn is None)
     except ValueError as error:
         raise ValueError(f"task {task.name}: {error}") from error
 
@@ -173,16 +173,17 @@ def _missing(task: Task, error: OSError) -> str:
     return f"The task {task.name} cannot read its files ({reason}). Check --data_dir."
 
 
-def _checked(name: str, data: TaskData) -> TaskDataset:
+def _checked(name: str, data: TaskData, is_classifier: bool) -> TaskDataset:
     if data.test_clients is not None and (data.test is None or data.train_clients is None):
         raise ValueError("test_clients requires test and train_clients. Pass both, or remove it.")
+    _check_columns(data)
     checksum = hashlib.sha256()
     given = {"train": (data.train, data.train_clients), "test": (data.test, data.test_clients)}
     splits, clients = {}, {}
     for split, (examples, names) in given.items():
         if examples is None and split == "test":
             continue
-        source = example_readers.of(split, examples)
+        source = example_readers.of(split, _as_arrays(split, examples, is_classifier))
         labels = _scan(split, source, checksum)
         splits[split] = Split(source, np.arange(source.size), None, labels)
         if names is not None:
@@ -201,7 +202,10 @@ def _checked(name: str, data: TaskData) -> TaskDataset:
     if "test" not in splits:
         splits["train"], splits["test"] = splits["train"].hold_out(TEST_PART, TEST_SEED)
         if not splits["test"].size:
-            raise ValueError("There are too few examples to hold out a test set. Pass test.")
+            raise ValueError(
+                "No test examples can be held out, because every client keeps at least one of its few "
+                "examples. Pass test to TaskData."
+            )
         whose = "each client's" if clients else "the"
         notes.append(
             f"The task {name} has no test data, so {TEST_PART:.0%} of {whose} examples are held out, "
@@ -210,6 +214,45 @@ def _checked(name: str, data: TaskData) -> TaskDataset:
     return TaskDataset(
         name, splits["train"], splits["test"], client_names, checksum.hexdigest(), tuple(notes)
     )
+
+
+def _check_columns(data: TaskData) -> None:
+    """Tables become arrays by position, so the labels of pandas must agree."""
+    train, test = (
+        {path: trees.pandas_labels(x)[1:] for path, x in jax.tree.leaves_with_path(examples)}
+        for examples in (data.train, data.test)
+    )
+    for path in train.keys() & test.keys():
+        if train[path] and test[path] and train[path] != test[path]:
+            raise ValueError(
+                f"train and test have different columns: {train[path][0]!s:.200} and "
+                f"{test[path][0]!s:.200}. Select the same columns, in the same order."
+            )
+
+
+def _as_arrays(name: str, examples: Any, is_classifier: bool) -> Any:
+    """Converts tables with several numeric types and boolean labels, and compares the lengths."""
+    if not (isinstance(examples, tuple | list) and len(examples) in (2, 3)):
+        return examples
+
+    def convert(x: Any) -> Any:
+        kinds = {dtype.kind for dtype in x.dtypes} if len(trees.pandas_labels(x)) == 2 else set()
+        return x.to_numpy(float, na_value=np.nan) if len(kinds) > 1 and kinds <= set("biuf") else x
+
+    inputs, targets, *weights = jax.tree.map(convert, tuple(examples))
+    if is_classifier and getattr(targets, "dtype", None) == np.dtype(bool):
+        targets = np.asarray(targets, np.int32)
+    if is_classifier and np.ndim(targets) == 1 and set(np.asarray(targets).tolist()) == {-1, 1}:
+        raise ValueError(
+            "The labels are -1 and 1, but the cross-entropy ignores the label -1. Use the labels 0 and "
+            "1, or pass a loss_fn to tasks.register."
+        )
+    sizes = [np.shape(x)[0] for x in (inputs, targets) if getattr(x, "shape", ())]
+    if len(set(sizes)) > 1:
+        raise ValueError(
+            f"{name} has {sizes[0]:,} inputs, but {sizes[1]:,} targets. Pass one of each per example."
+        )
+    return inputs, targets, *weights
 
 
 def _as_clients(name: str, clients: Any, size: int) -> np.ndarray:

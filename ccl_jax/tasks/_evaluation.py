@@ -8,12 +8,14 @@ For a metric NAME, an evaluation records:
     own_NAME_pooled                the same predictions, of all clients together
     consensus_NAME_mean, _worst    each client's test examples with the consensus model
 
-A mean counts every client once, whatever its size. It omits clients on which the metric is undefined.
+A mean counts every client once, whatever its size. It omits a client on which the metric is undefined,
+unless it was defined there for the untrained model. The model is then the cause, and the mean and the
+worst value are undefined too, so that failing on a client cannot improve them.
 """
 
 import math
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -22,14 +24,19 @@ import numpy as np
 from ccl_jax._library import functions
 from ccl_jax._library.evaluation import Scoring
 from ccl_jax._library.step_parts import StepParts
+from ccl_jax.devices import hosts
 from ccl_jax.tasks._dataset import Split
 from ccl_jax.tasks._definition import Task
 from ccl_jax.training import scores
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.scorer import Variables
+from ccl_jax.training.scores import Totals
 
 PyTree = Any
 Scores = dict[str, float]
+
+# Libraries raise these errors if a metric is undefined, for example on one class or one example.
+_UNDEFINED = (ValueError, ArithmeticError)
 
 
 class Evaluation(NamedTuple):
@@ -43,14 +50,17 @@ class Evaluation(NamedTuple):
 
 
 class Evaluator:
-    """Evaluates models with the loss and the metrics of a task. Creating it checks the shapes.
+    """Evaluates models with the loss and the metrics of a task. Creating it evaluates the initial model.
 
     Args:
       task: The task.
       parts: Its training step.
-      variables: One agent's `(params, model_state)`.
+      variables: The initial `(params, model_state)` of one agent.
       test: The test examples.
       agent_of_client: The agent that holds the training examples of each client, if it has one.
+
+    Attributes:
+      untrained: The metrics of the initial model on all test examples.
     """
 
     def __init__(
@@ -65,15 +75,20 @@ class Evaluator:
         self._scoring = Scoring(parts, variables, test, task.metrics, task.eval_batch_size)
         by_client = {} if test.clients is None else test.by_client()
         self._client_tests = {client: test.select(rows) for client, rows in by_client.items()}
+        self._warned: set[str] = set()
+        # An error in the function of a metric is raised here, before training.
+        self.untrained = self._of_model(variables, scores.apply)
+        self._untrained_by_client = self._of_clients(self._shared_totals(variables))
 
     def __call__(self, stacked: Variables) -> Evaluation:
         """Evaluates the models of all agents, whose leaves are NumPy arrays `[agents, ...]`."""
         leaves = jax.tree.leaves(stacked)
         are_identical = all((x == x[:1]).all() for x in leaves)
         mean = _consensus(stacked)
-        of_consensus = self.of_model(mean)
+        of_consensus = self._of_model(mean, self._apply_or_warn)
         agents = () if are_identical else range(len(leaves[0]))
-        local = [self.of_model(_agent(stacked, agent)) for agent in agents] or [of_consensus]
+        local = [self._of_model(_agent(stacked, agent), self._apply_or_warn) for agent in agents]
+        local = local or [of_consensus]
 
         recorded = {"consensus_distance": float(_consensus_distance(stacked[0]))}
         for name, value in of_consensus.items():
@@ -85,58 +100,74 @@ class Evaluator:
                 f"local_{name}_max": float(values.max()),
             }
 
-        shared = {x: self._scoring.totals(mean, test) for x, test in self._client_tests.items()}
-        recorded |= self._over_clients("consensus", list(shared.values()))
+        shared = self._shared_totals(mean)
+        recorded |= self._over_clients("consensus", shared)
         if are_identical:
-            own = [totals for client, totals in shared.items() if client in self._agent_of_client]
+            own = {client: x for client, x in shared.items() if client in self._agent_of_client}
         else:
-            own = list(self._own_totals(stacked).values())
+            own = self._own_totals(stacked)
         if own:
             recorded |= self._over_clients("own", own)
-            pooled = self._scoring.compute(scores.join(own), _apply_if_defined)
-            recorded |= {f"own_{name}_pooled": value for name, value in pooled.items()}
+            pooled = self._scoring.compute(scores.join(list(own.values())), _apply_if_defined)
+            recorded |= {f"own_{x.name}_pooled": pooled[x.name] for x in self._metrics}
         return Evaluation(recorded)
-
-    def of_model(self, variables: Variables) -> Scores:
-        """Returns the metrics of one model on all test examples."""
-        values = self._scoring.compute(self._scoring.totals(variables, self._test))
-        values.pop("auc_error", None)
-        return values
 
     def by_client(self, stacked: Variables) -> dict[int, Scores]:
         """Returns the metrics of each client's test examples with the model of its agent."""
-        totals = self._own_totals(stacked)
-        return {client: self._of_client(of_client) for client, of_client in totals.items()}
+        return self._of_clients(self._own_totals(stacked))
 
-    def _own_totals(self, stacked: Variables) -> dict[int, scores.Totals]:
+    def _of_model(self, variables: Variables, apply: Callable[[Metric, Totals], float]) -> Scores:
+        values = self._scoring.compute(self._scoring.totals(variables, self._test), apply)
+        values.pop("auc_error", None)
+        return values
+
+    def _apply_or_warn(self, metric: Metric, totals: Totals) -> float:
+        """A model can leave the domain of a metric during training, which must not lose the run."""
+        try:
+            return scores.apply(metric, totals)
+        except _UNDEFINED as error:
+            if metric.name not in self._warned:
+                self._warned.add(metric.name)
+                hosts.note(f"warning: The metric {metric.name} is recorded as undefined: {error}")
+            return math.nan
+
+    def _shared_totals(self, variables: Variables) -> dict[int, Totals]:
+        return {x: self._scoring.totals(variables, test) for x, test in self._client_tests.items()}
+
+    def _own_totals(self, stacked: Variables) -> dict[int, Totals]:
         return {
             client: self._scoring.totals(_agent(stacked, self._agent_of_client[client]), test)
             for client, test in self._client_tests.items()
             if client in self._agent_of_client
         }
 
-    def _of_client(self, totals: scores.Totals) -> Scores:
-        values = self._scoring.compute(totals, _apply_if_defined)
-        return {metric.name: values[metric.name] for metric in self._metrics}
+    def _of_clients(self, totals: Mapping[int, Totals]) -> dict[int, Scores]:
+        computed = {x: self._scoring.compute(totals[x], _apply_if_defined) for x in totals}
+        names = [metric.name for metric in self._metrics]
+        return {client: {name: x[name] for name in names} for client, x in computed.items()}
 
-    def _over_clients(self, prefix: str, totals: Sequence[scores.Totals]) -> Scores:
-        by_client = [self._of_client(of_client) for of_client in totals]
-        recorded = {}
+    def _over_clients(self, prefix: str, totals: Mapping[int, Totals]) -> Scores:
+        by_client, recorded = self._of_clients(totals), {}
         for metric in self._metrics if by_client else ():
-            values = [x[metric.name] for x in by_client if not math.isnan(x[metric.name])]
-            worst = min if metric.higher_is_better else max
-            recorded[f"{prefix}_{metric.name}_mean"] = float(np.mean(values or math.nan))
-            recorded[f"{prefix}_{metric.name}_worst"] = worst(values, default=math.nan)
+            values, untrained = (
+                np.array([source[client][metric.name] for client in by_client])
+                for source in (by_client, self._untrained_by_client)
+            )
+            is_counted = ~(np.isnan(values) & np.isnan(untrained))
+            counted = values[is_counted] if is_counted.any() else values
+            worst = counted.min() if metric.higher_is_better else counted.max()
+            recorded[f"{prefix}_{metric.name}_mean"] = float(counted.mean())
+            recorded[f"{prefix}_{metric.name}_worst"] = float(worst)
         return recorded
 
 
-def _apply_if_defined(metric: Metric, totals: scores.Totals) -> float:
-    """Libraries raise or warn if a metric is undefined, for example on one class or one example."""
+def _apply_if_defined(metric: Metric, totals: Totals) -> float:
+    """A metric is often undefined on a small client, so this is not worth a warning."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         try:
             return scores.apply(metric, totals)
-        except (ValueError, ArithmeticError):
+        except _UNDEFINED:
             return math.nan
 
 

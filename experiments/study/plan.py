@@ -465,7 +465,9 @@ def registered() -> list[str]:
 def default_metrics(config: Config) -> tuple[str, ...]:
     """Returns the keys of the first metric for the consensus model, the mean and the worst agent."""
     metric = config.metrics()[0]
-    return f"consensus_{metric.name}", f"local_{metric.name}_mean", _quantities.worst_agent(metric)
+    means = f"consensus_{metric.name}", f"local_{metric.name}_mean"
+    # Agents that train alone have no consensus model, so for a task the agents' own models decide.
+    return *(means if config.task is None else means[::-1]), _quantities.worst_agent(metric)
 
 
 def own_data_metrics(config: Config) -> tuple[str, ...]:

@@ -242,6 +242,14 @@ def test_all_sites_report_values_that_cannot_be_added(wrong, message, folder):
     assert message in text and not list(folder.glob("*/sum-*"))
 
 
+def test_pandas_labels_in_another_order_are_not_added_by_position(folder):
+    pandas = pytest.importorskip("pandas")
+    series = pandas.Series({"age": 50, "bmi": 1})
+    values = {"a": series, "b": series, "c": series.iloc[::-1]}
+    futures = [begin(total, folder, name, values, topology=nx.path_graph(3)) for name in NAMES]
+    assert all("['bmi', 'age']" in str(future.exception(60)) for future in futures)
+
+
 def test_a_site_that_omits_the_sum_is_told_and_can_return(folder):
     a, b = (begin(total, folder, name) for name in "ab")
     wait_until(lambda: "Connected" in log_of(folder, "a"))

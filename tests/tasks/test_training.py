@@ -69,7 +69,9 @@ def test_the_values_by_client_are_those_of_numpy(register, capsys):
     assert result["clients"]["medium"]["error"] == pytest.approx(means[1], abs=1e-5)
     assert np.isnan(result["clients"]["one"]["correlation"])
     notes = capsys.readouterr().err
-    assert "without test examples: untested" in notes and "training examples: untrained" in notes
+    assert "no test examples of the client untested" in notes
+    assert "no training examples of the client untrained" in notes
+    assert "correlation is undefined for 1 of 3 clients (one)" in notes
 
 
 def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):
@@ -150,6 +152,43 @@ def test_a_plain_function_trains_with_an_optax_optimizer(register):
     np.testing.assert_allclose(result.consensus["params"], solution, atol=1e-3)
 
 
+def test_a_client_on_which_the_model_fails_is_not_omitted(register, tmp_path, capsys):
+    def small_outputs(outputs, targets):
+        if outputs[1].max() > 1.5:
+            raise ValueError("Too large.")
+        return outputs[1].max()
+
+    metric = ccl_jax.Metric("size", small_outputs, higher_is_better=False)
+    config = register(model=lambda w, x: (x, x @ w), params=jnp.zeros(3), metrics=[metric])
+    result = ccl_jax.train(config.replace(epochs=8, lr=0.03, eval_every=1, workdir=str(tmp_path)))
+    sizes = [client["size"] for client in result["clients"].values()]
+    assert np.isnan(sizes).any() and not np.isnan(sizes).all()
+    assert np.isnan([result[key] for key in ("own_size_worst", "own_size_mean")]).all()
+    assert capsys.readouterr().err.count("size is recorded as undefined: Too large.") == 1
+
+
+def test_loading_the_best_checkpoint_reports_a_better_epoch_that_was_not_saved(register, tmp_path):
+    metric = ccl_jax.Metric(
+        "error", higher_is_better=True
+    )  # The first epoch has the highest error.
+    config = register(metrics=[metric]).replace(lr=0.01, epochs=3, workdir=str(tmp_path))
+    ccl_jax.train(config)
+    with pytest.warns(UserWarning, match="Epoch 1 had a better consensus_error"):
+        ccl_jax.load_run(tmp_path, "best")
+
+
+def test_tables_keep_their_columns_and_boolean_labels_are_classes(register):
+    pandas = pytest.importorskip("pandas")
+    table = pandas.DataFrame({"age": [1.5, 2.5], "smokes": [True, False], "visits": [3, 4]})
+    register(tasks.TaskData((table, table.smokes), (table, table.smokes)), loss_fn=None, metrics=())
+    batch = tasks.load(tasks.get("toy"), None).train.batch(np.array([[0, 1]]))
+    assert batch.inputs.tolist() == [[[1.5, 1, 3], [2.5, 0, 4]]] and batch.labels.dtype == np.int32
+
+    register(tasks.TaskData((table, table.age), (table.iloc[:, ::-1], table.age)))
+    with pytest.raises(ValueError, match="different columns"):
+        tasks.load(tasks.get("toy"), None)
+
+
 def test_cycling_batches_use_every_example_equally_often():
     shards = Partition("test", (np.arange(10), np.arange(10, 13)))
     order = tasks.CyclingBatches(shards, batch_size=4, seed=0, steps=3)
@@ -216,7 +255,7 @@ MALFORMED = {
         "train", 0, _with((7, 2), np.nan)
     ),
     r"test targets contain 1e\+300 .* float32": _changed("test", 1, _with(3, 1e300)),
-    "task toy: .*one row per label": _changed("train", 1, lambda y: y[:-1]),
+    "train has 60 inputs, but 59 targets": _changed("train", 1, lambda y: y[:-1]),
     "cannot be evaluated on its test examples": _changed("test", 0, lambda x: x[:, :2]),
     "returns a tuple. Return": {"data": tuple(make_data())},
     "one client per example": {"data": make_data()._replace(train_clients=[0, 1])},
@@ -230,7 +269,9 @@ MALFORMED = {
     "must state their direction": {"metrics": ["error"]},
     "metric mine has no function": _metric(None),
     "returns an array": _metric(lambda outputs, targets: targets),
-    "The mine of the untrained model is nan": _metric(lambda outputs, targets: np.nan),
+    "loss of the untrained model is nan": {"loss_fn": lambda _, y: y * np.nan, "metrics": ()},
+    "ignores the label -1": {"loss_fn": None, "metrics": ()}
+    | {"data": tasks.TaskData((np.ones((20, 3)), np.arange(20) % 2 * 2 - 1))},
 }
 
 

@@ -71,7 +71,8 @@ _INSTRUCTION_SETS = {
 
 # What a run cannot go on without.
 _FIXED = {
-    "split": "split (examples, labels or partition)",
+    "examples": "set of examples",
+    "split": "split (labels or partition)",
     "graph": "graph (or other weights)",
 }
 
@@ -148,8 +149,12 @@ def checksums(
     """
     dataset, held = data.dataset, data.partition.indices
     sizes = np.array([len(own) for own in held])
+    of_task = {}
     if isinstance(dataset, tasks.TaskDataset):
-        content = (np.frombuffer(dataset.checksum.encode(), np.uint8), dataset.test.rows)
+        content, of_task = (
+            (dataset.train.rows, dataset.test.rows),
+            {"examples": dataset.checksum[:12]},
+        )
     else:
         content = (dataset.train_labels, dataset.test_labels)
     arrays = {
@@ -158,7 +163,7 @@ def checksums(
     }
     if isinstance(dataset, Dataset):
         arrays["images"] = (dataset.train_images, dataset.test_images)
-    short = {name: digest(*found)[:12] for name, found in arrays.items()}
+    short = {name: digest(*found)[:12] for name, found in arrays.items()} | of_task
     short |= {"weights": weights[:12]} if weights else {}
     cells = {"own_cells": found} if (found := cell_checksums(config)) else {}
     return {"data": short, "own_code": extension_checksums(config), **cells}

@@ -58,6 +58,8 @@ def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run
         shards = heterogeneity.quantity_skew(shards, config.quantity_alpha, config.seed, batch_size)
     if not config.batch_size:
         notes += batch_notes
+    if config.alpha != Config.alpha and not config.partition.startswith("dirichlet"):
+        notes.append("--alpha has no effect on a task without --partition=dirichlet.")
 
     counts, labels = shards.sizes[:, None], dataset.train.labels
     if num_classes is not None and labels is not None:
@@ -156,17 +158,18 @@ def _client_notes(config: Config, dataset: TaskDataset) -> list[str]:
     tested, kind = set(dataset.test.by_client()), "validation" if config.validation else "test"
     if untested := trained - tested:
         notes.append(
-            f"The metrics by client omit the clients without {kind} examples: "
-            f"{_listed(dataset, untested)}."
+            f"There are no {kind} examples of {_listed(dataset, untested)}, which the metrics by client "
+            "therefore omit."
         )
     if untrained := tested - trained:
         notes.append(
-            "The metrics of the agents on their own data omit the clients without training examples: "
-            f"{_listed(dataset, untrained)}."
+            f"There are no training examples of {_listed(dataset, untrained)}, which the metrics on own "
+            "data therefore omit."
         )
     return notes
 
 
 def _listed(dataset: TaskDataset, clients: set[int]) -> str:
     names = [dataset.client_names[client] for client in sorted(clients)]
-    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if len(names) > 5 else "")
+    more = f" and {len(names) - 5:,} more" if len(names) > 5 else ""
+    return f"the client{'s' * (len(names) > 1)} {', '.join(names[:5])}{more}"

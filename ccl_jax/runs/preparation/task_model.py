@@ -75,8 +75,7 @@ def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
         outputs = jax.eval_shape(model.forward, variables, inputs)
     num_classes = task.num_classes
     if task.loss_fn is None:
-        with _blaming(f"The task {task.name} has no loss_fn, so it is a classification task"):
-            num_classes = jax.eval_shape(arguments.checked_outputs, outputs)[1].shape[-1]
+        num_classes = _count_logits(task, dataset, outputs)
     if num_classes is None or dataset.train.labels is None:
         return InitialModel(model, variables, inputs, None)
     for split in (dataset.train, dataset.test):
@@ -86,6 +85,21 @@ def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
                 "classes. Number the classes from 0, and give the model one logit for each."
             )
     return InitialModel(model, variables, inputs, num_classes)
+
+
+def _count_logits(task: Task, dataset: TaskDataset, outputs: PyTree) -> int:
+    """Checks that the cross-entropy applies, and returns the number of classes."""
+    subject = f"The task {task.name} has no loss_fn, so it is a classification task"
+    fix = "or pass a loss_fn to tasks.register."
+    if dataset.train.labels is None or dataset.test.labels is None:
+        raise ValueError(f"{subject}. Pass one integer label per example as the targets, {fix}")
+    try:
+        return jax.eval_shape(arguments.checked_outputs, outputs)[1].shape[-1]
+    except ValueError:
+        raise ValueError(
+            f"{subject}, but its model returns {_form(outputs)}. Return (features [batch, F], logits "
+            f"[batch, classes]), {fix}"
+        ) from None
 
 
 def prepare(
@@ -126,14 +140,19 @@ def prepare(
     with _blaming(f"The task {task.name} cannot be evaluated on its test examples"):
         owners = task_data.agent_of_client(config, dataset, data.partition)
         evaluator = Evaluator(task, parts, initial.variables, dataset.test, owners)
-        untrained = evaluator.of_model(initial.variables)
-    for name in ("loss", task.metrics[0].name):
-        if not math.isfinite(untrained[name]):
-            raise ValueError(
-                f"The {name} of the untrained model is {untrained[name]} on the {dataset.test.size:,} "
-                f"held-out examples of the task {task.name}. Check its definition and the scale of "
-                "the inputs, or hold out more examples."
-            )
+    untrained = evaluator.untrained
+    if not math.isfinite(untrained["loss"]):
+        raise ValueError(
+            f"The loss of the untrained model is {untrained['loss']} on the {dataset.test.size:,} "
+            f"held-out examples of the task {task.name}. Check the loss, the scale of the inputs, and "
+            "that some weights are above 0."
+        )
+    # The function of a metric may be undefined only because the untrained model's outputs are constant.
+    if task.metrics[0].function is None and math.isnan(untrained[task.metrics[0].name]):
+        raise ValueError(
+            f"The {task.metrics[0].name} is undefined on the {dataset.test.size:,} held-out examples of "
+            f"the task {task.name}. A metric of classes needs integer labels, of two classes or more."
+        )
     chance = _chance(task, untrained, initial.num_classes)
     notes = tuple(str(problem.message) for problem in problems if problem.category is UserWarning)
     return PreparedTask(task, dataset, initial, parts, evaluator, chance, notes)

@@ -12,10 +12,10 @@ import jax.numpy as jnp
 import networkx as nx
 import numpy as np
 
-from ccl_jax import _messages, graphs
+from ccl_jax import _messages, graphs, trees
 from ccl_jax._library import arguments
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites._transport import site_file
+from ccl_jax.sites._transport import frames, site_file
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
     default_key_path,
@@ -151,6 +151,9 @@ def _summands(values: PyTree, site: str, count: int) -> Summands:
         except ValueError as error:
             return Summands([], {}, f"At {site}, {name} {error}")
         forms[name] = f"{array.dtype.name}{list(array.shape)}"
+        # Arrays are added by position, so the labels of pandas must agree as well.
+        if labels := trees.pandas_labels(leaf):
+            forms[name] += f" with the labels {labels!s:.100} ({frames.checksum(labels)})"
         arrays.append(array.astype(np.int64 if array.dtype.kind in "biu" else np.float64))
     if not any(array.size for array in arrays):
         return Summands([], {}, f"At {site}, values has no numbers. Pass at least one.")

@@ -163,7 +163,7 @@ def test_a_plan_selects_a_task_without_the_defaults_of_images(write, text, data,
 
 def test_the_default_metrics_follow_the_direction(write):
     study = catalogue.load(write(PLAN.replace('algorithm = "dsgd"', 'preset = "recommended"')))
-    assert study.metrics == ("consensus_error", "local_error_mean", "local_error_max")
+    assert study.metrics == ("local_error_mean", "consensus_error", "local_error_max")
     assert study.config("gossip", ()).algorithm == "tree-all-reduce"
 
 
@@ -250,7 +250,9 @@ def test_a_search_maximizes_the_negative_error(write, tmp_path, monkeypatch):
 
 
 def test_a_metric_that_is_always_undefined_is_named(tuned_rate, made):
-    with pytest.raises(ValueError, match="consensus_error is undefined on the validation") as error:
+    with pytest.raises(
+        ValueError, match="local_error_mean is undefined on the validation"
+    ) as error:
         tuned_rate(PLAN + TUNE + "extend = 2", [None] * 4)
     assert "lower rates" not in str(error.value)
     assert {config.lr for config in made.configs} == set(RATES)
@@ -279,7 +281,7 @@ def test_the_report_follows_the_direction_and_the_unit(write):
     # The differences are -2, -1.9 and -2.1, and the quantile of 2 degrees of freedom is 4.303.
     assert_mentions(
         text,
-        "Consensus error compared with the baselines: better for gossip.",
+        "Mean local error compared with the baselines: better for gossip.",
         "Error is measured on all test examples of line. Lower is better.",
         "| gossip | alone | 2.000 ± 0.954 | 4.000 ± 1.000 | −2.00 [−2.25, −1.75] | better |",
         "| worst local error (days) | mean error on own data (days) |",
@@ -289,7 +291,7 @@ def test_the_report_follows_the_direction_and_the_unit(write):
     assert "accuracy" not in text.lower() and "image" not in text
     row = list(csv.DictReader(table_formats.csv(outcome).splitlines()))[1]
     assert [row[x] for x in ("metric", "mean", "verdict")] == [
-        "consensus error (days)",
+        "mean local error (days)",
         "2",
         "better",
     ]
@@ -328,7 +330,7 @@ def test_figures_use_the_unit_and_the_direction(write):
     outcome = outcome_of(write(PLAN), alone=(300.0, 400.0, 500.0), gossip=(1.0, 2.0, 3.0))
     bars = drawn(_ranking_figures.of_page(outcome)[0])
     assert [bar.get_width() for bar in bars.patches] == [2, 400]
-    assert " ".join(bars.get_xlabel().split()) == "consensus error (days) (lower is better)"
+    assert " ".join(bars.get_xlabel().split()) == "mean local error (days) (lower is better)"
     assert bars.get_xscale() == drawn(figures.curves(outcome)).get_yscale() == "log"
     assert drawn(figures.heatmap(outcome, "lr", "agents")).images[0].cmap.name == "Blues_r"
 
