@@ -104,10 +104,10 @@ def test_several_devices_compute_the_same(register, spmd):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 @pytest.mark.parametrize("name", sorted(ccl_jax.algorithms.REGISTRY))
 def test_every_algorithm_trains_and_loads(register, tmp_path, name):
-    method = ccl_jax.algorithms.get(name)
-    graph = {"star": "star", "tree": "chain"}.get(method.graph, "ring")
+    graph = {"fedavg": "star", "relaysgd": "chain"}.get(name, "ring")
     config = register().replace(algorithm=name, topology=graph, lr=0.01, workdir=str(tmp_path))
     result = ccl_jax.train(config.replace(weights="lazy") if graph == "ring" else config)
     untrained = json.loads((tmp_path / "task.json").read_text())["chance"]["consensus_loss"]
