@@ -7,6 +7,7 @@ _evaluation            evaluates the agents' models on all test data, and on eac
 heart, shakespeare     the built-in tasks, which are registered on first use
 """
 
+from ccl_jax import _lazy
 from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 
 # isort: split
@@ -17,3 +18,6 @@ from ccl_jax.tasks._evaluation import Evaluator  # noqa: F401
 from ccl_jax.tasks._feed import CyclingBatches, TaskFeed  # noqa: F401
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]
+
+
+_lazy.attach(__name__)
