@@ -24,8 +24,8 @@ _ENOUGH_PARTS = 16
 # If a root receives from many sites at once, TCP serves some connections late. With smaller parts, the
 # link is idle for less time while the root waits for them.
 _ENOUGH_PARTS_AT_DEPTH_1 = 64
-# With one part per tree, a link is idle whenever the next message is late. On a ring of 16, a sum then
-# took a quarter longer.
+# With one part per tree, a link is idle whenever the next message is late. On a ring of 16, a step then
+# took a fifth longer.
 _ENOUGH_PARTS_PER_TREE = 4
 
 

@@ -157,7 +157,9 @@ def test_a_step_takes_little_more_than_its_computation_and_rounds(task, count, t
     print(
         task, count, {k: round(1000 * float(x), 1) for k, x in (parts | {"step": measured}).items()}
     )
-    assert measured <= 1.5 * sum(parts.values())
+    # The bound allows for a whole message in every round, and two more for a link that is shared.
+    allowed_transfer = (rounds + 2) * 8 * size / (megabits * 1e6)
+    assert measured <= 1.25 * (computation + rounds * delay + allowed_transfer)
 
 
 @needs_hosts
