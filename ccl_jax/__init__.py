@@ -58,7 +58,7 @@ from ccl_jax._library.sharding import shard_step
 from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
 from ccl_jax.graphs import Topology
-from ccl_jax.network import Faults
+from ccl_jax.network import Clock, Faults, Speeds
 from ccl_jax.training import FunctionalModel
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.recipe import recommended
@@ -88,6 +88,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Batch",
+    "Clock",
     "Config",
     "CrossFeatures",
     "Faults",
@@ -96,6 +97,7 @@ __all__ = [
     "Metric",
     "Run",
     "SiteResult",
+    "Speeds",
     "StepMetrics",
     "StopTraining",
     "Topology",

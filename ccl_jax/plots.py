@@ -234,6 +234,8 @@ def accuracy_curves(
 ) -> None:
     """Draws the test accuracy, or another metric, against training steps.
 
+    If all rows have `modelled_seconds`, that is the horizontal axis.
+
     Args:
       runs: Label -> rows of metrics with `step`, `local_accuracy_mean`, `_min`, `_max` and
         `consensus_accuracy`; over several seeds also `consensus_accuracy_min` and `_max`. Rows without
@@ -245,6 +247,7 @@ def accuracy_curves(
       unit: Its unit. With "%", the values are fractions.
     """
     scale = 100 if unit == "%" else 1
+    is_timed = all("modelled_seconds" in row for rows in runs.values() for row in rows)
     beside = len(runs) > 4  # A legend of more lines would hide the curves.
     figure = new_figure(figsize=(12, max(3.8, 0.18 * len(runs))) if beside else (9, 3.8))
     if beside:
@@ -261,15 +264,15 @@ def accuracy_curves(
             shown = lambda key, known=known: scale * np.array([row[key] for row in known], float)
             ends = f"{key}_min", f"{key}_max"
             band = (shown(ends[0]), shown(ends[1])) if known and ends[0] in known[0] else None
-            steps = [row["step"] for row in known]
-            curve(axes, steps, shown(mean), index, band, len(runs), label)
+            positions = [row["modelled_seconds" if is_timed else "step"] for row in known]
+            curve(axes, positions, shown(mean), index, band, len(runs), label)
     local.set_title("agents' own models (mean; band: min to max)")
     consensus.set_title("consensus model")
     local.set_ylabel(text(f"test {metric} ({unit})" if unit else f"test {metric}"))
     if metric == "accuracy":
         local.set_ylim(top=min(1.01 * scale, local.get_ylim()[1]))
     for axes in (local, consensus):
-        axes.set_xlabel(step_unit(local_steps))
+        axes.set_xlabel("modelled seconds" if is_timed else step_unit(local_steps))
         axes.grid()
     if beside:
         figure.legend(handles=consensus.get_lines(), fontsize=8, loc="outside right upper")

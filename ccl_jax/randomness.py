@@ -28,6 +28,8 @@ class Stream(enum.IntEnum):
     RESENDING = 12
     SITE_BATCHES = 13
     CLIENTS = 14
+    ALGORITHM = 15
+    EVENTS = 16
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

@@ -116,6 +116,8 @@ def read(settings: type, name: str, value: Any, where: str = "") -> Any:
     if type(value) in declared and not (mixed and isinstance(value, str)):
         return value  # Nearly all are, and studies read thousands of settings.
     value = as_given(value)
+    if mixed and isinstance(value, tuple) and all(_is(part, float) for part in value):
+        value = ",".join(map(str, value))  # As on a command line.
     if mixed and isinstance(value, str):
         number = literal(value)
         value = number if any(_is(number, kind) for kind in _NUMBERS & {*declared}) else value

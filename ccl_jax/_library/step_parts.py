@@ -109,6 +109,8 @@ class StepParts:
         """Returns the network for some devices, or for sites, between which no data may move."""
         network = copy.copy(self.network)
         network.sites = sites
+        if sites:  # Their time is real.
+            network.speeds = network.rates = None
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
 

@@ -16,7 +16,7 @@ from ccl_jax._library.step_parts import StepParts
 from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network import Faults
+from ccl_jax.network import Faults, Speeds
 from ccl_jax.privacy import Mechanism, PrivateBatch
 from ccl_jax.training import FunctionalModel, assemble, known_problems, private_step
 from ccl_jax.training.custom_loss import LossFn
@@ -75,6 +75,7 @@ def make_train_step(
     trainable: Any = None,
     microbatch_size: int | None = None,
     agents_at_once: int | None = None,
+    speeds: Speeds | None = None,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
@@ -132,7 +133,8 @@ def make_train_step(
       gossip_steps: The number of gossip rounds per exchange.
       gossip_batch_stats: Whether `model_state` is also mixed. By default it stays local, except that
         exact averages always include it.
-      seed: The seed of message noise and random exchanges, and of dropout if `init` gets no key.
+      seed: The seed of message noise, of random exchanges and peers, and of an algorithm's own random
+        keys. It also seeds dropout if `init` gets no key.
       privacy: The result of `privacy.calibrate`, for differentially private training. The batches must
         then come from `private_batches`. The state is private, but the losses and counts in
         `StepMetrics` are not. After `privacy.steps` steps, the step warns and leaves the state
@@ -156,6 +158,8 @@ def make_train_step(
       agents_at_once: Saves memory on a GPU or TPU by computing gradients and cross-features in equal
         groups of at most this many agents. Results agree up to rounding. By default, all agents of a
         device form one group. A CPU always computes one agent at a time.
+      speeds: The `Speeds` of the agents and links. A `Clock` can then model the time from the step's
+        metrics, and an asynchronous algorithm follows them. Real sites do not use them.
 
     Returns:
       The pair `(init, step)`.
@@ -235,6 +239,7 @@ def make_train_step(
         message_noise=message_noise,
         local_steps=local_steps,
         gossip_steps=gossip_steps,
+        speeds=speeds,
         checking=checking,
     )
     if privacy is not None:

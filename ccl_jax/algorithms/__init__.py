@@ -20,6 +20,8 @@ from ccl_jax.algorithms.base import (
 
 # isort: split
 from ccl_jax.algorithms import (
+    _ad_psgd,  # noqa: F401
+    _gossip_learning,  # noqa: F401
     adagossip,
     aug_dgm,
     baselines,
@@ -49,6 +51,7 @@ from ccl_jax.algorithms import (
     relay,
     tree_all_reduce,
 )
+from ccl_jax.algorithms._asynchronous import ASYNCHRONOUS, Event, asynchronous
 from ccl_jax.algorithms._soap import soap
 
 # isort: split
@@ -63,13 +66,16 @@ from ccl_jax.algorithms._optax import needs_loss  # noqa: F401
 from ccl_jax.algorithms._optax import unwrap as unwrap_optimizer  # noqa: F401
 
 __all__ = [
+    "ASYNCHRONOUS",
     "REGISTRY",
     "Advance",
     "Algorithm",
     "Capabilities",
+    "Event",
     "Method",
     "adagossip",
     "advance",
+    "asynchronous",
     "aug_dgm",
     "baselines",
     "beer",

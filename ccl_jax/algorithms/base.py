@@ -95,6 +95,7 @@ def advance(
     before = params, state
     eval_params, state, models = phases.communicate(algorithm, params, state, talk, lr)
     grads, aux = gradient(eval_params, models)
+    talk.record_computation()
     if algorithm.combine is not None:
         grads, state = phases.combine(algorithm, grads, cross_gradient(models), state, talk)
     params, state = phases.update(algorithm, grads, eval_params, state, talk, lr, like=before)
@@ -109,7 +110,8 @@ class Capabilities:
     follows the algorithm's name in that error; an empty string means that there is no restriction.
 
     Attributes:
-      how: "gossip" if it mixes, "average" for an exact mean, "relay" along a tree, or "none".
+      how: "gossip" if it mixes, "average" for an exact mean, "relay" along a tree, "events" if it is
+        asynchronous, or "none".
       rarely: Whether it supports local steps between exchanges.
       by_chance: Whether these exchanges happen at random steps.
       uncompressed: The reason why its messages must not be compressed.
@@ -130,7 +132,7 @@ class Capabilities:
       ('gossip', True)
     """
 
-    how: Literal["gossip", "average", "relay", "none"] = "gossip"
+    how: Literal["gossip", "average", "relay", "events", "none"] = "gossip"
     rarely: bool = True
     by_chance: bool = False
     uncompressed: str = ""
@@ -449,9 +451,16 @@ def sgd_direction(
     momentum: float = 0.0, nesterov: bool = False, weight_decay: float = 0.0
 ) -> optax.GradientTransformation:
     """PyTorch's SGD without the learning rate: u = g + lam x; m <- beta m + u; d = u + beta m or m."""
+    return each_agent(sgd_of_one_agent(momentum, nesterov, weight_decay))
+
+
+def sgd_of_one_agent(
+    momentum: float, nesterov: bool, weight_decay: float
+) -> optax.GradientTransformation:
+    """Returns `sgd_direction` for values without an agents axis."""
     steps = [optax.add_decayed_weights(weight_decay)] if weight_decay else []
     steps += [optax.trace(momentum, nesterov)] if momentum else []
-    return each_agent(optax.chain(*steps) if steps else optax.identity())
+    return optax.chain(*steps) if steps else optax.identity()
 
 
 def heavy_ball(

@@ -3,7 +3,7 @@
 import numpy as np
 
 from ccl_jax.algorithms import base, graph_checks
-from ccl_jax.network import Network
+from ccl_jax.network import Network, events
 from ccl_jax.network.compression import INT8
 from ccl_jax.network.low_bit import Codec
 
@@ -19,6 +19,8 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
     Raises:
       ValueError: It does not; the message says why and what to do.
     """
+    if method.capabilities and method.capabilities.how == "events":
+        events.check_network(network)
     wanted = {
         "local_steps": network.local_steps > 1,
         "gossip_steps": network.gossip_steps > 1,

@@ -1,14 +1,17 @@
 """The network: all that agents can say to each other, what it costs, and what goes wrong with it."""
 
+from ccl_jax.network.clock import Clock
 from ccl_jax.network.faults import Faults
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
 from ccl_jax.network.network import Network
 from ccl_jax.network.round import Round
+from ccl_jax.network.speeds import Speeds
 from ccl_jax.network.traffic import Traffic
 
 # isort: split
 # For other packages of this project; not part of the public API.
+from ccl_jax.network import _events as events  # noqa: F401
 from ccl_jax.network._layouts import Layout  # noqa: F401
 from ccl_jax.network._layouts import guess as guess_layout  # noqa: F401
 from ccl_jax.network._links import (
@@ -25,4 +28,4 @@ from ccl_jax.network._sum_plan import (
     undivided_plan,  # noqa: F401
 )
 
-__all__ = ["Faults", "Memory", "Message", "Network", "Round", "Traffic"]
+__all__ = ["Clock", "Faults", "Memory", "Message", "Network", "Round", "Speeds", "Traffic"]

@@ -28,7 +28,7 @@ class Network(Setup):
       local_steps: The number of steps per exchange.
       gossip_steps: The number of gossip rounds per exchange.
       message_noise: The standard deviation of Gaussian noise on messages.
-      noise_seed: The seed of that noise, and of `Round.sample_agents`.
+      noise_seed: The seed of that noise, and of the random keys of a `Round`.
       compression_start: The initial copy of a compressed message: "model" or "zero".
       coins: A seed for exchanges at random steps, with probability `1 / local_steps`. None exchanges
         in every `local_steps`-th step.
@@ -37,9 +37,10 @@ class Network(Setup):
       devices: The number of devices. With more than one, call `round` inside `shard_step`.
       sites: Whether data must stay on their device, and messages may reach only neighbours.
       along_tree: Whether all messages use `Round.tree_sum`, which sends a dropped message again.
+        Compression can then be combined with dropped messages.
       compresses_pieces: Whether `Round.send` and `Round.reply` compress the layers of a stacked
         parameter separately.
-        Compression can then be combined with dropped messages.
+      speeds: The `Speeds` of the agents and links, or None if the time is not modelled.
 
     Raises:
       ValueError: If a value is out of range, or if compression is combined with dropped messages or a

@@ -15,8 +15,8 @@ serves gossip and cross-features alike, and both see what receivers know. What a
 step to step it remembers by the message's name. Bytes are those of the *protocol*: an agent's own copy
 is not traffic, and what the simulation moves can be different and is not counted (see `cross`).
 
-The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels, faults and
-the counts of bytes and communication rounds to it.
+The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels and
+faults to it, and reports every operation to `ccl_jax.network._accounts`, which counts its costs.
 
 All arrays are stacked: they lead with the agents axis. Values made for or received from neighbours are
 `[agents, degree, ...]`, in the order of the topology's tables, and 0 where a table is padded.
@@ -36,24 +36,17 @@ import optax
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs import shallowest_trees
-from ccl_jax.network import _piecewise, _tree_sums, _turns
-from ccl_jax.network._latency import RoundCounter
+from ccl_jax.network import _events, _piecewise, _tree_sums, _turns
+from ccl_jax.network._accounts import Accounts
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network._piecewise import Piecewise
-from ccl_jax.network._sum_plan import Plan
 from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
 from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
 from ccl_jax.network.setup import Setup
-from ccl_jax.network.traffic import (
-    Ledger,
-    Traffic,
-    all_reduce_bytes,
-    all_reduce_rounds,
-    message_bytes,
-)
+from ccl_jax.network.traffic import Traffic, all_reduce_bytes, message_bytes
 
 PyTree = Any
 
@@ -81,6 +74,8 @@ class Round:
         `[agents, ...]`. An algorithm's update may replace them by their mean.
       matrix_axes: A function that returns the result of `ccl_jax.matrix_axes` for the model; None
         outside a training step. Compression also uses it, to find stacked and fused weights.
+      used_gradients: `[agents]` bool, the agents whose gradients an asynchronous update has used; None
+        in a synchronous step, which uses all of them.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -118,17 +113,14 @@ class Round:
         self.exact = None if network.average_from is None else step >= network.average_from
         # Messages of which an exact average has been paid for.
         self._reduced: list[Message] = []
-        # Bytes and counts, by name, of messages that exact averages did without, not received yet.
-        self._unheard: dict[str, tuple[int, jax.Array]] = {}
-        self._ledger = Ledger(len(self.ids), network.faults.any)
-        has_edges = bool(network.topology.mask.any())
-        self._counter = RoundCounter(int(has_edges), network.gossip_steps, agents)
+        self._accounts = Accounts(network, self.ids, step, self.exact)
         self._measuring = False
         self.batch_sizes = jnp.ones_like(self.ids)
         self.example_weights: jax.Array | None = None
         self.losses: jax.Array | None = None
         self.statistics: dict[int, jax.Array] = {}
         self.matrix_axes: Callable[[], Any] | None = None
+        self.used_gradients: jax.Array | None = None
 
     @property
     def batch_weights(self) -> jax.Array:
@@ -178,6 +170,17 @@ class Round:
         self.active = (self.step + 1) % self.local_steps == 0
         self._connect(self._moment.first)
 
+    def random_key(self, name: str) -> jax.Array:
+        """Returns a key that all agents share, for example to draw a common mask.
+
+        It depends only on the seed of the run, the step and the name. Use another name for each draw.
+        """
+        return jax.random.fold_in(self._network.named_key(name), self.step)
+
+    def agent_keys(self, name: str) -> jax.Array:
+        """Returns `[agents]` independent keys, which do not depend on the devices; see `random_key`."""
+        return jax.vmap(jax.random.fold_in, (None, 0))(self.random_key(name), self.ids)
+
     def sample_agents(self, count: int) -> jax.Array:
         """Draws `count` of all N agents uniformly, without replacement.
 
@@ -224,17 +227,11 @@ class Round:
         if not self._measuring:
             self._new[name] = memory
         size = fitted.message_bytes(tree)
-        sent, lost = self._delivery.messages()
-        if self.exact is not None and not self._measuring:
-            # An all-reduce sends neighbours nothing; a loss that uses this message pays for it then.
-            self._unheard[name] = size, sent
-            sent = jnp.where(self.exact, 0, sent)
         self._network.sizes[name] = size
-        self._pay(size, sent, lost)
+        self._accounts.send(name, size, *self._delivery.messages(), after_mix)
         message = Message(tree, known, channel, name, (name,))
         if not self._measuring:
             self._sent.append(message)
-        self._counter.send(name, after_mix)
         return message
 
     def sent(self, tree: PyTree) -> Message | None:
@@ -258,13 +255,12 @@ class Round:
             used different channels.
         """
         gossiped = self._gossip(message)
-        self._counter.mix(message.sources)
+        self._accounts.mix(message.sources)
         if self.exact is None:
             return gossiped
         when = self.exact & self.active
         if not any(message is paid for paid in self._reduced):
-            size = all_reduce_bytes(message_bytes(message.own, lead=1), self.agents)
-            self._pay(size, jnp.where(when, 1, jnp.zeros_like(self.ids)))
+            self._accounts.mix_exactly(message_bytes(message.own, lead=1), when)
             self._reduced.append(message)
         return trees.where(when, self._mean(message.own, when), gossiped)
 
@@ -283,8 +279,7 @@ class Round:
         Returns:
           Leaves `[agents, degree, ...]`, zero where there is no neighbour.
         """
-        self._pay_if_owed(message)
-        self._counter.receive(message.sources)
+        self._accounts.receive(message.sources)
         return self._links.gather(message.known)
 
     @accepts_old_form("bare_arrays", message=Message)
@@ -315,8 +310,7 @@ class Round:
           The results of `fn`, with leaves `[agents, degree, ...]`. Entry (i, d) belongs to the message
           of i's d-th neighbour and the data of i. It is zero where there is no neighbour.
         """
-        self._pay_if_owed(message)
-        self._counter.receive(message.sources)
+        self._accounts.receive(message.sources)
         if turn is not None:
             return self._links.cross_in_turn(fn, message.known, data, turn)
         if self._network.sites:
@@ -378,8 +372,7 @@ class Round:
         asking = self._delivery.sends_unasked if unasked else self.incoming.mask
         sent = asking.sum(axis=1, dtype=jnp.int32)
         reached = self._delivery.replies_reach.sum(axis=1, dtype=jnp.int32)
-        self._pay(size, sent, sent - reached)
-        self._counter.reply()
+        self._accounts.reply(size, sent, sent - reached)
         is_compressed = isinstance(channel, Feedback) or message_bytes is not None
         tree = self._return(channel, name, tree, is_compressed and not self._measuring)
         return self._links.reply(tree, self._delivery.replies_arrive)
@@ -420,7 +413,7 @@ class Round:
             _warn_that_exact("average", "faults, compression and noise")
         size = message_bytes(tree, lead=1)
         messages = jnp.ones(self.ids.shape, jnp.int32)
-        terms = tree
+        terms, hub = tree, None
         if over_hub:
             hub = int(self._network.topology.adjacency[0].sum(axis=1).argmax())
             answers: jax.Array | int = self.agents - 1
@@ -430,11 +423,10 @@ class Round:
                 messages, answers = uploads[self.ids], uploads.sum(dtype=jnp.int32)
             messages = jnp.where(self.ids == hub, answers, messages)
         else:
+            self._network.check_all_reduce()
             size = all_reduce_bytes(size, self.agents)
         self._network.sizes["mean of all agents"] = size
-        self._counter.collective(2 if over_hub else all_reduce_rounds(self.agents), when)
-        when = self.active & jnp.asarray(when)
-        self._pay(size, jnp.where(when, messages, 0))
+        when = self._accounts.average(size, messages, hub, when, self.active)
         return trees.where(when, self._mean(terms, when), tree)
 
     def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:
@@ -470,7 +462,8 @@ class Round:
         selected = structure.unflatten([lossy.get(k) for k in range(len(leaves))])
         compressor = self._fit_compressor(selected, lead=1) if lossy else None
         division = _tree_sums.divide(shallowest_trees(network.topology), exact, lossy, compressor)
-        self._pay_along_trees(name, division.plan)
+        network.sizes[name] = sum(division.plan.share_bytes)
+        self._accounts.tree_sum(name, division.plan, self.active)
 
         errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
         tiles = division.split(optax.tree.add(lossy, errors))
@@ -484,24 +477,60 @@ class Round:
             self._new[name] = trees.where(self.active & is_finite, new_errors, errors)
         return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
 
+    def record_computation(self) -> None:
+        """Tells the clock that the agents now spend their `seconds_per_step`.
+
+        The training step and `algorithms.advance` call this when they take the gradient.
+        """
+        self._accounts.compute()
+
     def measuring(self) -> Self:
         """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
         other = copy.copy(self)
         other._measuring, other._mixed, other._reduced = True, {}, []
-        other._counter = RoundCounter(0, 0, 1)  # Its count is discarded.
+        # These accounts are discarded.
+        other._accounts = Accounts(self._network, self.ids, self.step, exact=None)
         return other
 
     def memory(self) -> Memory:
         """Returns the state to pass to the next step's `Network.round`."""
-        self._ledger.check_no_leaks()
+        self._accounts.check_no_leaks()
         said = self._memory.messages | self._new
         kept = {name: memory for name, memory in said.items() if jax.tree.leaves(memory)}
         return Memory(self._chains, kept, jnp.zeros((), bool))
 
     def traffic(self) -> Traffic:
         """Returns the `Traffic` of this round so far."""
-        traffic, rounds = self._ledger.traffic(), self._counter.total(self.active, self.exact)
-        return traffic._replace(rounds=jnp.broadcast_to(rounds, self.ids.shape))
+        return self._accounts.traffic(self.active, self._first_hop, self.conditions)
+
+    def scheduler(self, pattern: _events.Pattern, size: int) -> _events.Scheduler:
+        """Returns the scheduler of `algorithms.asynchronous`, for messages of `size` bytes.
+
+        :meta private:
+        """
+        return _events.Scheduler.create(self._network, pattern, size)
+
+    def take_events(
+        self, pattern: _events.Pattern, size: int, agenda: _events.Agenda
+    ) -> tuple[_events.Events, _events.Agenda]:
+        """Returns the events of an asynchronous step and the next agenda, and counts the messages.
+
+        :meta private:
+        """
+        scheduler = self.scheduler(pattern, size)
+        if self._accounts.has_messages:
+            raise ValueError(_events.CANNOT_WAIT)
+        taken, agenda = scheduler.step(agenda)
+        self._accounts.events(size, taken.sent[self.ids], taken.rounds, taken.seconds)
+        self.used_gradients = taken.updated[self.ids]
+        return taken, agenda
+
+    def of_all_agents(self, tree: PyTree) -> PyTree:
+        """Returns leaves `[N, ...]` on every device, to which an asynchronous step applies its events.
+
+        :meta private:
+        """
+        return self._block.all_gather(tree)
 
     def _connect(self, is_first: jax.Array) -> None:
         """Builds the links and the state of the channels, which depend on `active`."""
@@ -542,9 +571,7 @@ class Round:
         if not self._measuring:
             self._new[message.name] = memory
         self._mixed[message.name] = mixed
-        if self.exact is not None:
-            messages = jnp.where(self.exact, 0, messages)
-        self._pay(channel.message_bytes(mixed), messages, lost)
+        self._accounts.gossip_again(message.name, channel.message_bytes(mixed), messages, lost)
         return mixed
 
     def _fit_compressor(self, tree: PyTree, lead: int, in_pieces: bool = True) -> Piecewise:
@@ -648,36 +675,6 @@ class Round:
             key = jax.random.fold_in(key, part)
         keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(key, self.ids)
         return self._moment._replace(keys=keys)
-
-    def _pay(self, size: int, messages: jax.Array, lost: jax.Array | None = None) -> None:
-        """Counts `messages [agents]` of `size` bytes, of which `lost [agents]` do not arrive."""
-        if not self._measuring:
-            self._ledger.enter(size, messages, lost)
-
-    def _pay_along_trees(self, name: str, plan: Plan) -> None:
-        """Counts the messages and rounds of one sum, including those of dropped messages."""
-        faults, first_tree = self._network.faults, plan.trees[0]
-        self._network.sizes[name] = size = sum(plan.share_bytes)
-        self._counter.collective(2 * first_tree.depth)
-        shares = list(zip(plan.trees, plan.share_bytes, strict=True))
-        dropped = jnp.zeros_like(self.ids)
-        if faults.drop:
-            # The slowest path decides, so links that drop messages are best used with one tree.
-            shares = [(first_tree, size)]
-            name_hash = zlib.crc32(name.encode())
-            delays = _tree_sums.draw_delays(first_tree, faults, self.step, name_hash)
-            dropped = jnp.where(self.active, delays.dropped[self.ids], 0)
-            self._counter.delay(delays.rounds)
-        for tree, share_bytes in shares:
-            messages = jnp.where(self.active, jnp.asarray(tree.degrees)[self.ids], 0)
-            self._pay(share_bytes, messages + dropped, dropped)
-
-    def _pay_if_owed(self, message: Message) -> None:
-        """Pays, once, for a message that neighbours receive and exact averages did without."""
-        for name in message.sources:
-            if name in self._unheard and not self._measuring:
-                size, sent = self._unheard.pop(name)
-                self._pay(size, jnp.where(self.exact, sent, 0))
 
 
 def _warn_that_exact(operation: str, ignored: str) -> None:

@@ -4,9 +4,16 @@ import dataclasses
 
 from ccl_jax import graphs, ranges
 from ccl_jax.network import compression as compressions
+from ccl_jax.network.speeds import Speeds
 from ccl_jax.settings import NETWORK, in_group, listed
 
 setting = in_group(NETWORK)
+
+# `Speeds.for_agents` checks the values, because it knows the number of agents.
+_PER_AGENT = ranges.Range("a number, or one number per agent, separated by commas", lambda _: True)
+_LATENCY = ranges.Range("a number, or the path of a CSV file of links", lambda _: True)
+
+SPEED_SETTINGS = ("seconds_per_step", "bandwidth_mbps", "latency_ms")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,3 +45,37 @@ class NetworkSettings:
         "probability of stale messages and their age in exchanges, PROBABILITY:ROUNDS, for example "
         "0.2:3",
     )
+    seconds_per_step: float | str | None = setting(
+        None,
+        "modelled time that an agent computes per step, including feature losses; one value, or a "
+        "comma-separated list by agent; default: none. Any of the three speeds adds modelled_seconds "
+        "to the results",
+        _PER_AGENT,
+        keyword_only=True,
+    )
+    bandwidth_mbps: float | str | None = setting(
+        None,
+        "modelled Mbit/s of an agent in each direction; one value, or a comma-separated list by "
+        "agent; default: unlimited",
+        _PER_AGENT,
+        keyword_only=True,
+    )
+    latency_ms: float | str | None = setting(
+        None,
+        "modelled one-way latency of a message; one value, or a CSV file with the columns a, b and "
+        "latency_ms; default: none",
+        _LATENCY,
+        keyword_only=True,
+    )
+    budget_seconds: float | None = setting(
+        None,
+        "train for this many modelled seconds. --epochs then counts equal periods of that time, and "
+        "the data repeat as often as they fit",
+        ranges.POSITIVE,
+        keyword_only=True,
+    )
+
+    def speeds(self) -> Speeds | None:
+        """Returns the speeds of the agents and links, or None if none of them is set."""
+        given = {name: x for name in SPEED_SETTINGS if (x := getattr(self, name)) is not None}
+        return Speeds(**given) if given else None

@@ -2,9 +2,11 @@
 
 import copy
 import dataclasses
+import zlib
 from typing import Any, NamedTuple, Self
 
 import jax
+import numpy as np
 
 from ccl_jax import _messages, randomness, ranges
 from ccl_jax.graphs.topology import Topology
@@ -14,6 +16,7 @@ from ccl_jax.network.compression import Compressor
 from ccl_jax.network.faults import Faults
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.network.mixing import choose
+from ccl_jax.network.speeds import Speeds
 from ccl_jax.settings import NETWORK, check, in_group
 
 setting = in_group(NETWORK)
@@ -52,7 +55,7 @@ class Setup(TalkSettings):
       devices: Number of equal blocks into which the agents are cut, one a device. With more than
         one, rounds can be made inside of `ccl_jax.devices`' sharded step only.
       faults: What fails in each step; None for a network that behaves.
-      noise_seed: Seed of the noise, and of `Round.sample_agents`.
+      noise_seed: Seed of the noise, and of the random keys of a `Round`.
       average_from: The step, counted from 0, from which on `mix` is the exact mean over all agents, by
         an all-reduce that is paid for instead of messages to neighbours; None for never.
       mixing: How averages are computed: "dense", "sparse" or "auto"; see `ccl_jax.network.mixing`.
@@ -62,6 +65,7 @@ class Setup(TalkSettings):
         is then in the last of the local steps, and dropped messages are sent again.
       compresses_pieces: Whether messages to neighbours are compressed layer by layer, if an array holds
         several. It is False only for runs that began before format 7.
+      speeds: The speeds of the agents and links, or None if the time is not modelled.
       **talk: Fields of `TalkSettings`.
 
     Raises:
@@ -85,6 +89,7 @@ class Setup(TalkSettings):
         sites: bool = False,
         along_tree: bool = False,
         compresses_pieces: bool = True,
+        speeds: Speeds | None = None,
         **talk: Any,
     ) -> None:
         super().__init__(**talk)
@@ -111,6 +116,21 @@ class Setup(TalkSettings):
         self.weighted_sums = choose(mixing, topology.degree, topology.agents)
         self.sites = sites
         self.schedule = device_blocks.make_schedule(topology, devices, sites)
+        self.speeds = speeds
+        self.rates = None if speeds is None else speeds.for_agents(topology.agents)
+        if self.rates is not None:
+            peers, mask = topology.outgoing.peers, topology.outgoing.mask
+            self.rates.check_links(
+                zip(mask.nonzero()[1].tolist(), peers[mask].tolist(), strict=True)
+            )
+        if average_from is not None:
+            self.check_all_reduce()
+
+    def check_all_reduce(self) -> None:
+        """Raises ValueError if the table of links omits one that a ring all-reduce uses."""
+        agents = self.topology.agents
+        if self.rates is not None:
+            self.rates.check_links((agent, (agent + 1) % agents) for agent in range(agents))
 
     def block(self) -> device_blocks.Block:
         """The agents that the calling step computes."""
@@ -139,6 +159,11 @@ class Setup(TalkSettings):
         if not self.message_noise:
             return None
         return randomness.step_key(jax.random.key(self.noise_seed), randomness.Stream.NOISE, step)
+
+    def named_key(self, name: str) -> jax.Array:
+        """Returns a key for an algorithm's own random numbers, which does not depend on the step."""
+        key = jax.random.fold_in(jax.random.key(self.noise_seed), int(randomness.Stream.ALGORITHM))
+        return jax.random.fold_in(key, np.uint32(zlib.crc32(name.encode())))
 
     def sampling_key(self, step: jax.Array) -> jax.Array:
         """Returns the key that samples agents, which is the same in all local steps of an exchange."""

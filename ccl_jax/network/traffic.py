@@ -10,6 +10,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax.network._timeline import Timeline
+
 PyTree = Any
 
 
@@ -22,6 +24,7 @@ class Traffic(NamedTuple):
       lost: `[agents, exchanges]` int32, the number that were dropped; None without faults.
       rounds: `[agents]` int32, the number of communication rounds, which is the same for all agents.
         Messages that do not depend on each other share a round.
+      timeline: The order of the messages, from which a `Clock` models the time; None without `Speeds`.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("star", 4)).round(0)
@@ -37,6 +40,7 @@ class Traffic(NamedTuple):
     messages: jax.Array
     lost: jax.Array | None = None
     rounds: jax.Array | None = None
+    timeline: Timeline | None = None
 
     def bytes_sent(self) -> np.ndarray | jax.Array:
         """Returns the number of bytes that each agent sent, `[..., agents]`.
@@ -68,10 +72,20 @@ class Ledger:
         self._first_trace = _current_trace()
         self._other_traces: set[object] = set()
 
-    def enter(self, size: int, messages: jax.Array, lost: jax.Array | None = None) -> None:
-        """Enters `messages [agents]` of `size` bytes, of which `lost [agents]` do not arrive."""
+    @property
+    def columns(self) -> int:
+        """The number of entries."""
+        return len(self._exchanges)
+
+    def enter(self, size: int, messages: jax.Array, lost: jax.Array | None = None) -> int:
+        """Enters `messages [agents]` of `size` bytes, of which `lost [agents]` do not arrive.
+
+        Returns:
+          The column of the entry in the `Traffic`.
+        """
         self._exchanges.append((size, messages, 0 * messages if lost is None else lost))
         self._other_traces |= {_current_trace()} - {self._first_trace}
+        return self.columns - 1
 
     def check_no_leaks(self) -> None:
         """Raises ValueError if an entry was made in a nested program, whose values cannot leave it."""

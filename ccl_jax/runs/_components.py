@@ -17,12 +17,12 @@ from ccl_jax.data import datasets
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Step
 from ccl_jax.losses import Batch
-from ccl_jax.runs import warm_start
+from ccl_jax.runs import _periods, warm_start
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.training import evaluated_weights, evaluation, loop, programs
 from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
-from ccl_jax.training.merge import make_merge
+from ccl_jax.training.merge import Merge, make_merge
 from ccl_jax.training.progress import LAST_EPOCHS
 from ccl_jax.training.step import StepMetrics
 
@@ -80,7 +80,7 @@ def make_feed(run: Run) -> Feed:
     data = dataclasses.replace(run.data, dataset=run.seen.dataset)
     here = run.plan.agents_here(run.config.agents)
     feed = run_data.make_feed(data, run.config, None if here is None else here.tolist())
-    return run.kind.wrap_feed(feed, run.seen)
+    return _periods.with_epochs_of(data.period_steps, run.kind.wrap_feed(feed, run.seen))
 
 
 def make_data_step(run: Run, feed: Feed, rollbacks: int = 0) -> programs.Step:
@@ -138,9 +138,17 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
         evaluate_gossiped = lambda state: evaluator(
             *gossip(models_of(state), state.step), with_mean=False
         )
+
+    def evaluate(state: training.TrainState) -> evaluation.Evaluation:
+        result = evaluator(*models_of(state))
+        if run.network.rates is None:
+            return result
+        seconds = run.network.rates.seconds_per_step
+        return result.with_classes_by_speed(run.class_counts, seconds > seconds.mean())
+
     return loop.Options(
         epochs=config.epochs,
-        evaluate=lambda state: evaluator(*models_of(state)),
+        evaluate=evaluate,
         evaluate_gossiped=evaluate_gossiped,
         eval_every=epochs_between_evaluations(run, feed),
         eval_first=config.eval_every == AUTO,
@@ -150,7 +158,15 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
         skip_divergence=config.on_divergence == "skip",
         chunk_steps=chunk_steps(run),
         loss_weights=run.objective.weights,
-        merge=make_merge(topology, plan) if config.final_merge else None,
+        merge=merge_of(run),
+    )
+
+
+def merge_of(run: Run) -> Merge | None:
+    """Returns the merge at the end of a run, if it has one."""
+    network = run.network
+    return (
+        make_merge(network.topology, run.plan, network.speeds) if run.config.final_merge else None
     )
 
 

@@ -14,7 +14,7 @@ from ccl_jax._library.batching import Batch
 from ccl_jax._library.evaluation import evaluation_params
 from ccl_jax.data.feeds import Feed, Shuffler
 from ccl_jax.devices import hosts
-from ccl_jax.runs import _components, _loaded_task, loading, summary
+from ccl_jax.runs import _components, _loaded_task, _periods, loading, summary
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
@@ -22,7 +22,6 @@ from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
 from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.summary import Trained
 from ccl_jax.training import TrainState, loop, programs
-from ccl_jax.training.merge import make_merge
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.step import StepMetrics
 
@@ -45,9 +44,10 @@ class TaskFitter(Fitter):
         if config.steps_per_epoch is not None:
             order = tasks.CyclingBatches(*arguments, config.steps_per_epoch)
         here = self.run.plan.agents_here(config.agents)
-        return tasks.TaskFeed(
+        feed = tasks.TaskFeed(
             self.task.dataset.train, order, slice(None) if here is None else here.tolist()
         )
+        return _periods.with_epochs_of(data.period_steps, feed)
 
     @functools.cached_property
     def models_of(self) -> _components.ModelsOf:
@@ -70,7 +70,7 @@ class TaskFitter(Fitter):
             skip_divergence=config.on_divergence == "skip",
             chunk_steps=config.chunk_steps or self._chunk_steps(),
             loss_weights=run.objective.weights,
-            merge=make_merge(run.network.topology, run.plan) if config.final_merge else None,
+            merge=_components.merge_of(run),
         )
 
     def _chunk_steps(self) -> int:

@@ -58,6 +58,8 @@ class Config(
       agents: The number of agents.
       topology: The name of the communication graph.
       algorithm: The name of the decentralized algorithm.
+      seconds_per_step: The modelled time of a step's computation; see `Speeds`, also for
+        `bandwidth_mbps` and `latency_ms`.
       lambda_m: The weight of CCL's model-variant loss.
       lambda_d: The weight of CCL's data-variant loss.
       model: The name of a registered model, or "hub:NAME" for a pretrained one.
@@ -158,6 +160,7 @@ class Config(
         self.feature_losses()
         self.faults()
         self._check_task()
+        self._check_budget()
         privacy.check_settings(self)
         epochs, size = self.epochs, self.batch_size
         most = f"at most {epochs}, the number of epochs"
@@ -184,6 +187,18 @@ class Config(
                     f"{name} is a {type(value).__name__}, but a Config holds only names and numbers. "
                     f"Pass the object as ccl_jax.train(config, {argument}=...)."
                 )
+
+    def _check_budget(self) -> None:
+        if self.budget_seconds is None:
+            return
+        if self.seconds_per_step is None:
+            raise ValueError(
+                "--budget_seconds requires --seconds_per_step, the time that an agent computes per step."
+            )
+        if self.dp_epsilon is not None:
+            raise ValueError(
+                "--dp_epsilon needs the number of steps in advance. Remove --budget_seconds."
+            )
 
     def _check_task(self) -> None:
         if self.task is None:

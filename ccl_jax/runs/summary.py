@@ -292,6 +292,12 @@ BALANCED = Column("local balanced", "local_balanced_accuracy_mean")
 DISAGREEMENT = Column("disagreement", "consensus_distance", 1, ".4f", "")
 MEGABYTES = Column("MB sent", "bytes_sent_per_agent", 1e-6, ".2f", "")
 ROUNDS = Column("rounds", "communication_rounds", 1, ".0f", "")
+SECONDS = Column("modelled s", "modelled_seconds", 1, ".5g", "")
+
+
+def _cost_columns(summaries: Sequence[Mapping[str, Any]]) -> list[Column]:
+    is_timed = any(SECONDS.metric in each for each in summaries)
+    return [MEGABYTES, ROUNDS, SECONDS] if is_timed else [MEGABYTES, ROUNDS]
 
 
 def number_format(metric: Metric) -> str:
@@ -314,14 +320,15 @@ def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | Non
 
 def results_table(summaries: list[dict[str, Any]], metric: Metric | None = None) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
-    columns = (*_metric_columns(summaries, metric), DISAGREEMENT, MEGABYTES, ROUNDS)
+    columns = (*_metric_columns(summaries, metric), DISAGREEMENT, *_cost_columns(summaries))
     rows = [[s["label"], *(c.cell([s.get(c.metric)]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
 
 
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
-    columns = (*_metric_columns([each for own in methods for each in own], None), MEGABYTES, ROUNDS)
+    summaries = [each for own in methods for each in own]
+    columns = (*_metric_columns(summaries, None), *_cost_columns(summaries))
     rows = []
     for runs in methods:
         diverged = sum("diverged" in run for run in runs)

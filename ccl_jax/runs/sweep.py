@@ -364,7 +364,8 @@ def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None
         drawing.draw(file, plot)
         drawing.finish()
         if file.is_file():
-            print(f"{metric.name} against {plots.step_unit(config.local_steps)}: {file}")
+            axis = "modelled seconds" if config.speeds() else plots.step_unit(config.local_steps)
+            print(f"{metric.name} against {axis}: {file}")
 
 
 def finish(config: Config, workdir: RunDirectory, ended: Sequence[Ended]) -> None:

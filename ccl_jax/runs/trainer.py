@@ -13,7 +13,7 @@ from ccl_jax import _lazy, _messages, models, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
-from ccl_jax.runs import loading, preparation, warm_start
+from ccl_jax.runs import _budget, loading, preparation, warm_start
 from ccl_jax.runs._components import (  # noqa: F401 (public names of this module)
     CHUNK_STEPS,
     SMALL_STEP,
@@ -281,7 +281,9 @@ def read_result(config: Config) -> dict[str, Any] | None:
 def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
     config = run.config
-    fitter = fitter or (Fitter(run) if run.task is None else TaskFitter(run))
+    if config.budget_seconds is not None:
+        run = _budget.fit(make_fitter(run))
+    fitter = fitter or make_fitter(run)
     for note in notes(run):
         hosts.note(f"note: {note}")
     fitter.write_data()
@@ -294,6 +296,11 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
         return TrainResult(summary, lambda: rows, fitter.loader(trained))
 
 
+def make_fitter(run: Run) -> Fitter:
+    """Returns the object that computes the steps of a simulated run."""
+    return Fitter(run) if run.task is None else TaskFitter(run)
+
+
 def notes(run: Run) -> list[str]:
     """What a user should know of a run before it trains, one line each."""
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
@@ -304,6 +311,8 @@ def notes(run: Run) -> list[str]:
     problems += known_problems.of_agents(run)
     problems += known_problems.of_losses(run)
     problems += known_problems.of_devices(run)
+    if run.network.rates is not None:
+        problems.append(f"The modelled time assumes {run.network.rates.describe()}.")
     if run.config.init_from:
         problems.append(warm_start.describe(run.config.init_from, run))
     return [*run.data.notes, *problems, *run.data.privacy_notes]

@@ -10,7 +10,7 @@ from typing import Any
 from ccl_jax.algorithms import Method, capabilities
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
-from ccl_jax.network import Faults, Network
+from ccl_jax.network import Faults, Network, events
 from ccl_jax.network.compression import make as make_compressor
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.training.objective import Objective
@@ -67,6 +67,9 @@ def assemble(
             "Feature losses receive the neighbours' models, whose compressed copies would differ after "
             "dropped messages. Remove --compression, --drop or the feature losses."
         )
+    is_asynchronous = method and method.capabilities and method.capabilities.how == "events"
+    if is_asynchronous and (needs.of_neighbors(objective.needs) or gossip_batch_stats):
+        raise ValueError(events.CANNOT_WAIT)
     if method is not None:
         with checking():
             capabilities.check_network(method, network, **hyperparameters)

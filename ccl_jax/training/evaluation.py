@@ -93,6 +93,20 @@ class Evaluation(NamedTuple):
             **self.metrics,
         }
 
+    def with_classes_by_speed(self, class_counts: np.ndarray, is_slow: np.ndarray) -> "Evaluation":
+        """Adds the mean accuracy of all models on the classes of the slow agents, and of the others.
+
+        Args:
+          class_counts: `[agents, classes]` training samples, by which the classes are weighted.
+          is_slow: `[agents]` bool. Nothing is added unless the agents differ.
+        """
+        if self.accuracy_by_class is None or is_slow.all() or not is_slow.any():
+            return self
+        counts = np.stack([class_counts[group].sum(axis=0) for group in (is_slow, ~is_slow)])
+        slow, fast = own_distribution_accuracy(self.accuracy_by_class.mean(axis=0), counts).tolist()
+        added = {"local_accuracy_slow_classes": slow, "local_accuracy_fast_classes": fast}
+        return self._replace(metrics=self.metrics | added)
+
 
 def own_distribution_accuracy(
     accuracy_by_class: np.ndarray, class_counts: np.ndarray

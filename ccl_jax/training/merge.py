@@ -7,7 +7,7 @@ import jax
 
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network import Network, Round, Traffic
+from ccl_jax.network import Network, Round, Speeds, Traffic
 from ccl_jax.training import evaluated_weights
 from ccl_jax.training.step import TrainState
 
@@ -24,12 +24,13 @@ def with_mean_model(state: TrainState, average: Callable[[PyTree], PyTree]) -> T
     return state._replace(params=params, model_state=model_state)
 
 
-def make_merge(topology: Topology, plan: Plan) -> Merge:
+def make_merge(topology: Topology, plan: Plan, speeds: Speeds | None = None) -> Merge:
     """Builds the merge: one all-reduce of parameters and statistics, which no fault reaches.
 
     Args:
       topology: Who the agents are.
       plan: Where they are.
+      speeds: The speeds of the run, if its time is modelled.
 
     Returns:
       `merge(state) -> (state, traffic)`, traffic on the host; the state's buffers are given away.
@@ -43,7 +44,8 @@ def make_merge(topology: Topology, plan: Plan) -> Merge:
             "two sums. Remove --final_merge, and read consensus_accuracy instead."
         )
     # Without local steps and faults: at the end everybody is there.
-    network = Network(topology, devices=plan.blocks)
+    network = Network(topology, devices=plan.blocks, speeds=speeds)
+    network.check_all_reduce()
 
     def merge(state: TrainState, _: tuple[()]) -> tuple[TrainState, Traffic]:
         talk = Round(network, 0)

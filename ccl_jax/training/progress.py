@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ccl_jax import losses
-from ccl_jax.network import Traffic
+from ccl_jax.network import Clock, Traffic
 from ccl_jax.training.step import StepMetrics
 
 Row = dict[str, Any]
@@ -142,6 +142,8 @@ class Progress(NamedTuple):
       unreadable: Positions in the training set of the images that could not be read so far.
       communication_rounds: The number of sequential messages so far; None if the run was started by a
         release that did not count them.
+      clock: The modelled time; None if the run has no speeds.
+      samples: With a clock, the samples on which each agent has trained; otherwise ().
     """
 
     step: int = 0
@@ -155,6 +157,8 @@ class Progress(NamedTuple):
     rows: tuple[Row, ...] = ()
     unreadable: tuple[int, ...] = ()
     communication_rounds: int | None = 0
+    clock: Clock | None = None
+    samples: tuple[int, ...] = ()
 
     def after_step(self, metrics: StepMetrics, seconds: float) -> "Progress":
         """One step later. A step that was not taken counts, but its numbers do not."""
@@ -162,7 +166,11 @@ class Progress(NamedTuple):
             totals = self.totals.add(metrics)
         else:
             totals = self.totals._replace(skipped=self.totals.skipped + 1)
+        samples = self.samples
+        if metrics.traffic.timeline is not None:
+            samples = tuple((metrics.samples + np.asarray(samples or 0, np.int64)).tolist())
         return self.after_sending(metrics.traffic)._replace(
+            samples=samples,
             step=self.step + 1,
             position=self.position + 1,
             totals=totals,
@@ -175,7 +183,10 @@ class Progress(NamedTuple):
         rounds = None
         if self.communication_rounds is not None and traffic.rounds is not None:
             rounds = self.communication_rounds + int(traffic.rounds.max())
-        return self._replace(bytes_sent=tuple(sent.tolist()), communication_rounds=rounds)
+        clock = None if traffic.timeline is None else (self.clock or Clock()).after(traffic)
+        return self._replace(
+            bytes_sent=tuple(sent.tolist()), communication_rounds=rounds, clock=clock
+        )
 
     def knowing(self, unreadable: Collection[int]) -> "Progress":
         """With the images that could not be read so far."""
@@ -192,8 +203,18 @@ class Progress(NamedTuple):
             "bytes_sent_per_agent": int(mean) if mean.is_integer() else mean,
             "bytes_sent_per_agent_max": max(self.bytes_sent, default=0),
             "communication_rounds": self.communication_rounds,
+            **self._of_clock(),
             "seconds_training": self.seconds_training,
             **({"rollbacks": self.rollbacks} if self.rollbacks else {}),
+        }
+
+    def _of_clock(self) -> Row:
+        if self.clock is None:
+            return {}
+        return {
+            "modelled_seconds": self.clock.seconds,
+            "samples_seen_per_agent": sum(self.samples) / len(self.samples),
+            "samples_seen_per_agent_min": min(self.samples),
         }
 
     def last_epochs(self, row: Row) -> Row:
@@ -228,5 +249,7 @@ class Progress(NamedTuple):
                 "bytes_sent": tuple(value["bytes_sent"]),
                 "rows": tuple(value["rows"]),
                 "unreadable": tuple(value.get("unreadable", ())),
+                "samples": tuple(value.get("samples", ())),
+                "clock": value.get("clock") and Clock.from_json(value["clock"]),
             }
         )

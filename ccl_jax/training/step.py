@@ -82,7 +82,8 @@ class StepMetrics(NamedTuple):
         `loss_fn`, it holds that loss. The properties `loss` and `mean_loss` handle empty batches.
       losses: The feature losses that were computed, by name and without their weights, each
         `[agents]`. CCL's are "model_variant" and "data_variant".
-      samples: `[agents]` int32, the number of samples in the batch, without padding.
+      samples: `[agents]` int32, the number of samples in the batch, without padding. It is 0 if an
+        asynchronous agent has not completed a gradient in this step.
       correct: `[agents]` int32, the number of correctly classified samples; 0 with a `loss_fn`.
       online: `[agents]` bool, False for an agent that was offline.
       taken: `[agents]` bool, False if the trainer skipped the step because it was not finite.
@@ -374,6 +375,7 @@ def make_step(
 
         # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
         grads, aux = local_gradients(state.step, keys, mixed, known.own_stats, batch, received)
+        comm.record_computation()
         if objective.privacy is None:
             comm.losses = aux.cross_entropy
         if algorithm.combine is not None:
@@ -396,6 +398,10 @@ def make_step(
         model_state = batch_statistics.insert(model_state, changed)
 
         metrics = _report(grads, aux, samples, comm, lr)
+        if (used := comm.used_gradients) is not None:
+            old = (known.own_stats, {name: state.kept[name] for name in kept})
+            model_state, kept = trees.where_agent(used, (model_state, kept), old)
+            metrics = _counting_only(used, metrics)
         new_state = TrainState(
             step=state.step + 1,
             params=params,
@@ -496,6 +502,13 @@ def _report(
         aux=seen.metrics,
         weight=None if talk.example_weights is None else jnp.where(online, talk.batch_weights, 0),
     )
+
+
+def _counting_only(used: jax.Array, metrics: StepMetrics) -> StepMetrics:
+    """Reports an empty batch for each agent whose gradient an asynchronous step has not used."""
+    names = ("cross_entropy", "losses", "samples", "correct", "gradient_norm", "aux", "weight")
+    values = {name: getattr(metrics, name) for name in names}
+    return metrics._replace(**trees.where_agent(used, values, optax.tree.zeros_like(values)))
 
 
 def freeze_offline(step: Step) -> Step:

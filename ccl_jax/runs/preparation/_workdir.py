@@ -42,6 +42,11 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
             f"{directory.path} merges its models after {more} epochs (--final_merge), so it cannot "
             f"be extended to {config.epochs}. Remove --epochs, or start a new run."
         )
+    if more and config.budget_seconds is not None:
+        raise ValueError(
+            f"{directory.path} divides its --budget_seconds into {more} epochs, so it cannot be "
+            f"extended to {config.epochs}. Remove --epochs, or start a new run with a larger budget."
+        )
     if more and (budget := directory.settings().get("dp_epsilon")):
         raise ValueError(
             f"{directory.path} spends its privacy budget (epsilon {budget:g}) in {more} epochs, so it "

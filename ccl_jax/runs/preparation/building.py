@@ -2,31 +2,23 @@
 
 import contextlib
 import dataclasses
-import functools
-from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
-import optax
 
-from ccl_jax import _messages, algorithms, graphs, lowering, models, settings, tasks, training
+from ccl_jax import _messages, algorithms, models, tasks
 from ccl_jax.algorithms import capabilities
 from ccl_jax.data import augment, datasets
 from ccl_jax.data.class_weights import class_weights
-from ccl_jax.data.partition import Partition
 from ccl_jax.devices import environment, hosts, memory, parallel
-from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning
 from ccl_jax.names import look_up_own
-from ccl_jax.network import Network
-from ccl_jax.network.setup import TalkSettings
-from ccl_jax.privacy import Mechanism, check_centring
+from ccl_jax.privacy import check_centring
 from ccl_jax.runs import trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
-    agent_groups,
+    _parts,
     in_memory,
     provenance,
     python_objects,
@@ -34,151 +26,20 @@ from ccl_jax.runs.preparation import (
     task_data,
     task_model,
 )
+from ccl_jax.runs.preparation._parts import make_topology  # noqa: F401 (a public name of this module)
+from ccl_jax.runs.preparation._run import Run, step_memory  # noqa: F401 (public names of this module)
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
     new_workdir,
 )
-from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen, kind_of
+from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import formats, unsaved
-from ccl_jax.runs.storage.stored_rules import compresses_pieces
-from ccl_jax.training import assemble, private_step, schedules
+from ccl_jax.training import private_step
 from ccl_jax.training.merge import make_merge
-from ccl_jax.training.objective import LossSettings
 
 # A graph of more takes long to build: a mixing matrix of 100,000 agents has 80 GB.
 _MANY_AGENTS = 1000
-
-
-@dataclasses.dataclass(frozen=True)
-class Run:
-    """A run whose parts are built and checked, as returned by `prepare`. No file is written yet.
-
-    Attributes:
-      config: The settings.
-      directory: The run directory.
-      data: The dataset and its partition among the agents.
-      plan: The placement of the agents on devices.
-      network: The `Network`.
-      algorithm: The `Algorithm`.
-      model: The model that each agent trains.
-      objective: The loss that each agent minimizes.
-      schedule: The learning rate as a function of the step.
-      augmentation: The augmentation of one agent's training images.
-      steps: The total number of steps over all epochs.
-      class_counts: `[agents, classes]`, the numbers of training samples.
-      checksums: The checksums of the data (`data`) and of the user's files and notebook cells
-        (`own_code`, `own_cells`). `pretrained` is the `ModelKind.identity` of a pretrained model.
-      shared_seen: The value of `seen`, if it was computed for another run; see `with_seen`.
-      task: The examples, the step and the evaluator of a run with the setting `task`; otherwise None.
-
-    Example:
-      >>> run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", agents=4, epochs=1))
-      >>> run.class_counts.shape, run.network.topology.name
-      ((4, 10), 'ring')
-    """
-
-    config: Config
-    directory: RunDirectory
-    data: run_data.Data
-    plan: parallel.Plan
-    network: Network
-    algorithm: algorithms.Algorithm
-    model: finetuning.Model
-    objective: training.Objective
-    schedule: optax.Schedule
-    augmentation: augment.Augmentation
-    steps: int
-    class_counts: np.ndarray
-    checksums: dict[str, dict[str, str]]
-    shared_seen: Seen | None = dataclasses.field(default=None, repr=False)
-    task: task_model.PreparedTask | None = dataclasses.field(default=None, repr=False)
-
-    def at(self, path: Path) -> "Run":
-        """The same run in another directory."""
-        config = self.config.replace(workdir=str(path))
-        return dataclasses.replace(self, config=config, directory=RunDirectory(path))
-
-    def with_seen(self, seen: Seen) -> "Run":
-        """The same run with a `seen` that is already computed, such as a frozen backbone's features."""
-        return dataclasses.replace(self, shared_seen=seen)
-
-    def with_secret_noise(self) -> "Run":
-        """The same run with secret batches and noise; see `ccl_jax.privacy.with_secret`."""
-        if self.privacy is None:
-            return self
-        has_begun = self.config.resume and (self.directory.path / "config.json").exists()
-        if has_begun and "privacy" not in self.directory.made_with():
-            raise ValueError(
-                f"{self.directory.path} began as a simulation, whose noise is derived from the seed, "
-                "so it cannot be made private. Start a new run."
-            )
-        mechanism = dataclasses.replace(self.privacy, secret=True)
-        return dataclasses.replace(
-            self,
-            data=dataclasses.replace(self.data, privacy=mechanism),
-            objective=dataclasses.replace(self.objective, privacy=mechanism),
-            checksums=self.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
-            # A copy would otherwise compute the features of a frozen backbone again.
-            shared_seen=vars(self).get("seen", self.shared_seen),
-        )
-
-    @property
-    def partition(self) -> Partition:
-        """The samples of each agent."""
-        return self.data.partition
-
-    @property
-    def is_saved(self) -> bool:
-        """Whether the run writes a run directory."""
-        return not isinstance(self.directory, unsaved.NoDirectory)
-
-    @property
-    def privacy(self) -> Mechanism | None:
-        """The mechanism of a run with `dp_epsilon`, which states its guarantee; otherwise None."""
-        return self.data.privacy
-
-    @property
-    def kind(self) -> ModelKind:
-        """How the model is built and trained: from scratch, or by fine-tuning."""
-        return kind_of(self.config.model)
-
-    @functools.cached_property
-    def seen(self) -> Seen:
-        """Model and images as training sees them; of a pretrained network this may take a while."""
-        if self.task is not None:
-            raise ValueError(
-                f"The task {self.config.task} has no images. For a training loop of your own, pass its "
-                "model and loss to ccl_jax.make_train_step."
-            )
-        return self.shared_seen or self.kind.see(self.config, self.model, self.data)
-
-    @functools.cached_property
-    def agents_at_once(self) -> int | None:
-        """The setting of this name, or the number that fits the devices; None if there is no limit."""
-        if self.config.agents_at_once is not None or self.task is not None:
-            return self.config.agents_at_once
-        limit = agent_groups.device_bytes(self.plan)
-        return None if limit is None else step_memory(self).agents_at_once(limit)
-
-    @property
-    def start_bytes(self) -> int:
-        """The bytes that each agent sends before the first step, to compute the initial model."""
-        return 0 if self.task else self.kind.start_bytes(self.config, self.seen, self.data)
-
-    @property
-    def test_size(self) -> int:
-        """The number of examples on which each model is evaluated."""
-        return self.task.dataset.test.size if self.task else len(self.dataset.test_labels)
-
-    def describe_exchange(self) -> str | None:
-        """What sites send each other, once the step is traced; None if the data are in one place."""
-        return self.data.location.describe_exchange(self.config, self.network, self.start_bytes)
-
-    @property
-    def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:
-        """Where images come from."""
-        return self.data.dataset
 
 
 @_messages.python_names()
@@ -275,9 +136,9 @@ def build_with_objects(
     if objects.model is not None:
         python_objects.check_logits(model, dataset.image_shape, dataset.num_classes)
     capabilities.check_platform(method, plan.platform)
-    network, objective, schedule = _make_parts_for(config, data, steps, plan, objects)
+    network, objective, schedule = _parts.make_parts_for(config, data, steps, plan, objects)
     if config.final_merge:
-        make_merge(network.topology, plan)  # Raises where models cannot be merged.
+        make_merge(network.topology, plan, network.speeds)  # Raises where models cannot be merged.
     weights = kind.checksum(config, dataset.num_classes)
     checksums = provenance.checksums(config, data, network.topology, weights)
     if identity := kind.identity(config, dataset.num_classes):
@@ -296,6 +157,7 @@ def build_with_objects(
         steps * config.epochs,
         data.report["samples_by_agent_and_class"],
         checksums,
+        objects=objects,
     )
     began_secret = config.resume and "privacy" in directory.made_with()
     return run.with_secret_noise() if config.dp_secret or began_secret else run
@@ -318,13 +180,15 @@ def _build_task(
     _check_length(config, steps)
 
     num_classes = initial.num_classes or 0
-    network, objective, schedule = _make_parts(config, objects, num_classes, steps, plan.blocks)
+    network, objective, schedule = _parts.make_parts(
+        config, objects, num_classes, steps, plan.blocks
+    )
     if config.class_weights is not None:
         classes = list(map(str, range(num_classes)))
         weights = class_weights(config.class_weights, classes, data.class_totals)
         objective = dataclasses.replace(objective, class_weights=weights)
     if config.final_merge:
-        make_merge(network.topology, plan)  # Raises where models cannot be merged.
+        make_merge(network.topology, plan, network.speeds)  # Raises where models cannot be merged.
     algorithm = objects.make_algorithm(config, steps, data.partition.sizes.tolist())
     parts = (algorithm, network, objective, schedule)
     return Run(
@@ -342,6 +206,7 @@ def _build_task(
         data.report["samples_by_agent_and_class"],
         provenance.checksums(config, data, network.topology),
         task=task_model.prepare(config, dataset, data, initial, *parts),
+        objects=objects,
     )
 
 
@@ -370,7 +235,7 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
     """
     data = run_data.with_privacy(config, dataclasses.replace(data, batch_size=config.batch_size))
     steps = data.steps_per_epoch
-    network, objective, schedule = _make_parts_for(config, data, steps, run.plan, Objects())
+    network, objective, schedule = _parts.make_parts_for(config, data, steps, run.plan, Objects())
     return dataclasses.replace(
         run,
         config=config,
@@ -385,6 +250,32 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
     )
 
 
+def with_epoch_steps(run: Run, steps: int) -> Run:
+    """Returns the same run with epochs of so many steps, and with schedules of that length."""
+    config, objects = run.config, run.objects
+    network, objective, schedule = _parts.make_parts(
+        config, objects, run.objective.num_classes, steps, run.plan.blocks
+    )
+    warmup_steps = objective.lambda_warmup_steps
+    changes: dict[str, Any] = {
+        "algorithm": objects.make_algorithm(config, steps, run.partition.sizes.tolist()),
+        "objective": dataclasses.replace(run.objective, lambda_warmup_steps=warmup_steps),
+        "network": network,
+        "schedule": schedule,
+    }
+    task = run.task and dataclasses.replace(
+        run.task, parts=dataclasses.replace(run.task.parts, **changes)
+    )
+    return dataclasses.replace(
+        run,
+        data=dataclasses.replace(run.data, period_steps=steps),
+        steps=steps * config.epochs,
+        task=task,
+        shared_seen=vars(run).get("seen", run.shared_seen),
+        **changes,
+    )
+
+
 def make_model(config: Config, num_classes: int) -> finetuning.Model:
     """The network that each agent of a run trains."""
     return kind_of(config.model).make(config, num_classes)
@@ -396,13 +287,6 @@ def prepare_memory(
     """Lets the C library keep what a large model's steps allocate (`devices.memory`)."""
     if models.forward_bytes(model, image_shape, batch_size) >= memory.LARGE:
         memory.keep_freed()
-
-
-def step_memory(run: Run) -> agent_groups.StepMemory:
-    """Estimates the memory of a run's training step on each of its devices."""
-    parts = (run.seen, run.algorithm, run.network, run.objective, run.plan)
-    with lowering.compiled_for(run.plan.platform):
-        return agent_groups.estimate(*parts, run.data.padded_batch_size)
 
 
 def precision(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -427,78 +311,6 @@ def request_devices(config: Config) -> None:
     parallel.request_cpu_devices(-(-(config.devices or most) // processes))
 
 
-def _make_parts_for(
-    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan, objects: Objects
-) -> tuple[Network, training.Objective, optax.Schedule]:
-    """`_make_parts` for these data and devices, with the class weights of the data."""
-    dataset = data.dataset
-    # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
-    sites = not data.location.shares_models
-    network, objective, schedule = _make_parts(
-        config, objects, dataset.num_classes, steps, plan.blocks, sites
-    )
-    weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
-    return (
-        network,
-        dataclasses.replace(objective, class_weights=weights, privacy=data.privacy),
-        schedule,
-    )
-
-
-def _make_parts(
-    config: Config,
-    objects: Objects,
-    num_classes: int = 2,
-    steps: int = 1,
-    blocks: int = 1,
-    sites: bool = False,
-) -> tuple[Network, training.Objective, optax.Schedule]:
-    """What depends neither on images nor on devices, checked to fit the method and each other.
-
-    There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
-    """
-    topology = objects.topology or make_topology(config)
-    objective = training.Objective(
-        num_classes,
-        **settings.values(config, LossSettings),
-        feature_losses=config.feature_losses(),
-        loss_options=config.loss_options(),
-        measure=config.measure_heterogeneity,
-        lambda_warmup_steps=steps * config.lambda_warmup_epochs,
-        loss_fn=None if config.task is None else tasks.get(config.task).loss_fn,
-    )
-    network, objective = assemble(
-        algorithms.get(config.algorithm),
-        config.hyperparameters(steps),
-        topology,
-        objective,
-        compression=config.compression,
-        faults=config.faults(),
-        seed=config.seed,
-        gossip_batch_stats=config.gossip_batch_stats,
-        devices=blocks,
-        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
-        sites=sites,
-        compresses_pieces=compresses_pieces(config),
-        **settings.values(config, TalkSettings),
-    )
-    schedule = objects.schedule or schedules.make(
-        config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
-    )
-    return network, objective, schedule
-
-
-def make_topology(config: Config) -> Topology:
-    """Who talks to whom in a run."""
-    return graphs.make(
-        config.topology,
-        config.agents,
-        weights=config.weights,
-        stochastic=algorithms.get(config.algorithm).stochastic,
-        seed=config.seed,
-    )
-
-
 def check_settings(config: Config) -> None:
     """Checks what can be known of settings without their data or JAX's devices; `prepare` checks all.
 
@@ -512,7 +324,7 @@ def check_settings(config: Config) -> None:
     else:
         task_data.check_settings(config)
     if config.agents <= _MANY_AGENTS:
-        _make_parts(config, Objects())
+        _parts.make_parts(config, Objects())
 
 
 def _check_image_settings(config: Config) -> None:

@@ -30,6 +30,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.launcher import without_password
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
+from ccl_jax.network import Speeds
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation.model_kinds import kind_of
@@ -74,6 +75,7 @@ _FIXED = {
     "examples": "set of examples",
     "split": "split (labels or partition)",
     "graph": "graph (or other weights)",
+    "links": "table of links",
 }
 
 # Settings of which each of several processes may have its own.
@@ -161,6 +163,9 @@ def checksums(
         "split": (*content, *held, sizes),
         "graph": (topology.weights, topology.neighbors, topology.mask),
     }
+    if isinstance(config.latency_ms, str):
+        links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
+        arrays["links"] = (links.latency_ms, links.bandwidth_mbps)
     if isinstance(dataset, Dataset):
         arrays["images"] = (dataset.train_images, dataset.test_images)
     short = {name: digest(*found)[:12] for name, found in arrays.items()} | of_task

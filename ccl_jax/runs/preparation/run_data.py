@@ -77,6 +77,7 @@ class Data:
       is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
         the final model, which is trained on all images, may have a weaker one.
       fixed_steps: The setting `steps_per_epoch`.
+      period_steps: The steps of an epoch in a run with `budget_seconds`, once they are known.
     """
 
     dataset: AnyDataset
@@ -93,6 +94,7 @@ class Data:
     has_earlier_model: bool = False
     is_fold: bool = False
     fixed_steps: int | None = None
+    period_steps: int | None = None
 
     @functools.cached_property
     def guarantee(self) -> Guarantee | None:
@@ -148,7 +150,8 @@ class Data:
         """The number of steps of an epoch."""
         if self.privacy is not None:
             return self.privacy.steps_per_epoch
-        return self.fixed_steps or feeds.steps_per_epoch(self.partition, self.batch_size)
+        given = self.period_steps or self.fixed_steps
+        return given or feeds.steps_per_epoch(self.partition, self.batch_size)
 
     @property
     def padded_batch_size(self) -> int:
@@ -426,7 +429,10 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
 def throughput(data: Data, feed: Feed, row: dict[str, Any]) -> dict[str, Any]:
     """What a row of metrics says of the feed: images a second and seconds a step, so far."""
     seconds, steps = max(row["seconds_training"], 1e-9), row["step"]
-    seen = float(data.partition.sizes.sum()) * steps / feed.steps
+    pass_steps = feed.steps
+    if data.period_steps is not None:
+        pass_steps = feeds.steps_per_epoch(data.partition, data.batch_size)
+    seen = float(data.partition.sizes.sum()) * steps / pass_steps
     if data.fixed_steps is not None:
         seen = float(np.minimum(data.partition.sizes, data.batch_size).sum()) * steps
     unit = "examples" if isinstance(data.dataset, tasks.TaskDataset) else "images"

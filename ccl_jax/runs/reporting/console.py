@@ -296,10 +296,11 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
     of_images = [tool("predict", *chosen), tool("export", *chosen, f"--format={form}")]
+    is_final = config.final_merge or config.dp_epsilon or config.budget_seconds
     commands = [
         *([] if config.task else of_images),
         tool("compare", str(directory), *others),
-        *([] if config.final_merge or config.dp_epsilon or in_notebook else [again]),
+        *([] if is_final or in_notebook else [again]),
     ]
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
 

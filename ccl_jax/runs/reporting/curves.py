@@ -45,6 +45,8 @@ def continue_at_chance(
 ) -> list[list[Row]]:
     """Continues each diverged run at chance level, until the last epoch of any seed."""
     steps = {row["epoch"]: row.get("step") for rows in seeds for row in rows}
+    timed = [row for rows in seeds for row in rows if "modelled_seconds" in row]
+    times = {row["epoch"]: {"modelled_seconds": row["modelled_seconds"]} for row in timed}
     measured = {name for rows in seeds for row in rows for name in row}
     measured |= {f"local_{metric.name}_{x}" for x in ("mean", "min", "max")}
     measured |= {f"consensus_{metric.name}"}
@@ -54,6 +56,7 @@ def continue_at_chance(
         last = rows.pop()
         rows += [
             {"epoch": epoch, "step": step, "diverged": last["diverged"], **accuracies}
+            | times.get(epoch, {})
             for epoch, step in sorted(steps.items())
             if epoch >= last["epoch"]
         ]

@@ -1,0 +1,330 @@
+"""Turns the rule of one asynchronous agent into an `Algorithm` of all agents.
+
+The network orders the events (`ccl_jax.network._events`). This module applies them one after another to
+the stacked models, inside the compiled step. On several devices, each device computes the gradients of
+its own agents, and applies the events to a copy of all models.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from ccl_jax import ranges, signatures, trees
+from ccl_jax.algorithms import base, contracts
+from ccl_jax.network import Round, events
+from ccl_jax.network.traffic import message_bytes
+
+PyTree = Any
+
+ASYNCHRONOUS = base.Capabilities(
+    "events",
+    rarely=False,
+    lossless="is asynchronous, and does not model faults. Remove --drop and --offline",
+    noiseless="is asynchronous, and does not model noise",
+)
+"""The `Capabilities` of an algorithm that `asynchronous` builds."""
+
+
+class Event(NamedTuple):
+    """The circumstances in which a function of an asynchronous rule is called. All are scalars.
+
+    Attributes:
+      agent: The number of the agent whose model the function changes.
+      peer: In `send` and `receive`, the number of the agent at the other end.
+      lr: The learning rate.
+      key: A random key, which follows the seed of the run and differs in every call.
+
+    Example:
+      >>> def receive(message, params, state, event):
+      ...     weight = jax.random.uniform(event.key)
+      ...     return jax.tree.map(lambda x, y: x + weight * (y - x), params, message), state
+    """
+
+    agent: jax.Array
+    peer: jax.Array
+    lr: jax.Array
+    key: jax.Array
+
+
+class AsynchronousState(NamedTuple):
+    """The state of an asynchronous algorithm.
+
+    Attributes:
+      rule: The state of each agent's rule.
+      eval_params: The parameters at which each agent is computing its gradient.
+      outbox: The message that each agent has under way; () if the exchanges are mutual.
+      agenda: The events that are under way.
+    """
+
+    rule: PyTree
+    eval_params: PyTree
+    outbox: PyTree
+    agenda: trees.Shared
+
+
+class _Agents(NamedTuple):
+    """The arrays that events change, with leaves `[N, ...]`."""
+
+    params: PyTree
+    rule: PyTree
+    eval_params: PyTree
+    outbox: PyTree
+
+
+def _send_params(params: PyTree, state: PyTree, event: Event) -> tuple[PyTree, PyTree, PyTree]:
+    return params, params, state
+
+
+def _begin_at_params(params: PyTree, state: PyTree, event: Event) -> tuple[PyTree, PyTree]:
+    return params, state
+
+
+def asynchronous(
+    *,
+    update: Callable[..., tuple[PyTree, PyTree]],
+    receive: Callable[..., tuple[PyTree, PyTree]],
+    init: Callable[[PyTree], PyTree] = lambda params: (),
+    begin: Callable[..., tuple[PyTree, PyTree]] = _begin_at_params,
+    send: Callable[..., tuple[PyTree, PyTree, PyTree]] = _send_params,
+    model: Callable[[PyTree, PyTree], PyTree] = lambda params, state: params,
+    mutual: bool = False,
+    period: float | None = None,
+    waits_for_message: bool = False,
+) -> base.Algorithm:
+    """Builds an asynchronous algorithm from the rule of one agent.
+
+    Every agent computes gradients at its own pace, and contacts neighbours that are drawn uniformly.
+    The `Speeds` of the run determine the order of events; without them, all agents are equally fast and
+    messages take no time. The functions act on one agent's values, without an agents axis. Their last
+    argument is an `Event`.
+
+    A step of the result uses at most one gradient of each agent, and the metrics count only these. The
+    batches of the other agents are skipped. An agent has at most one contact of its own under way, and
+    receives one message at a time. The mixing weights of the graph are not used.
+
+    Args:
+      update: `update(grads, eval_params, params, state, event) -> (params, state)` applies a gradient.
+        It was computed at `eval_params`, and messages may have changed `params` since.
+      receive: `receive(message, params, state, event) -> (params, state)` handles a message.
+      init: `init(params) -> state`. By default, there is no state.
+      begin: `begin(params, state, event) -> (eval_params, state)` is called when an agent begins a
+        gradient. By default, the gradient is computed at `params`.
+      send: `send(params, state, event) -> (message, params, state)`. By default, it sends `params`.
+      model: `model(params, state) -> params` returns the model to evaluate, for example in push-sum.
+      mutual: Whether the peer answers. The exchange is then atomic: when it ends, both agents call
+        `send`, and then `receive`. Otherwise a message holds the values from the time it was sent.
+      period: The time between an agent's contacts, as a multiple of the median `seconds_per_step`. By
+        default, an agent makes one contact per gradient: it waits until the contact can start, and then
+        applies the gradient, begins the next one, and sends.
+      waits_for_message: Whether an agent begins a gradient only if a message has arrived since it began
+        the previous one. The first gradient never waits.
+
+    Returns:
+      The `Algorithm`. Register its builder with `capabilities=ccl_jax.algorithms.ASYNCHRONOUS`.
+
+    Example:
+      >>> def update(grads, eval_params, params, state, event):
+      ...     return jax.tree.map(lambda x, g: x - event.lr * g, params, grads), state
+      >>> def receive(message, params, state, event):
+      ...     return jax.tree.map(lambda x, y: (x + y) / 2, params, message), state
+      >>> method = ccl_jax.algorithms.asynchronous(update=update, receive=receive, mutual=True)
+      >>> ring, speeds = ccl_jax.graphs.make("ring", 3), ccl_jax.Speeds(seconds_per_step=[1, 1, 5])
+      >>> init, step = ccl_jax.make_train_step(
+      ...     lambda w, x: (x, x @ w), ring, method, learning_rate=0.1, speeds=speeds
+      ... )
+      >>> state = init(jnp.zeros((5, 3)), jnp.zeros((1, 5)))
+      >>> _, metrics = jax.jit(step)(state, (jnp.ones((3, 8, 5)), jnp.zeros((3, 8), int)))
+      >>> print(metrics.samples)
+      [8 8 0]
+    """
+    ranges.check_range("period", period, ranges.POSITIVE)
+    pattern = events.Pattern(mutual, period, waits_for_message)
+    rule = _Rule(init, begin, update, send, receive, pattern)
+    signatures.check_callable("model of the asynchronous rule", model, "params", "state")
+    return base.Algorithm(
+        rule.start,
+        _communicate,
+        rule.step,
+        models=lambda params, state: jax.vmap(model)(params, state.rule),
+    )
+
+
+def _communicate(
+    params: PyTree, state: AsynchronousState, comm: Round, lr: jax.Array
+) -> tuple[PyTree, AsynchronousState, None]:
+    # The update gets `eval_params` as an argument, so their place in the state can carry the models.
+    return state.eval_params, state._replace(eval_params=params), None
+
+
+@dataclasses.dataclass(frozen=True)
+class _Rule:
+    """The arguments of `asynchronous`, and the functions that apply them to all agents."""
+
+    init: Callable[..., Any]
+    begin: Callable[..., Any]
+    update: Callable[..., Any]
+    send: Callable[..., Any]
+    receive: Callable[..., Any]
+    pattern: events.Pattern
+
+    def __post_init__(self) -> None:
+        for name, arguments in {
+            "init": ("params",),
+            "begin": ("params", "state", "event"),
+            "update": ("grads", "eval_params", "params", "state", "event"),
+            "send": ("params", "state", "event"),
+            "receive": ("message", "params", "state", "event"),
+        }.items():
+            function = getattr(self, name)
+            signatures.check_callable(f"{name} of the asynchronous rule", function, *arguments)
+
+    def start(self, params: PyTree, comm: Round) -> AsynchronousState:
+        """The `init` of the algorithm."""
+
+        def start_agent(params: PyTree, agent: jax.Array, key: jax.Array) -> tuple[PyTree, PyTree]:
+            event = Event(agent, agent, base.no_rate(params), key)
+            state = jax.tree.map(jnp.asarray, self.init(params))
+            return self._call("begin", params, state, event)
+
+        keys = comm.agent_keys("first gradient")
+        eval_params, state = trees.copy(jax.vmap(start_agent)(params, comm.ids, keys))
+        messages = self._message_shapes(params, state)
+        agenda = comm.scheduler(self.pattern, message_bytes(messages, lead=0)).start()
+        empty = jax.tree.map(lambda x: jnp.zeros((len(comm.ids), *x.shape), x.dtype), messages)
+        outbox = () if self.pattern.mutual else empty
+        return AsynchronousState(state, eval_params, outbox, trees.Shared(agenda))
+
+    def step(
+        self,
+        grads: PyTree,
+        eval_params: PyTree,
+        state: AsynchronousState,
+        comm: Round,
+        lr: jax.Array,
+    ) -> tuple[PyTree, AsynchronousState]:
+        """The `update` of the algorithm."""
+        params = state.eval_params  # See `_communicate`.
+        size = message_bytes(self._message_shapes(params, state.rule), lead=0)
+        taken, agenda = comm.take_events(self.pattern, size, state.agenda.shared)
+        own = _Agents(params, state.rule, eval_params, state.outbox)
+        grads, agents = comm.of_all_agents((grads, own))
+        key = comm.random_key("events")
+
+        def apply(number: jax.Array, agents: _Agents) -> _Agents:
+            event = jax.tree.map(lambda x: x[number], taken.events)
+            return self._apply(agents, grads, event, lr, jax.random.fold_in(key, number))
+
+        agents = jax.lax.fori_loop(jnp.int32(0), taken.count, apply, agents)
+        if len(comm.ids) < comm.agents:
+            agents = jax.tree.map(lambda x: x[comm.ids], agents)
+        shared = trees.Shared(agenda)
+        return agents.params, AsynchronousState(
+            agents.rule, agents.eval_params, agents.outbox, shared
+        )
+
+    def _apply(
+        self, agents: _Agents, grads: PyTree, event: events.Event, lr: jax.Array, key: jax.Array
+    ) -> _Agents:
+        """Applies one event. An agent that sends with its update begins its next gradient first."""
+        kind, agent, peer, begins = event
+
+        def at(one: jax.Array, other: jax.Array, call: int) -> Event:
+            return Event(one, other, lr, jax.random.fold_in(key, call))
+
+        def update(agents: _Agents) -> _Agents:
+            arguments = _row((grads, agents.eval_params), agent)
+            return self._change(agents, "update", arguments, at(agent, agent, 0))
+
+        def post(agents: _Agents) -> _Agents:
+            message, agents = self._send(agents, at(agent, peer, 1))
+            return agents._replace(outbox=_with_row(agents.outbox, agent, message))
+
+        def deliver(agents: _Agents) -> _Agents:
+            message = _row(agents.outbox, agent)
+            return self._change(agents, "receive", (message,), at(peer, agent, 2))
+
+        def exchange(agents: _Agents) -> _Agents:
+            message, agents = self._send(agents, at(agent, peer, 1))
+            answer, agents = self._send(agents, at(peer, agent, 3))
+            agents = self._change(agents, "receive", (message,), at(peer, agent, 2))
+            return self._change(agents, "receive", (answer,), at(agent, peer, 4))
+
+        agents = _if(self.pattern.uses_gradient(kind), update, agents)
+        agents = _if(kind == events.ARRIVE, exchange if self.pattern.mutual else deliver, agents)
+        agents = _if(begins[0], lambda agents: self._begin(agents, at(agent, agent, 5)), agents)
+        if self.pattern.waits_for_message:
+            agents = _if(begins[1], lambda agents: self._begin(agents, at(peer, peer, 6)), agents)
+        return agents if self.pattern.mutual else _if(kind == events.SEND, post, agents)
+
+    def _change(
+        self, agents: _Agents, name: str, arguments: tuple[PyTree, ...], event: Event
+    ) -> _Agents:
+        """Calls `update` or `receive`, and stores the agent's new parameters and state."""
+        old = _row((agents.params, agents.rule), event.agent)
+        return _with_changes(agents, event.agent, self._call(name, *arguments, *old, event), old)
+
+    def _begin(self, agents: _Agents, event: Event) -> _Agents:
+        old = _row((agents.params, agents.rule), event.agent)
+        eval_params, state = self._call("begin", *old, event)
+        agents = agents._replace(
+            eval_params=_with_row(agents.eval_params, event.agent, eval_params)
+        )
+        return _with_changes(agents, event.agent, (old[0], state), old)
+
+    def _send(self, agents: _Agents, event: Event) -> tuple[PyTree, _Agents]:
+        old = _row((agents.params, agents.rule), event.agent)
+        message, params, state = self._call("send", *old, event)
+        return message, _with_changes(agents, event.agent, (params, state), old)
+
+    def _call(self, name: str, *arguments: PyTree) -> Any:
+        """Calls a function of the rule, whose last two results must be like `params` and `state`."""
+        form = {"send": "(message, params, state)", "begin": "(eval_params, state)"}
+        results = getattr(self, name)(*arguments)
+        results = tuple(contracts.parts(name, results, form.get(name, "(params, state)")))
+        for part, new, old in zip(("params", "state"), results[-2:], arguments[-3:-1], strict=True):
+            if found := trees.difference(new, old):
+                raise ValueError(
+                    f"{name} of the asynchronous rule changes {part}{found.at} from "
+                    f"{found.before or 'nothing'} to {found.now or 'another structure'}. It must keep "
+                    "the structure, shapes and dtypes."
+                )
+        return results
+
+    def _message_shapes(self, params: PyTree, state: PyTree) -> PyTree:
+        def message(params: PyTree, state: PyTree) -> PyTree:
+            event = Event(jnp.int32(0), jnp.int32(0), base.no_rate(params), jax.random.key(0))
+            return self._call("send", params, state, event)[0]
+
+        return jax.eval_shape(message, *trees.shapes_of_one((params, state)))
+
+
+def _if(condition: jax.Array, change: Callable[[_Agents], _Agents], agents: _Agents) -> _Agents:
+    """Like `jax.lax.cond`, but a loop of zero or one iterations never copies the arrays."""
+    iterations = condition.astype(jnp.int32)
+    return jax.lax.fori_loop(jnp.int32(0), iterations, lambda _, agents: change(agents), agents)
+
+
+def _row(tree: PyTree, agent: jax.Array) -> PyTree:
+    return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, agent, keepdims=False), tree)
+
+
+def _with_row(tree: PyTree, agent: jax.Array, row: PyTree) -> PyTree:
+    return jax.tree.map(
+        lambda x, new: jax.lax.dynamic_update_index_in_dim(x, jnp.asarray(new, x.dtype), agent, 0),
+        tree,
+        row,
+    )
+
+
+def _with_changes(agents: _Agents, agent: jax.Array, new: PyTree, old: PyTree) -> _Agents:
+    """Stores an agent's `(params, state)`, but skips the leaves that a function has passed through."""
+    params, rule = jax.tree.map(
+        lambda x, new, old: x if new is old else _with_row(x, agent, new),
+        (agents.params, agents.rule),
+        new,
+        old,
+    )
+    return agents._replace(params=params, rule=rule)

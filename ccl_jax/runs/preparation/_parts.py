@@ -1,0 +1,98 @@
+"""Builds the network, the objective and the learning-rate schedule of a run."""
+
+import dataclasses
+
+import optax
+
+from ccl_jax import algorithms, graphs, settings, tasks, training
+from ccl_jax.data.class_weights import class_weights
+from ccl_jax.devices import parallel
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.network import Network
+from ccl_jax.network.setup import TalkSettings
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import (
+    run_data,
+)
+from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.storage.stored_rules import compresses_pieces
+from ccl_jax.training import assemble, schedules
+from ccl_jax.training.objective import LossSettings
+
+
+def make_parts_for(
+    config: Config, data: run_data.Data, steps: int, plan: parallel.Plan, objects: Objects
+) -> tuple[Network, training.Objective, optax.Schedule]:
+    """`make_parts` for these data and devices, with the class weights of the data."""
+    dataset = data.dataset
+    # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
+    sites = not data.location.shares_models
+    network, objective, schedule = make_parts(
+        config, objects, dataset.num_classes, steps, plan.blocks, sites
+    )
+    weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
+    return (
+        network,
+        dataclasses.replace(objective, class_weights=weights, privacy=data.privacy),
+        schedule,
+    )
+
+
+def make_parts(
+    config: Config,
+    objects: Objects,
+    num_classes: int = 2,
+    steps: int = 1,
+    blocks: int = 1,
+    sites: bool = False,
+) -> tuple[Network, training.Objective, optax.Schedule]:
+    """What depends neither on images nor on devices, checked to fit the method and each other.
+
+    There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
+    """
+    if sites and config.speeds() is not None:
+        raise ValueError(
+            "Sites measure their time instead of modelling it. Remove --seconds_per_step, "
+            "--bandwidth_mbps and --latency_ms."
+        )
+    topology = objects.topology or make_topology(config)
+    objective = training.Objective(
+        num_classes,
+        **settings.values(config, LossSettings),
+        feature_losses=config.feature_losses(),
+        loss_options=config.loss_options(),
+        measure=config.measure_heterogeneity,
+        lambda_warmup_steps=steps * config.lambda_warmup_epochs,
+        loss_fn=None if config.task is None else tasks.get(config.task).loss_fn,
+    )
+    network, objective = assemble(
+        algorithms.get(config.algorithm),
+        config.hyperparameters(steps),
+        topology,
+        objective,
+        compression=config.compression,
+        faults=config.faults(),
+        seed=config.seed,
+        gossip_batch_stats=config.gossip_batch_stats,
+        devices=blocks,
+        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
+        sites=sites,
+        speeds=config.speeds(),
+        compresses_pieces=compresses_pieces(config),
+        **settings.values(config, TalkSettings),
+    )
+    schedule = objects.schedule or schedules.make(
+        config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
+    )
+    return network, objective, schedule
+
+
+def make_topology(config: Config) -> Topology:
+    """Who talks to whom in a run."""
+    return graphs.make(
+        config.topology,
+        config.agents,
+        weights=config.weights,
+        stochastic=algorithms.get(config.algorithm).stochastic,
+        seed=config.seed,
+    )
