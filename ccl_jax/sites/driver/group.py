@@ -136,8 +136,11 @@ class Group(Neighbors):
         if len(offers) < len(self.graph) and len(counted) < required:
             self._wait_for_more(offers, required)
         members = self.graph.subgraph(offers).copy()
+        # One end of a link can learn of a new connection later than the other, and does not use it yet.
         members.remove_edges_from(
-            [(a, b) for a, b in members.edges if b not in offers[a].neighbors]
+            (a, b)
+            for a, b in self.graph.subgraph(offers).edges
+            if b not in offers[a].neighbors or a not in offers[b].neighbors
         )
         self.set_members(members)
         return offers

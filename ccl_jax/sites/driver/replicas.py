@@ -74,6 +74,8 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
     tree = Tree.of(group.members, leader)
     arrays = _pass_down(group, tree, _format_of(state), to_arrays(state), behind, forwards=False)
     if arrays is None:
+        # An old state with the leader's step number could replace the states of all other sites.
+        assert group.here[0] not in behind, "The state of the leader has not arrived."
         return state
     new = from_arrays(arrays, state)
     if not isinstance(state.algorithm, DilocoState):

@@ -6,7 +6,7 @@ The seed fixes the faults and the events that trigger them, but not the timing o
 
 import pytest
 
-from tests.sites.schedules import machine, plan, schedule, verdict
+from tests.sites.schedules import machine, plan, schedule, uneven_return, verdict
 from tests.support import seeds
 
 # These have every kind of fault, and most of them share their compiled steps.
@@ -48,6 +48,17 @@ def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_
     verdict.check(running)
     assert running.versions["a"] == 2 and not running.errors
     assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
+
+
+@pytest.mark.parametrize("method", ["exact", "private"])
+def test_a_returning_site_gets_the_state_if_only_one_end_uses_its_link_to_the_leader(
+    method, tmp_path, monkeypatch
+):
+    running = uneven_return.UnevenReturn(method, tmp_path, monkeypatch)
+    running.run()
+    assert running.neighbors_in_offers == [[1, 2], [0, 2], [1]]
+    verdict.check(running)
+    assert not running.errors
 
 
 @pytest.mark.parametrize(
