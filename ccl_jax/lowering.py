@@ -105,6 +105,15 @@ def unfused(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
     return _apart(fn, *arrays) if uses_cpu_kernels() and in_jit() else fn(*arrays)
 
 
+def in_one_call(fn: Callable[..., Any], *trees: Any) -> Any:
+    """Like `unfused`, for pytrees: all results are computed before any of them is used.
+
+    It must be called while a function is traced, and `fn` may close over traced values.
+    """
+    results = jax.jit(fn)(*trees)
+    return set_xla_metadata(results, inlineable="false") if uses_cpu_kernels() else results
+
+
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
 def _apart(fn: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
     return set_xla_metadata(jax.jit(fn)(*arrays), inlineable="false")

@@ -6,13 +6,14 @@ its own agents, and applies the events to a copy of all models.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import ranges, signatures, trees
+from ccl_jax import lowering, ranges, signatures, trees
 from ccl_jax.algorithms import base, contracts
 from ccl_jax.network import Round, events
 from ccl_jax.network.traffic import message_bytes
@@ -66,7 +67,7 @@ class AsynchronousState(NamedTuple):
 
 
 class _Agents(NamedTuple):
-    """The arrays that events change, with leaves `[N, ...]`."""
+    """The arrays that events change, with leaves `[N, ...]`, or one agent's rows of them."""
 
     params: PyTree
     rule: PyTree
@@ -234,50 +235,48 @@ class _Rule:
         def at(one: jax.Array, other: jax.Array, call: int) -> Event:
             return Event(one, other, lr, jax.random.fold_in(key, call))
 
-        def update(agents: _Agents) -> _Agents:
-            arguments = _row((grads, agents.eval_params), agent)
-            return self._change(agents, "update", arguments, at(agent, agent, 0))
+        def update(own: _Agents) -> list[_Agents]:
+            arguments = (_row(grads, agent), own.eval_params)
+            return [self._change("update", arguments, own, at(agent, agent, 0))]
 
-        def post(agents: _Agents) -> _Agents:
-            message, agents = self._send(agents, at(agent, peer, 1))
-            return agents._replace(outbox=_with_row(agents.outbox, agent, message))
+        def post(own: _Agents) -> list[_Agents]:
+            message, own = self._send(own, at(agent, peer, 1))
+            return [own._replace(outbox=message)]
 
-        def deliver(agents: _Agents) -> _Agents:
-            message = _row(agents.outbox, agent)
-            return self._change(agents, "receive", (message,), at(peer, agent, 2))
+        def deliver(own: _Agents, other: _Agents) -> list[_Agents]:
+            return [own, self._change("receive", (own.outbox,), other, at(peer, agent, 2))]
 
-        def exchange(agents: _Agents) -> _Agents:
-            message, agents = self._send(agents, at(agent, peer, 1))
-            answer, agents = self._send(agents, at(peer, agent, 3))
-            agents = self._change(agents, "receive", (message,), at(peer, agent, 2))
-            return self._change(agents, "receive", (answer,), at(agent, peer, 4))
+        def exchange(own: _Agents, other: _Agents) -> list[_Agents]:
+            message, own = self._send(own, at(agent, peer, 1))
+            answer, other = self._send(other, at(peer, agent, 3))
+            return [
+                self._change("receive", (answer,), own, at(agent, peer, 4)),
+                self._change("receive", (message,), other, at(peer, agent, 2)),
+            ]
 
-        agents = _if(self.pattern.uses_gradient(kind), update, agents)
-        agents = _if(kind == events.ARRIVE, exchange if self.pattern.mutual else deliver, agents)
-        agents = _if(begins[0], lambda agents: self._begin(agents, at(agent, agent, 5)), agents)
+        def begin(number: jax.Array, call: int, own: _Agents) -> list[_Agents]:
+            eval_params, state = self._call("begin", own.params, own.rule, at(number, number, call))
+            return [own._replace(eval_params=eval_params, rule=state)]
+
+        arrive = exchange if self.pattern.mutual else deliver
+        agents = _change_if(self.pattern.uses_gradient(kind), update, agents, agent)
+        agents = _change_if(kind == events.ARRIVE, arrive, agents, agent, peer)
+        agents = _change_if(begins[0], functools.partial(begin, agent, 5), agents, agent)
         if self.pattern.waits_for_message:
-            agents = _if(begins[1], lambda agents: self._begin(agents, at(peer, peer, 6)), agents)
-        return agents if self.pattern.mutual else _if(kind == events.SEND, post, agents)
+            agents = _change_if(begins[1], functools.partial(begin, peer, 6), agents, peer)
+        if not self.pattern.mutual:
+            agents = _change_if(kind == events.SEND, post, agents, agent)
+        return agents
 
     def _change(
-        self, agents: _Agents, name: str, arguments: tuple[PyTree, ...], event: Event
+        self, name: str, arguments: tuple[PyTree, ...], own: _Agents, event: Event
     ) -> _Agents:
-        """Calls `update` or `receive`, and stores the agent's new parameters and state."""
-        old = _row((agents.params, agents.rule), event.agent)
-        return _with_changes(agents, event.agent, self._call(name, *arguments, *old, event), old)
+        params, state = self._call(name, *arguments, own.params, own.rule, event)
+        return own._replace(params=params, rule=state)
 
-    def _begin(self, agents: _Agents, event: Event) -> _Agents:
-        old = _row((agents.params, agents.rule), event.agent)
-        eval_params, state = self._call("begin", *old, event)
-        agents = agents._replace(
-            eval_params=_with_row(agents.eval_params, event.agent, eval_params)
-        )
-        return _with_changes(agents, event.agent, (old[0], state), old)
-
-    def _send(self, agents: _Agents, event: Event) -> tuple[PyTree, _Agents]:
-        old = _row((agents.params, agents.rule), event.agent)
-        message, params, state = self._call("send", *old, event)
-        return message, _with_changes(agents, event.agent, (params, state), old)
+    def _send(self, own: _Agents, event: Event) -> tuple[PyTree, _Agents]:
+        message, params, state = self._call("send", own.params, own.rule, event)
+        return message, own._replace(params=params, rule=state)
 
     def _call(self, name: str, *arguments: PyTree) -> Any:
         """Calls a function of the rule, whose last two results must be like `params` and `state`."""
@@ -301,30 +300,37 @@ class _Rule:
         return jax.eval_shape(message, *trees.shapes_of_one((params, state)))
 
 
-def _if(condition: jax.Array, change: Callable[[_Agents], _Agents], agents: _Agents) -> _Agents:
-    """Like `jax.lax.cond`, but a loop of zero or one iterations never copies the arrays."""
-    iterations = condition.astype(jnp.int32)
-    return jax.lax.fori_loop(jnp.int32(0), iterations, lambda _, agents: change(agents), agents)
+def _change_if(
+    condition: jax.Array,
+    change: Callable[..., list[_Agents]],
+    agents: _Agents,
+    *numbers: jax.Array,
+) -> _Agents:
+    """If the condition holds, replaces the rows of some agents by the result of `change(*rows)`.
+
+    An event must cost only its own rows. XLA would copy those of all agents for a `jax.lax.cond`, and
+    also if it could fuse a read into a later write.
+    """
+
+    def changed_leaves(agents: _Agents) -> list[dict[int, jax.Array]]:
+        rows = [_row(agents, number) for number in numbers]
+        return list(map(_differing_leaves, change(*rows), rows))
+
+    def write(_: jax.Array, agents: _Agents) -> _Agents:
+        leaves, structure = jax.tree.flatten(agents)
+        for number, row in zip(numbers, lowering.in_one_call(changed_leaves, agents), strict=True):
+            for k, x in row.items():
+                leaves[k] = jax.lax.dynamic_update_index_in_dim(leaves[k], x, number, 0)
+        return structure.unflatten(leaves)
+
+    return jax.lax.fori_loop(jnp.int32(0), condition.astype(jnp.int32), write, agents)
 
 
 def _row(tree: PyTree, agent: jax.Array) -> PyTree:
     return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, agent, keepdims=False), tree)
 
 
-def _with_row(tree: PyTree, agent: jax.Array, row: PyTree) -> PyTree:
-    return jax.tree.map(
-        lambda x, new: jax.lax.dynamic_update_index_in_dim(x, jnp.asarray(new, x.dtype), agent, 0),
-        tree,
-        row,
-    )
-
-
-def _with_changes(agents: _Agents, agent: jax.Array, new: PyTree, old: PyTree) -> _Agents:
-    """Stores an agent's `(params, state)`, but skips the leaves that a function has passed through."""
-    params, rule = jax.tree.map(
-        lambda x, new, old: x if new is old else _with_row(x, agent, new),
-        (agents.params, agents.rule),
-        new,
-        old,
-    )
-    return agents._replace(params=params, rule=rule)
+def _differing_leaves(new: PyTree, old: PyTree) -> dict[int, jax.Array]:
+    """Returns the leaves that a function has not just passed through, by their positions."""
+    pairs = enumerate(zip(jax.tree.leaves(new), jax.tree.leaves(old), strict=True))
+    return {k: jnp.asarray(x, before.dtype) for k, (x, before) in pairs if x is not before}
