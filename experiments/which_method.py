@@ -2,6 +2,7 @@
 
     python -m experiments.which_method
     python -m experiments.which_method --alpha=0.1 --seeds=3
+    python -m experiments.which_method --bandwidth_mbps=20 --latency_ms=40 --seconds_per_step=0.03
 
 All three methods train ResNet-8 for five epochs on images of 16 x 16 pixels, with the settings of the
 presets small/qg-dsgdm-n, small/ccl and small/tree-all-reduce-soap. CIFAR-10 is downloaded if it is
@@ -9,6 +10,10 @@ not found.
 
 tree-all-reduce needs several communication rounds per step. Its batches are larger than --batch_size by
 about that factor, so that it needs no more rounds than QG-DSGDm-N on the chosen graph.
+
+With --bandwidth_mbps, --latency_ms or --seconds_per_step, the command first estimates the time per step
+on that network, also for int4 and diloco. Pass the time of one gradient on --batch_size samples as
+--seconds_per_step. It is scaled to the batch size and the forward passes of each method.
 """
 
 import math
@@ -16,13 +21,14 @@ import sys
 from collections.abc import Collection
 from pathlib import Path
 
+from ccl_jax.devices import hosts
 from ccl_jax.graphs import shallowest_trees
 from ccl_jax.runs import preparation, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import run_data
 from experiments import cifar10, cli
-from experiments._support import tuned_presets
+from experiments._support import step_times, tuned_presets
 
 _TASK = tuned_presets.get("small")
 # The preset of each method, by the name of its directory.
@@ -30,6 +36,8 @@ _METHODS = {"qg-dsgdm-n": "qg-dsgdm-n", "ccl": "ccl", "tree-all-reduce": "tree-a
 # The settings that each method takes from its preset: always, or unless the user sets them for all.
 _FIXED = frozenset(["algorithm", "hparam", "lambda_d", "lambda_m", "lr", "method_name"])
 _ADJUSTABLE = frozenset(["momentum", "schedule"])
+
+_DILOCO_STEPS = 16
 
 DEFAULTS = cifar10.DEFAULTS.replace(**_TASK | {"eval_every": 1})
 
@@ -65,7 +73,29 @@ def contestants(
         )
     batch_size = math.ceil(samples_per_agent / tree_steps)
     methods["tree-all-reduce"] = methods["tree-all-reduce"].replace(batch_size=batch_size)
-    return methods
+    return {name: step_times.with_scaled_computation(x, config) for name, x in methods.items()}
+
+
+def _print_step_times(
+    config: Config, methods: dict[str, Config], dataset: run_data.AnyDataset
+) -> None:
+    """Prints the modelled times of the three methods, and of two that suit slow links."""
+    # The optimizer does not change the messages, and SOAP would take long to trace.
+    tree = methods["tree-all-reduce"].replace(hparam=(), momentum=None)
+    diloco = tree.replace(
+        algorithm="diloco", batch_size=config.batch_size, local_steps=_DILOCO_STEPS
+    )
+    estimated = methods | {
+        "tree-all-reduce": tree,
+        "tree-all-reduce, int4": tree.replace(compression="int4"),
+        f"diloco, {_DILOCO_STEPS} local steps": step_times.with_scaled_computation(diloco, config),
+    }
+    speeds = config.speeds()
+    assert speeds is not None
+    rates = speeds.for_agents(config.agents)
+    hosts.tell(step_times.table(estimated, dataset))
+    hosts.tell(f"Modelled for {rates.describe()}. The optimizer's time is not included.")
+    hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 
 
 def _stored_settings(config: Config, method: str) -> dict[str, object]:
@@ -85,7 +115,14 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
     dataset = run_data.first_set(config)
     data = run_data.load(config, dataset)
     methods = contestants(config, data.steps_per_epoch, int(data.partition.sizes.max()), given)
+    if config.speeds() is not None:
+        _print_step_times(config, methods, dataset)
     sweep.finish(config, *sweep.compare(config, methods, dataset))
+    if config.speeds() is None:
+        hosts.note(
+            "To estimate the time per step on your network, add --bandwidth_mbps, --latency_ms and "
+            "--seconds_per_step."
+        )
 
 
 if __name__ == "__main__":

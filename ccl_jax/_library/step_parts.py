@@ -22,9 +22,9 @@ from ccl_jax._library import (
 from ccl_jax._library.batching import Batch, SubsampledBatch
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.sharding import ShardedStep
-from ccl_jax.algorithms import Algorithm, Method, optimizers
+from ccl_jax.algorithms import Algorithm, Method, is_asynchronous, optimizers
 from ccl_jax.losses import needs
-from ccl_jax.network import Network, OutlineNetwork, device_blocks
+from ccl_jax.network import Network, OutlineNetwork, device_blocks, events
 from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import FunctionalModel, custom_loss, example_weights, gradient_noise
 from ccl_jax.training.known_problems import Choices
@@ -111,6 +111,8 @@ class StepParts:
         network.sites = sites
         if sites:  # Their time is real.
             network.speeds = network.rates = None
+        if is_asynchronous(self.algorithm):
+            events.check_network(network)
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
 

@@ -56,6 +56,7 @@ from ccl_jax.algorithms._soap import soap
 
 # isort: split
 # For other packages of this project; not part of the public API.
+from ccl_jax.algorithms._asynchronous import is_asynchronous  # noqa: F401
 from ccl_jax.algorithms._exact import ExactUpdate  # noqa: F401
 from ccl_jax.algorithms._matrix_axes import MatrixAxes  # noqa: F401
 from ccl_jax.algorithms._matrix_options import FLATTEN  # noqa: F401

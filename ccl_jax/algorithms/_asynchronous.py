@@ -153,6 +153,11 @@ def asynchronous(
     )
 
 
+def is_asynchronous(algorithm: base.Algorithm) -> bool:
+    """Returns whether an algorithm was built by `asynchronous`, even if it is not registered."""
+    return algorithm.communicate is _communicate
+
+
 def _communicate(
     params: PyTree, state: AsynchronousState, comm: Round, lr: jax.Array
 ) -> tuple[PyTree, AsynchronousState, None]:

@@ -44,9 +44,9 @@ def fit(fitter: Fitter) -> Run:
     return building.with_epoch_steps(fitter.run, steps // unit * unit // config.epochs)
 
 
-def clocks(fitter: Fitter, steps: int) -> Iterator[Clock]:
-    """Yields the clock after each of a run's first steps, without training."""
-    return _clocks(_make_dry_run(fitter)(steps))
+def seconds_after_each_step(fitter: Fitter, steps: int) -> list[float]:
+    """Returns the modelled time after each of a run's first steps, without training."""
+    return [clock.seconds for clock in _clocks(_make_dry_run(fitter)(steps))]
 
 
 def _steps_within(fitter: Fitter, seconds: float) -> int:

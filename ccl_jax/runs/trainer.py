@@ -301,6 +301,12 @@ def make_fitter(run: Run) -> Fitter:
     return Fitter(run) if run.task is None else TaskFitter(run)
 
 
+def modelled_seconds(run: Run, steps: int) -> list[float]:
+    """Returns the modelled time after each of the first steps of a run with speeds, without training."""
+    with jax.enable_x64(False):
+        return _budget.seconds_after_each_step(make_fitter(run), steps)
+
+
 def notes(run: Run) -> list[str]:
     """What a user should know of a run before it trains, one line each."""
     of_graph = known_problems.of_graph(run.config, run.algorithm, run.network.topology)
@@ -313,6 +319,11 @@ def notes(run: Run) -> list[str]:
     problems += known_problems.of_devices(run)
     if run.network.rates is not None:
         problems.append(f"The modelled time assumes {run.network.rates.describe()}.")
+    if run.config.seconds_per_step is not None and run.objective.weights:
+        problems.append(
+            "--seconds_per_step must include the time of the feature losses, which is not added to it. "
+            "A method without them needs a smaller value for a fair comparison."
+        )
     if run.config.init_from:
         problems.append(warm_start.describe(run.config.init_from, run))
     return [*run.data.notes, *problems, *run.data.privacy_notes]

@@ -108,6 +108,12 @@ class Network(contextlib.AbstractContextManager):
         self._thread = threading.Thread(target=self._forward, daemon=True)
         self._thread.start()
 
+    def set_speed(self, round_trip_ms: float, megabits: float) -> None:
+        """Changes the delay and the bandwidth for all later packets."""
+        self._delay_seconds = round_trip_ms / 2000
+        for host in self.hosts:
+            host.uplink.megabits = host.downlink.megabits = megabits
+
     def __exit__(self, *_: object) -> None:
         self._is_open = False
         self._thread.join()

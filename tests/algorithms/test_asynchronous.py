@@ -12,6 +12,7 @@ import ccl_jax
 from ccl_jax import Clock, Speeds, algorithms, graphs
 from ccl_jax._library import step_parts
 from ccl_jax.network import events
+from experiments.benchmark._sites import free_ports, write_site_file
 from tests.algorithms import event_loop
 
 AGENTS, LR, STEPS = 6, 0.1, 40
@@ -166,3 +167,12 @@ def test_a_rule_that_changes_the_form_of_its_state_is_explained():
 def test_unsupported_settings_are_refused(options, message):
     with pytest.raises(ValueError, match=message):
         functools.partial(build, "ad-psgd", speeds=None)(**options)
+
+
+def test_a_real_site_refuses_before_it_waits_for_the_others(tmp_path):
+    write_site_file(tmp_path, free_ports())
+    _, step = build("ad-psgd", speeds=None, graph=graphs.make("ring", 2))
+    site = {"sites": tmp_path / "sites.toml", "name": "site0", "workdir": tmp_path / "run"}
+    with pytest.raises(ValueError, match="Asynchronous algorithms run only in simulation"):
+        ccl_jax.train_at_site(step, START, (X[0], Y[0]), batch_size=2, steps=3, **site)
+    assert not (tmp_path / "run").exists()

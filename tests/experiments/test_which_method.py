@@ -79,3 +79,18 @@ def test_the_presets_have_the_best_learning_rates_on_validation_data():
             best[method] = max(scores, key=scores.get)
             presets[method] = tuned_presets.get(f"small/{study.methods[method]['preset']}")["lr"]
     assert len(best) >= 3 and presets == best
+
+
+def test_the_time_per_step_is_estimated_before_training(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(which_method.sweep, "compare", lambda *_: ())
+    monkeypatch.setattr(which_method.sweep, "finish", lambda *_: None)
+    assert run("--latency_ms=100", "--seconds_per_step=0.03,0.03,0.03,0.03", "--partition=iid") == 0
+    rows = [line.rsplit(maxsplit=4) for line in capsys.readouterr().out.splitlines()[2:7]]
+    # CCL has five forward passes instead of three. The tree has four rounds and four times the batch.
+    assert {name: float(seconds) for name, _, seconds, *_ in rows} == {
+        "qg-dsgdm-n": 0.13,
+        "ccl": 0.25,
+        "tree-all-reduce": 0.52,
+        "tree-all-reduce, int4": 0.52,
+        "diloco, 16 local steps": 0.055,
+    }

@@ -1,0 +1,1 @@
+"""Compares the modelled time with that of real sites; see `command`."""

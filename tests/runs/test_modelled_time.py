@@ -1,0 +1,99 @@
+"""The modelled time and the asynchronous methods in the trainer."""
+
+import signal
+
+import jax
+import numpy as np
+import pytest
+
+import ccl_jax
+from ccl_jax import Config
+from ccl_jax.runs import _periods
+from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.preparation import _parts, python_objects
+from ccl_jax.runs.reporting.console import Reporter
+
+CONFIG = Config(
+    agents=4, partition="iid", train_samples=256, test_samples=100, batch_size=16, epochs=2
+).replace(algorithm="dsgd", devices=1, quiet=True, figures=False)
+
+
+def test_a_budget_sets_the_steps_and_the_schedule():
+    # A step sends 41,000 bytes to each of two neighbours, which takes 0.1 s.
+    speeds = {"seconds_per_step": [0.05, 0.05, 0.05, 0.13], "bandwidth_mbps": 6.56}
+    config = CONFIG.replace(**speeds, budget_seconds=4, schedule="late-decay", eval_every=1)
+    result = ccl_jax.train(config, save=False)
+    assert result["parameters"] * 4 == 41_000
+    # The slow agent and its neighbours wait for each other in turn, so two steps take 0.13 + 0.1 +
+    # 0.05 + 0.1 s. Each period gets 10 steps, although a pass over the data has only 4.
+    assert [row["step"] for row in result.history] == [10, 20]
+    assert [row["modelled_seconds"] for row in result.history] == [1.9, 3.8]
+    assert result["samples_seen_per_agent"] == 20 * 16
+    assert result["lr"] == pytest.approx(0.1 / 10)
+    assert 0 < result["local_accuracy_slow_classes"] < 1
+
+
+def test_periods_continue_through_the_epochs_of_the_data():
+    class Feed:
+        steps = 3
+
+        def epoch(self, epoch, start=0):
+            return iter(range(10 * epoch + start, 10 * epoch + 3))
+
+    periods = _periods.Periods(Feed(), steps=4)
+    assert [list(periods.epoch(k)) for k in (1, 2)] == [[10, 11, 12, 20], [21, 22, 30, 31]]
+    assert list(periods.epoch(2, start=3)) == [31]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"algorithm": "ad-psgd", "budget_seconds": 2},
+        pytest.param({"algorithm": "gossip-learning", "devices": 2}, marks=pytest.mark.slow),
+        pytest.param({"straggle": "0.5:2"}, marks=pytest.mark.slow),
+    ],
+)
+def test_an_interrupted_run_resumes_exactly(changes, tmp_path, monkeypatch):
+    speeds = {"seconds_per_step": "0.1,0.1,0.7,0.15", "bandwidth_mbps": 9, "latency_ms": 7}
+    config = CONFIG.replace(**speeds, **changes, chunk_steps=1)
+    whole = ccl_jax.train(config, save=False)
+
+    def interrupt(self, step):
+        if step == 1:
+            signal.raise_signal(signal.SIGTERM)
+
+    with monkeypatch.context() as patch, pytest.raises(Stopped):
+        patch.setattr(Reporter, "step", interrupt)
+        ccl_jax.train(config.replace(workdir=str(tmp_path)))
+    resumed = ccl_jax.train(config.replace(workdir=str(tmp_path), resume=True))
+    for name in ("modelled_seconds", "bytes_sent_per_agent", "samples_seen_per_agent_min", "steps"):
+        assert resumed[name] == whole[name]
+    jax.tree.map(np.testing.assert_array_equal, resumed.params, whole.params)
+
+
+def test_the_final_merge_is_timed_and_needs_its_links(tmp_path):
+    (links := tmp_path / "links.csv").write_text("a,b,latency_ms\n0,1,10\n1,2,10\n2,3,10\n")
+    config = CONFIG.replace(topology="chain", latency_ms=links, final_merge=True)
+    with pytest.raises(ValueError, match="no link from agent 3 to agent 0"):
+        ccl_jax.prepare(config)
+    links.write_text(links.read_text() + "0,3,10\n")
+    assert ccl_jax.train(config, save=False)["modelled_seconds"] == (8 + 6) / 100
+
+
+@pytest.mark.parametrize(
+    "changes, message",
+    [
+        ({"budget_seconds": 5}, "requires .?.?seconds_per_step"),
+        ({"bandwidth_mbps": "10,20"}, "bandwidth_mbps has 2 values, but there are 4 agents"),
+        ({"budget_seconds": 1.5, "seconds_per_step": 1}, "allows 1 steps of dsgd, but 2 epochs"),
+        ({"budget_seconds": 1e9, "seconds_per_step": 1}, "more than 10,000,000 steps"),
+    ],
+)
+def test_unusable_speeds_and_budgets_are_explained(changes, message):
+    with pytest.raises(ValueError, match=message):
+        ccl_jax.train(CONFIG.replace(**changes), save=False)
+
+
+def test_sites_refuse_asynchronous_methods():
+    with pytest.raises(ValueError, match="Asynchronous algorithms run only in simulation"):
+        _parts.make_parts(CONFIG.replace(algorithm="ad-psgd"), python_objects.Objects(), sites=True)
