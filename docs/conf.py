@@ -50,7 +50,7 @@ SECTIONS = {
             "fine_tuning",
             "after_training",
         ),
-        *("site_report", "sites", "privacy", "studies", "extending"),
+        *("site_report", "sites", "privacy", "time", "studies", "extending"),
     ),
     "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),
     "Evidence": ("results", "benchmark"),

@@ -121,8 +121,17 @@ def _table(kind: str, rows: Mapping[str, Mapping[str, str]]) -> str:
 
 def _facts(method: Method) -> dict[str, str]:
     """What a method costs and needs, in words."""
-    cost = _measure_if_possible(method)
-    if cost is None:
+    is_asynchronous = method.capabilities is not None and method.capabilities.how == "events"
+    cost = None if is_asynchronous else _measure_if_possible(method)
+    if is_asynchronous:
+        sends = "to one neighbour at a time"
+        costs = {
+            "rounds": "none",
+            "sends": sends,
+            "gradients": "own pace",
+            "CCL adds": "not supported",
+        }
+    elif cost is None:
         costs = dict.fromkeys(("rounds", "sends", "gradients", "CCL adds"), "not measured")
     else:
         sends = f"{cost.model_sizes:.2f}".rstrip("0").rstrip(".") + " P d"

@@ -23,7 +23,7 @@ from experiments.study import catalogue
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-EXAMPLES = ("extending", "library", "losses", "tasks")
+EXAMPLES = ("extending", "library", "losses", "tasks", "time")
 
 # A block of Python and, if the next block is one of text, what it prints.
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.DOTALL | re.MULTILINE)

@@ -24,7 +24,7 @@ PyTree = Any
 
 @base.register(
     "ad-psgd",
-    summary="asynchronous: after each stale gradient, an agent averages with one random neighbour",
+    summary="asynchronous: each stale gradient is followed by an average with one neighbour",
     reference="Lian et al., ICML 2018, arXiv:1710.06952",
     graph="static, undirected",
     check=(graph_checks.static, graph_checks.undirected),

@@ -20,12 +20,7 @@ from ccl_jax.network.traffic import message_bytes
 
 PyTree = Any
 
-ASYNCHRONOUS = base.Capabilities(
-    "events",
-    rarely=False,
-    lossless="is asynchronous, and does not model faults. Remove --drop and --offline",
-    noiseless="is asynchronous, and does not model noise",
-)
+ASYNCHRONOUS = base.Capabilities("events", rarely=False)
 """The `Capabilities` of an algorithm that `asynchronous` builds."""
 
 

@@ -44,7 +44,7 @@ class GossipLearningState(NamedTuple):
 
 @base.register(
     "gossip-learning",
-    summary="asynchronous: agents push models to random neighbours, which merge and update them",
+    summary="asynchronous: models are pushed to neighbours, which merge and update them",
     reference="Ormándi et al., Concurrency and Computation 2013, arXiv:1109.1396",
     graph="static",
     check=graph_checks.static,

@@ -20,7 +20,10 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
       ValueError: It does not; the message says why and what to do.
     """
     if method.capabilities and method.capabilities.how == "events":
-        events.check_network(network)
+        try:
+            events.check_network(network)
+        except ValueError as error:
+            raise ValueError(f"{method.name}: {error}") from error
     wanted = {
         "local_steps": network.local_steps > 1,
         "gossip_steps": network.gossip_steps > 1,

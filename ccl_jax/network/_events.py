@@ -321,11 +321,20 @@ def check_network(network: Setup) -> None:
             "Asynchronous algorithms run only in simulation, because sites take their steps together. "
             "Use a synchronous algorithm, such as diloco, which waits only once per exchange."
         )
-    is_plain = network.local_steps == network.gossip_steps == 1 and network.average_from is None
-    if network.remembers or network.message_noise or not is_plain:
+    unsupported = {
+        "--compression": network.compressor is not None,
+        "--drop": network.faults.drop,
+        "--offline": network.faults.offline,
+        "--straggle": network.faults.straggle,
+        "--message_noise": network.message_noise,
+        "--local_steps": network.local_steps > 1,
+        "--gossip_steps": network.gossip_steps > 1,
+        "--merge_at": network.average_from is not None,
+    }
+    if flags := [flag for flag, is_set in unsupported.items() if is_set]:
         raise ValueError(
-            "Asynchronous algorithms do not support compression, faults, noise, local steps, several "
-            "gossip steps or merge_at. Remove these settings."
+            "Asynchronous algorithms send exact messages that always arrive, at times that follow from "
+            f"the agents' speeds. Remove {' and '.join(flags)}, or use a synchronous algorithm."
         )
     topology = network.topology
     if topology.rounds > 1 or not topology.outgoing.mask.any(axis=2).all():

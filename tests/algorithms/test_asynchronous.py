@@ -156,11 +156,11 @@ def test_a_rule_that_changes_the_form_of_its_state_is_explained():
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"faults": ccl_jax.Faults(drop=0.1)}, "do not support compression, faults"),
-        ({"compression": "int8"}, "do not support compression, faults"),
-        ({"local_steps": 2}, "do not support compression, faults"),
+        ({"faults": ccl_jax.Faults(drop=0.1)}, "Remove `Faults.drop`"),
+        ({"compression": "int8"}, "Remove `compression`"),
+        ({"local_steps": 2}, "Remove `local_steps`"),
         ({"lambda_m": 0.1}, "do not wait for their neighbours' models"),
-        ({"speeds": Speeds(bandwidth_mbps=10)}, "Set seconds_per_step|Set `seconds_per_step`"),
+        ({"speeds": Speeds(bandwidth_mbps=10)}, "Set `seconds_per_step`"),
         ({"graph": graphs.make("ring", 1)}, "every agent has a neighbour"),
     ],
 )

@@ -19,6 +19,7 @@ import pytest
 from ccl_jax import algorithms, graphs
 from ccl_jax.network import Network
 from ccl_jax.training import schedules
+from tests.support.methods import SYNCHRONOUS
 
 SIZE, AGENTS, LR, BETA = 3, 5, 0.05, 0.5
 
@@ -127,7 +128,7 @@ EXPECTED = {
 def every_kind():
     """All methods; names that share a builder with an earlier one are marked as slow."""
     names, seen = [], set()
-    for name in dict.fromkeys(["qg-dsgdm-n", *algorithms.REGISTRY]):
+    for name in dict.fromkeys(["qg-dsgdm-n", *SYNCHRONOUS]):
         method = algorithms.get(name)
         names.append(pytest.param(name, marks=pytest.mark.slow if method.build in seen else ()))
         seen.add(method.build)
@@ -135,7 +136,7 @@ def every_kind():
 
 
 def test_the_table_has_every_method():
-    assert set(EXPECTED) == set(algorithms.REGISTRY)
+    assert set(EXPECTED) == set(SYNCHRONOUS)  # test_asynchronous.py has the others.
 
 
 class Runner:

@@ -9,6 +9,7 @@ from ccl_jax.algorithms import base, capabilities, dsgd
 from ccl_jax.network import Faults, Network, compression
 from tests.algorithms.quadratics import first_state
 from tests.support.messages import assert_mentions
+from tests.support.methods import ASYNCHRONOUS
 
 REFUSED = {
     "local_steps": {
@@ -59,7 +60,7 @@ def test_methods_that_a_setting_would_change_are_refused(setting):
                 "Remove --" in str(error) or " use " in str(error).lower()
             )
             refused.add(name)
-    assert refused == REFUSED[setting]
+    assert refused == REFUSED[setting] | set(ASYNCHRONOUS)
 
 
 @pytest.mark.slow_except("dsgd")

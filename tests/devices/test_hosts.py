@@ -19,7 +19,6 @@ import jax
 import numpy as np
 import pytest
 
-from ccl_jax import algorithms
 from ccl_jax.data import dataset, feeds, partition
 from ccl_jax.devices import hosts, parallel
 from ccl_jax.fine_tuning.backbones import Activations
@@ -76,8 +75,9 @@ else:
             "--lambda_m=0.05",
             "--lambda_d=0.05",
         )
-        for name in algorithms.REGISTRY
+        for name in SYNCHRONOUS
     }
+    RUNS |= {name: (f"--algorithm={name}", "--seconds_per_step=1") for name in ASYNCHRONOUS}
 
 SAVING = ("--checkpoint_every=2", "--keep=9")
 
@@ -253,6 +253,7 @@ import sys
 import numpy as np
 
 from ccl_jax.devices import environment, hosts
+from tests.support.methods import ASYNCHRONOUS, SYNCHRONOUS
 
 environment.keep_programs(sys.argv[3])
 hosts.join(f"localhost:{sys.argv[1]}", 2, int(sys.argv[2]))

@@ -19,6 +19,7 @@ from ccl_jax.models.resnet import ResNet
 from ccl_jax.network import Network
 from ccl_jax.training import Objective
 from tests.devices.test_parallel import SUITABLE
+from tests.support.methods import ASYNCHRONOUS
 from tests.support.tiny import CLASSES, IMAGE, batch, drawn, spread
 
 AGENTS = 4
@@ -41,7 +42,8 @@ class Small(nn.Module):
 def test_every_method_with_ccl_is_lowered(name):
     method = algorithms.get(name)
     graph = graphs.make(SUITABLE.get(name, "ring"), AGENTS, stochastic=method.stochastic)
-    parts = (algorithms.make(name), Network(graph), Objective(CLASSES, 0.1, 0.1))
+    weights = () if name in ASYNCHRONOUS else (0.1, 0.1)
+    parts = (algorithms.make(name), Network(graph), Objective(CLASSES, *weights))
     state = training.step.state_shapes(Small(), *parts, IMAGE)
     for platform, backend in BACKENDS.items():
         step = training.make_step(Small(), *parts, lambda t: jnp.float32(0.1))

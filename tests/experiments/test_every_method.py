@@ -7,6 +7,7 @@ import pytest
 from ccl_jax import algorithms
 from experiments import cli, digits
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
+from tests.support.methods import ASYNCHRONOUS
 
 WITHOUT_MOMENTUM = ["--lr=0.5"]
 # The published coefficients of DPA are for thousands of steps.
@@ -49,7 +50,8 @@ QUIET = ["--eval_every=10", "--noprogress", "--nofigures"]
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_it_learns_digits(tmp_path, name):
     workdir = tmp_path / "run"
-    flags = [f"--algorithm={name}", "--lambda_m=0.05", "--lambda_d=0.05", *LEARN, *QUIET]
+    with_ccl = [] if name in ASYNCHRONOUS else ["--lambda_m=0.05", "--lambda_d=0.05"]
+    flags = [f"--algorithm={name}", *with_ccl, *LEARN, *QUIET]
     argv = ["digits", f"--workdir={workdir}", *flags, *NEEDS.get(name, [])]
     assert cli.run_main(digits.main, digits.DEFAULTS, digits.__doc__, argv) == 0
     summary = json.loads((workdir / "summary.json").read_text())

@@ -7,7 +7,8 @@ import optax
 import pytest
 
 import ccl_jax
-from ccl_jax import algorithms, graphs
+from ccl_jax import graphs
+from tests.support.methods import SYNCHRONOUS
 
 AGENTS, BATCH, TOKENS, FEATURES, CLASSES = 4, 6, 3, 5, 3
 CCL = {"lambda_m": 0.3, "lambda_d": 0.2}
@@ -151,7 +152,7 @@ def scanned(step):
 
 
 @pytest.mark.slow_except("qg-dsgdm-n")
-@pytest.mark.parametrize("name", algorithms.REGISTRY)
+@pytest.mark.parametrize("name", SYNCHRONOUS)
 @pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 def test_every_algorithm_accepts_a_loss_fn_and_can_be_scanned(float64, name):
     graph = graphs.make(GRAPH_OF.get(name, "ring"), AGENTS)

@@ -11,6 +11,7 @@ from ccl_jax import algorithms, graphs, training
 from ccl_jax.graphs import topology
 from ccl_jax.network import Network, compression
 from ccl_jax.training import Objective
+from tests.support.methods import SYNCHRONOUS
 from tests.support.rounds import talk
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch, drawn
 
@@ -79,7 +80,7 @@ def home(name):
 
 WITH_CCL = [
     pytest.param(name, lambdas, id=f"{name}-{label}")
-    for name in algorithms.REGISTRY
+    for name in SYNCHRONOUS
     for label, lambdas in (("plain", (0.0, 0.0)), ("ccl", (0.05, 0.05)))
 ]
 

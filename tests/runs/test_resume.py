@@ -10,6 +10,7 @@ from ccl_jax import algorithms
 from ccl_jax.network.faults import Faults
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.training.schedules import AveragingRate
+from tests.support.methods import ASYNCHRONOUS
 from tests.support.small_run import FAMILIES, Experiment, same, same_rows
 
 
@@ -107,5 +108,8 @@ def test_exact_averages_from_an_epoch_on_resume_to_the_bit(tmp_path):
 
 def test_every_method_belongs_to_a_family_that_is_tested():
     modules = {method.build.__module__ for method in algorithms.REGISTRY.values()}
+    modules -= {
+        algorithms.get(x).build.__module__ for x in ASYNCHRONOUS
+    }  # See test_modelled_time.py.
     ours = {m for m in modules if m.startswith("ccl_jax.")}
     assert ours == {algorithms.REGISTRY[name].build.__module__ for name in FAMILIES}

@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from ccl_jax import algorithms, sites
+from ccl_jax import sites
 from ccl_jax.runs import trainer
 from ccl_jax.sites.driver.step import stages
 from ccl_jax.sites.driver.step.routing import graph_of_sites
@@ -18,6 +18,7 @@ from ccl_jax.sites.images.simulation import make_program
 from experiments._support import recommended_preset
 from tests.sites.test_sums import Clocked
 from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
+from tests.support.methods import SYNCHRONOUS
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
 TOP_K = {"algorithm": "choco-sgd", "compression": "top-k:0.1", "gossip_rate": 0.1}
@@ -62,7 +63,7 @@ CASES = {
         "norm": "batch",
     },
     "augmentation": {"augment": "flip-turn"},
-    **{name: {"algorithm": name} for name in algorithms.REGISTRY},
+    **{name: {"algorithm": name} for name in SYNCHRONOUS},
 }
 
 

@@ -33,7 +33,9 @@
                           instead of dataset.json; `fedavg` with weights or sampling stores the server's
                           model; a real site stores each result of `sum_over_sites` as sum-LABEL.json;
                           study records on images have the test losses and the balanced accuracy, and
-                          those of tasks have `metrics`, `chance` and `clients` instead of `classes`
+                          those of tasks have `metrics`, `chance` and `clients` instead of `classes`;
+                          the settings `seconds_per_step`, `bandwidth_mbps`, `latency_ms` and
+                          `budget_seconds`, with which a checkpoint's progress has `clock` and `samples`
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

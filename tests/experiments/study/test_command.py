@@ -11,13 +11,13 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from ccl_jax import algorithms
 from ccl_jax.runs import pool
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import run_data
 from experiments import digits
 from experiments.study import _scheduling, catalogue, claims, command, records, run_identity
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
+from tests.support.methods import SYNCHRONOUS
 from tests.support.studies import SMALL, fake_record
 
 
@@ -25,7 +25,7 @@ def test_orthogonality_has_every_method_of_the_registry_that_sends_something():
     plan = catalogue.load("orthogonality")
     used = {job.config.algorithm for job in plan.jobs()}
     # After an exact average, all agents have the same model, so the model-variant loss is 0.
-    assert used == set(algorithms.REGISTRY) - {"isolated", "tree-all-reduce", "diloco"}
+    assert used == set(SYNCHRONOUS) - {"isolated", "tree-all-reduce", "diloco"}
 
 
 def test_a_method_is_stronger_than_the_cell_and_the_cell_than_the_data(write):
