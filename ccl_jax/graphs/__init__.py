@@ -13,6 +13,7 @@ from ccl_jax.graphs._spanning_tree import (
     centre_trees,  # noqa: F401
     shallowest_trees,  # noqa: F401
 )
+from ccl_jax.graphs._sparse import SparseRounds  # noqa: F401
 
 __all__ = [
     "GRAPHS",

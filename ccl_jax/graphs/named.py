@@ -9,7 +9,7 @@
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,7 +17,8 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax import _messages
-from ccl_jax.graphs import over_time, static, topology, weighted_over_time
+from ccl_jax.graphs import _by_round, over_time, static, topology, weighted_over_time
+from ccl_jax.graphs._sparse import SparseRounds
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.graphs.weights import WEIGHTS
 from ccl_jax.names import check_free, look_up, look_up_own
@@ -30,7 +31,7 @@ class Graph(NamedTuple):
       usage: How to write it, with its options: optional ones in brackets, values in capitals.
       summary: What it is, in one line.
       build: From the number of agents and options (by keyword) to edge counts, `[agents, agents]`
-        or `[rounds, agents, agents]`; an agent's edge to itself does not count. Receives `seed`, and
+        or one such matrix per round; an agent's edge to itself does not count. Receives `seed`, and
         `build` (which builds edge counts of another graph by its name), if it has parameters of these
         names.
       parse: From the text after "name:" to options; None where the name takes none.
@@ -41,7 +42,7 @@ class Graph(NamedTuple):
 
     usage: str
     summary: str
-    build: Callable[..., np.ndarray]
+    build: Callable[..., Any]
     parse: Callable[[str], dict[str, Any]] | None = None
     example: str | None = None
     agents: int | None = None
@@ -133,7 +134,7 @@ _ENTRIES = (
           _directed_file, lambda text: {"path": text}),
     # Graphs over time.
     Graph("one-peer-exponential", "directed: in round t agent i receives from i - 2^t, t modulo log2 N",
-          lambda agents: over_time.peer_exponential(agents, peers=1)),
+          over_time.one_peer_exponential),
     Graph("p-peer-exponential:PEERS", "directed: p peers per round at distances j (p+1)^t, j = 1..p",
           over_time.peer_exponential, _fields(peers=int), "p-peer-exponential:3"),
     Graph("random-matching[:ROUNDS]", "new random pairs in each round; 64 rounds by default",
@@ -198,6 +199,9 @@ def register(
     The decorated function maps the number of agents, and any options, to an integer array
     `[agents, agents]` or `[rounds, agents, agents]` whose entry (i, j) counts the edges from j to i.
     The diagonal is ignored. If the function has an argument `seed`, it gets the seed.
+
+    A large time-varying graph needs less memory if the function yields the matrix of each round, or
+    returns a list of SciPy sparse matrices.
 
     Args:
       usage: The name, followed by its options in capitals, such as "blocks:SIZE".
@@ -274,15 +278,16 @@ def make(
     built = _build(name, agents, seed, **options)
     if not GRAPHS[name.partition(":")[0]].weighs:
         return _topology(name, built, weights, stochastic)
-    if weights == "lazy":
-        built = (built + np.eye(agents)) / 2
-    elif weights != "uniform":
+    if weights not in ("uniform", "lazy"):
         raise ValueError(
             f"topology {name} has weights of its own, but weights is {weights!r}. Remove --weights, "
             "or use --weights=lazy."
         )
-    _check_connected(name, (built != 0).astype(int))
-    return topology.from_matrix(name, built, stochastic=stochastic)
+    if weights == "lazy":
+        built = ((matrix + np.eye(agents)) / 2 for matrix in built)
+    graph = topology.from_rounds(name, built, stochastic)
+    _check_connected(name, graph.sparse.adjacency)
+    return graph
 
 
 def from_networkx(
@@ -314,7 +319,7 @@ def from_networkx(
     """
     if len(graph) == 0:
         raise ValueError(f"{name}: the graph has no nodes. It needs at least one agent.")
-    return _topology(name, static.edge_counts(graph), weights, stochastic)
+    return _topology(name, [static.edge_counts(graph)], weights, stochastic)
 
 
 def describe(graph: Topology) -> dict[str, Any]:
@@ -334,7 +339,7 @@ def describe(graph: Topology) -> dict[str, Any]:
       >>> facts["edges"], facts["diameter"], round(facts["spectral_gap"], 3)
       (8.0, 4, 0.195)
     """
-    degrees = graph.mask.sum(axis=2)
+    degrees = graph.sparse.incoming.degrees
     return {
         "name": graph.name,
         "agents": graph.agents,
@@ -351,7 +356,7 @@ def describe(graph: Topology) -> dict[str, Any]:
     }
 
 
-def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
+def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> SparseRounds:
     """Builds the edge counts of a named graph, `[rounds, agents, agents]`."""
     entry = GRAPHS.get(name.partition(":")[0])
     if entry and entry.weighs:
@@ -359,11 +364,16 @@ def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarra
             f"topology {name} defines its own weights, so it cannot be combined with other graphs. "
             "Use a graph without weights, such as ring."
         )
-    return _build(name, agents, seed, **options)
+    return SparseRounds.from_matrices(_build(name, agents, seed, **options))
 
 
-def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
-    """Edge counts, or mixing matrices where the graph weighs; `[rounds, agents, agents]`."""
+def _dense_edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
+    """`_edge_counts` for a user's builder, which expects an array."""
+    return _edge_counts(name, agents, seed, **options).to_dense()
+
+
+def _build(name: str, agents: int, seed: int, **options: Any) -> Iterator[np.ndarray]:
+    """Returns the edge counts of each round, or its mixing matrix if the graph has its own weights."""
     if agents < 1:
         raise ValueError(f"a graph needs at least 1 agent, got {agents}.")
     key, colon, text = name.partition(":")
@@ -379,7 +389,8 @@ def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
         except ValueError as error:
             raise ValueError(f"the options of topology {name!r} are invalid; {how}") from error
     parameters = inspect.signature(entry.build).parameters
-    given = {"seed": seed, "build": _edge_counts}
+    generate = _by_round.generator_of(entry.build)
+    given = {"seed": seed, "build": _edge_counts if generate else _dense_edge_counts}
     if not parameters:
         raise ValueError(
             f"The builder of topology {key} has no arguments; it must take the number of agents."
@@ -395,25 +406,41 @@ def _build(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
         if option not in options and parameters[option].default is inspect.Parameter.empty:
             raise ValueError(f"topology {name!r} needs {option}; {how}")
     given = {key: value for key, value in given.items() if key in parameters}
-    return _checked(entry.build(agents, **given, **options), key, agents)
+    made = (generate or entry.build)(agents, **given, **options)
+    return (_checked(matrix, key, agents) for matrix in _square_matrices(made, key, agents))
 
 
-def _checked(made: Any, key: str, agents: int) -> np.ndarray:
-    """What the builder of a graph returned, if it is what it must be: `[rounds, agents, agents]`."""
-    try:
-        built = np.asarray(made)
-    except ValueError:  # Rows of several lengths.
-        built = np.array(None)
-    built = built[None] if built.ndim == 2 else built
-    square = built.ndim == 3 and built.shape[1:] == (agents, agents) and len(built) > 0
-    if not square or built.dtype.kind not in "biuf":
-        array = isinstance(made, np.ndarray)
-        is_ = f"{made.dtype}{list(made.shape)}" if array else type(made).__name__
-        raise ValueError(
-            f"The builder of topology {key} returns {is_}; it must return a matrix [{agents}, "
-            f"{agents}], or one per round, whose entry (i, j) is the number of edges from agent j "
-            "to agent i."
-        )
+def _square_matrices(made: Any, key: str, agents: int) -> Iterator[np.ndarray]:
+    """Yields the matrices `[agents, agents]` that the builder of a graph has returned or yields."""
+    is_empty = True
+    has_parts = isinstance(made, Iterator) or _by_round.is_list_of_matrices(made)
+    for part in made if has_parts else [made]:
+        try:
+            built = _by_round.to_array(part)
+        except ValueError:  # Rows of several lengths.
+            built = np.array(None)
+        built = built[None] if built.ndim == 2 else built
+        square = built.ndim == 3 and built.shape[1:] == (agents, agents) and len(built) > 0
+        if not square or built.dtype.kind not in "biuf":
+            is_array = hasattr(part, "dtype") and hasattr(part, "shape")
+            form = f"{part.dtype}{list(part.shape)}" if is_array else type(part).__name__
+            raise _wrong_result(key, form, agents)
+        is_empty = False
+        yield from built
+    if is_empty:
+        raise _wrong_result(key, "an empty generator", agents)
+
+
+def _wrong_result(key: str, form: str, agents: int) -> ValueError:
+    return ValueError(
+        f"The builder of topology {key} returns {form}; it must return a matrix [{agents}, "
+        f"{agents}], or one per round, whose entry (i, j) is the number of edges from agent j "
+        "to agent i."
+    )
+
+
+def _checked(built: np.ndarray, key: str, agents: int) -> np.ndarray:
+    """Returns one round's edge counts as integers without a diagonal, or its own weights unchanged."""
     if GRAPHS[key].weighs:
         return built
     counted = (built >= 0) & (built == np.floor(built)) & np.isfinite(built)
@@ -425,22 +452,20 @@ def _checked(made: Any, key: str, agents: int) -> np.ndarray:
     return built.astype(int) * (1 - np.eye(agents, dtype=int))
 
 
-def _topology(name: str, counts: np.ndarray, weights: str, stochastic: Stochastic) -> Topology:
+def _topology(
+    name: str, built: Iterable[np.ndarray], weights: str, stochastic: Stochastic
+) -> Topology:
     """Weighs edge counts and lists the neighbours, after checking that the graph is connected."""
     if stochastic not in ("row", "column"):
         raise ValueError(f"stochastic is {stochastic!r}; it must be 'row' or 'column'")
-    counts = counts[None] if counts.ndim == 2 else counts
+    counts = SparseRounds.from_matrices(built)
     _check_connected(name, counts)
-    matrices = look_up("weights", weights, WEIGHTS)(counts, stochastic)
-    rounds, agents, _ = counts.shape
-    neighbors = np.full((rounds, agents, counts.sum(axis=2).max()), -1)
-    for r, i in np.ndindex(rounds, agents):
-        received = np.repeat(np.arange(agents), counts[r, i])
-        neighbors[r, i, : len(received)] = received
-    return topology.from_neighbors(name, neighbors, weights=matrices, stochastic=stochastic)
+    weigh = look_up("weights", weights, WEIGHTS)
+    matrices = SparseRounds.from_matrices(weigh(count[None], stochastic)[0] for count in counts)
+    return topology.from_counts(name, counts, matrices, stochastic)
 
 
-def _check_connected(name: str, counts: np.ndarray) -> None:
+def _check_connected(name: str, counts: SparseRounds) -> None:
     """Over all rounds together, there must be a way from everyone to everyone."""
     sends = nx.from_numpy_array(counts.sum(axis=0).T > 0, create_using=nx.DiGraph)
     parts = sorted(map(len, nx.strongly_connected_components(sends)), reverse=True)
@@ -456,10 +481,9 @@ def _check_connected(name: str, counts: np.ndarray) -> None:
 def _rounds_until_all_know(graph: Topology) -> int | None:
     if not graph.connected:
         return None
-    receives = (graph.adjacency > 0) | np.eye(graph.agents, dtype=bool)
     knows = np.eye(graph.agents, dtype=bool)
     t = 0
     while not knows.all():
-        knows = receives[t % graph.rounds] @ knows
+        knows = knows | ((graph.sparse.adjacency[t % graph.rounds] > 0) @ knows)
         t += 1
     return t

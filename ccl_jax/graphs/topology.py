@@ -7,31 +7,37 @@ Graphs with a name (ring, torus, Dyck ...) are built in `ccl_jax.graphs`.
 Convention: `weights[r, i, j]` is what agent i gives to the value of agent j in round r, so a gossip
 round is x_i <- sum_j W[i, j] x_j, and an edge (i, j) means that *i receives from j*. A graph that
 does not change has one round; one that does is repeated after its last round.
+
+A topology stores only its edges and their weights, in `Topology.sparse`. The dense arrays of all rounds
+are computed when they are first read, so code that accepts time-varying graphs must not read them.
 """
 
 import dataclasses
 import functools
+from collections.abc import Iterable, Iterator
 from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
 
+from ccl_jax.graphs import _by_round
+from ccl_jax.graphs._edges import Edges, SparseEdges, link
+from ccl_jax.graphs._sparse import SparseRounds
+
 Stochastic = Literal["row", "column"]
 
 
-class Edges(NamedTuple):
-    """The edges of every agent in one direction, as padded tables.
+class SparseForm(NamedTuple):
+    """The arrays of a `Topology`, with memory in proportion to its edges."""
 
-    Attributes:
-      peers: `[rounds, agents, degree]` int32, the agent at the other end; padding is the agent.
-      slots: `[rounds, agents, degree]` int32, the position this edge has in the table of that peer
-        in the other direction; padding is 0.
-      mask: `[rounds, agents, degree]` bool, False where the table is padded.
-    """
+    weights: SparseRounds
+    incoming: SparseEdges
+    outgoing: SparseEdges
 
-    peers: np.ndarray
-    slots: np.ndarray
-    mask: np.ndarray
+    @property
+    def adjacency(self) -> SparseRounds:
+        """The number of edges from j (last axis) to i."""
+        return self.incoming.counts
 
 
 # A static pytree node, so that a topology can be an argument of a jitted function.
@@ -42,6 +48,9 @@ class Topology:
 
     Build one with `graphs.make`, `graphs.from_matrix` or `graphs.from_networkx`. It is immutable, and
     can be an argument of a jitted function, where it is static.
+
+    These functions store only the edges. `weights`, `adjacency` and the padded tables are dense arrays
+    of all rounds, which are computed when you first read them. Training does not need them.
 
     Attributes:
       name: The name shown in results.
@@ -61,23 +70,42 @@ class Topology:
     """
 
     name: str
-    weights: np.ndarray
-    incoming: Edges
-    outgoing: Edges
+    weights: np.ndarray = dataclasses.field(repr=False)
+    incoming: Edges = dataclasses.field(repr=False)
+    outgoing: Edges = dataclasses.field(repr=False)
     stochastic: Stochastic = "row"
 
     def __post_init__(self) -> None:
-        _check_weights(self.name, self.weights, self.stochastic)
+        _check_shape(self.name, self.weights.shape)
+        _check_weights(self.name, self.sparse.weights, self.stochastic)
+
+    def __getattr__(self, name: str) -> Any:
+        """Computes a dense field that `from_sparse` has omitted."""
+        if name not in SparseForm._fields:
+            return object.__getattribute__(self, name)  # It raises the usual AttributeError.
+        return vars(self).setdefault(name, getattr(self.sparse, name).to_dense())
+
+    @functools.cached_property
+    def sparse(self) -> SparseForm:
+        """The weights and edges without zeros and padding.
+
+        :meta private:
+        """
+        return SparseForm(
+            SparseRounds.from_matrices(np.asarray(self.weights)),
+            SparseEdges.from_tables(self.incoming),
+            SparseEdges.from_tables(self.outgoing),
+        )
 
     @property
     def rounds(self) -> int:
         """Number of rounds after which the graph repeats; 1 when it is static."""
-        return self.weights.shape[0]
+        return self.sparse.weights.shape[0]
 
     @property
     def agents(self) -> int:
         """Number of agents N."""
-        return self.weights.shape[1]
+        return self.sparse.weights.shape[1]
 
     @property
     def neighbors(self) -> np.ndarray:
@@ -92,34 +120,28 @@ class Topology:
     @property
     def degree(self) -> int:
         """The largest number of neighbours that any agent receives from in a round."""
-        return self.incoming.peers.shape[2]
+        return self.sparse.incoming.table.width
 
     @functools.cached_property
     def directed(self) -> bool:
         """Whether some agent receives from another that does not receive from it in the same round."""
-        support = self.adjacency > 0
-        return not np.array_equal(support, support.transpose(0, 2, 1))
+        adjacency = self.sparse.adjacency
+        return not adjacency.has_entries_of(adjacency.transposed)
 
     @functools.cached_property
     def doubly_stochastic(self) -> bool:
         """Whether rows and columns of every W sum to 1, so that gossip keeps the mean."""
-        return bool(
-            np.allclose(self.weights.sum(axis=1), 1, atol=1e-6)
-            and np.allclose(self.weights.sum(axis=2), 1, atol=1e-6)
-        )
+        return all(np.allclose(self.sparse.weights.sum(axis), 1, atol=1e-6) for axis in (1, 2))
 
     @functools.cached_property
     def adjacency(self) -> np.ndarray:
         """`[rounds, agents, agents]` int: how many edges lead from j (last axis) to i."""
-        count = np.zeros(self.weights.shape, np.int32)
-        r, i, d = np.nonzero(self.mask)
-        np.add.at(count, (r, i, self.neighbors[r, i, d]), 1)
-        return count
+        return self.sparse.adjacency.to_dense()
 
     @functools.cached_property
     def connected(self) -> bool:
         """Whether the union of all rounds is strongly connected."""
-        reach = (self.adjacency.sum(axis=0) > 0) | np.eye(self.agents, dtype=bool)
+        reach = (self.sparse.adjacency.sum(axis=0) > 0) | np.eye(self.agents, dtype=bool)
         for _ in range(max(1, int(np.ceil(np.log2(max(2, self.agents)))))):
             reach = (reach.astype(np.float64) @ reach.astype(np.float64)) > 0
         return bool(reach.all())
@@ -129,14 +151,29 @@ class Topology:
         """1 minus the second largest eigenvalue modulus of W (of the product over all rounds)."""
         if self.agents == 1:
             return 1.0
-        product = functools.reduce(lambda done, w: w @ done, self.weights)
+        product = functools.reduce(lambda done, w: w @ done, self.sparse.weights)
         moduli = np.sort(np.abs(np.linalg.eigvals(product)))
         return float(1 - moduli[-2])
 
     @functools.cached_property
     def smallest_eigenvalue(self) -> float:
         """The smallest real part of an eigenvalue of W, over all rounds. D2 needs over -1/3."""
-        return float(min(np.linalg.eigvals(w).real.min() for w in self.weights))
+        return float(min(np.linalg.eigvals(w).real.min() for w in self.sparse.weights))
+
+
+def from_sparse(name: str, sparse: SparseForm, stochastic: Stochastic) -> Topology:
+    """Builds a topology without its dense fields, which the constructor would require."""
+    _check_weights(name, sparse.weights, stochastic)
+    topology = object.__new__(Topology)
+    vars(topology).update(name=name, sparse=sparse, stochastic=stochastic)
+    return topology
+
+
+def from_counts(
+    name: str, counts: SparseRounds, weights: SparseRounds, stochastic: Stochastic
+) -> Topology:
+    """Builds a topology from the numbers of edges from j (last axis) to i, and their weights."""
+    return from_sparse(name, SparseForm(weights, *link(counts)), stochastic)
 
 
 def from_neighbors(
@@ -176,7 +213,7 @@ def from_neighbors(
             f"{name}: the neighbour table is {neighbors.dtype}; it must contain integer agent "
             "indices"
         )
-    rounds, agents, degree = neighbors.shape
+    rounds, agents, _ = neighbors.shape
     strangers = neighbors[(neighbors < -1) | (neighbors >= agents)]
     if strangers.size:
         raise ValueError(
@@ -194,46 +231,48 @@ def from_neighbors(
                 "must have one shape"
             )
         present &= mask.astype(bool)
-    # Tables are sorted, padding last: in an undirected graph both directions then read alike.
-    order = np.argsort(np.where(present, neighbors, agents), axis=2, kind="stable")
-    present = np.take_along_axis(present, order, axis=2)
-    peers = np.where(present, np.take_along_axis(neighbors, order, axis=2), own)
-    # Nobody listens to anybody: keep one (empty) slot, so that tables never have an axis of size 0.
-    if degree == 0:
-        peers, present = own_column(rounds, agents), np.zeros((rounds, agents, 1), bool)
-    # Columns of nothing but padding go, as the senders' tables have none either.
-    used = max(1, int(present.sum(axis=2).max()))
-    peers, present = peers[:, :, :used], present[:, :, :used]
-
-    incoming, outgoing = _link(peers, present)
-    voices = np.zeros((rounds, agents, agents)) + np.eye(agents)
-    r, i, d = np.nonzero(present)
-    np.add.at(voices, (r, i, peers[r, i, d]), 1)
-    if weights is None:
-        weights = voices / voices.sum(axis=2 if stochastic == "row" else 1, keepdims=True)
-    weights = _real(name, weights)
-    if weights.shape not in [(agents, agents), (rounds, agents, agents)]:
-        raise ValueError(
-            f"{name}: mixing weights have shape {weights.shape}; with this neighbour table they "
-            f"must be {(agents, agents)} or {(rounds, agents, agents)}"
-        )
-    weights = np.broadcast_to(weights, voices.shape)
-    if ((weights != 0) & (voices == 0)).any():
-        r, i, j = np.argwhere((weights != 0) & (voices == 0))[0]
-        raise ValueError(
-            f"{name}: agent {i} gives agent {j} the weight {weights[r, i, j]:.6g} in round {r} but "
-            "does not receive from it; only neighbours may have weights"
-        )
-    return Topology(name, weights, incoming, outgoing, stochastic)
+    # Without slots, these edges serve only to count the neighbours.
+    listed = Edges(neighbors, np.zeros_like(neighbors), present)
+    counts = SparseEdges.from_tables(listed).counts
+    matrices = _weights_on_edges(name, counts, weights, stochastic)
+    return from_counts(name, counts, SparseRounds.from_matrices(matrices), stochastic)
 
 
-def from_matrix(name: str, weights: np.ndarray, *, stochastic: Stochastic = "row") -> Topology:
+def _weights_on_edges(
+    name: str, counts: SparseRounds, weights: Any, stochastic: Stochastic
+) -> Iterator[np.ndarray]:
+    """Yields the mixing matrices of `from_neighbors`."""
+    rounds, agents, _ = counts.shape
+    if weights is not None:
+        weights = _real(name, weights)
+        if weights.shape not in [(agents, agents), counts.shape]:
+            raise ValueError(
+                f"{name}: mixing weights have shape {weights.shape}; with this neighbour table they "
+                f"must be {(agents, agents)} or {counts.shape}"
+            )
+        weights = np.broadcast_to(weights, counts.shape)
+    for r in range(rounds):
+        voices = counts[r] + np.eye(agents)
+        if weights is None:
+            yield voices / voices.sum(axis=1 if stochastic == "row" else 0, keepdims=True)
+            continue
+        is_off_edges = (weights[r] != 0) & (voices == 0)
+        if is_off_edges.any():
+            i, j = np.argwhere(is_off_edges)[0]
+            raise ValueError(
+                f"{name}: agent {i} gives agent {j} the weight {weights[r, i, j]:.6g} in round {r} "
+                "but does not receive from it; only neighbours may have weights"
+            )
+        yield weights[r]
+
+
+def from_matrix(name: str, weights: Any, *, stochastic: Stochastic = "row") -> Topology:
     """Builds a topology from mixing matrices; agent i receives from agent j if `W[i, j]` is not 0.
 
     Args:
       name: The name shown in results.
       weights: `[agents, agents]` or `[rounds, agents, agents]` non-negative numbers, or a SciPy sparse
-        matrix.
+        matrix. A large time-varying graph needs less memory as a list of sparse matrices.
       stochastic: "row" if the rows sum to 1, or "column" for push-sum.
 
     Returns:
@@ -246,19 +285,40 @@ def from_matrix(name: str, weights: np.ndarray, *, stochastic: Stochastic = "row
       >>> ccl_jax.graphs.from_matrix("pair", [[0.75, 0.25], [0.25, 0.75]]).spectral_gap
       0.5
     """
-    weights = _real(name, weights)
-    weights = weights[None] if weights.ndim == 2 else weights
-    _check_weights(name, weights, stochastic)
-    # Weights of a few digits, as 0.33333, would shrink models in every exchange. Others stay as they are
-    # to the bit: a run that is resumed knows its graph by a checksum.
-    sums = weights.sum(axis=2 if stochastic == "row" else 1, keepdims=True)
-    weights = np.where(np.abs(sums - 1) > 1e-12, weights / sums, weights)
-    edges = (weights != 0) & ~np.eye(weights.shape[1], dtype=bool)
-    degree = max(1, int(edges.sum(axis=2).max()))
-    # A stable sort of "not an edge" lists each row's neighbours first, in increasing order.
-    neighbors = np.argsort(~edges, axis=2, kind="stable")[:, :, :degree]
-    mask = np.take_along_axis(edges, neighbors, axis=2)
-    return from_neighbors(name, neighbors, mask, weights, stochastic=stochastic)
+    if not _by_round.is_list_of_matrices(weights):
+        weights = _real(name, weights)
+        weights = weights[None] if weights.ndim == 2 else weights
+        _check_shape(name, weights.shape)
+    return from_rounds(name, weights, stochastic)
+
+
+def from_rounds(name: str, weights: Iterable[Any], stochastic: Stochastic) -> Topology:
+    """Like `from_matrix`, for one or more matrices that are read one at a time."""
+    matrices = SparseRounds.from_matrices(_normalized(name, weights, stochastic))
+    rounds, receivers, senders = matrices.coordinates
+    is_edge = (matrices.values != 0) & (receivers != senders)
+    edges = rounds[is_edge], receivers[is_edge], senders[is_edge]
+    counts = SparseRounds.from_entries(matrices.shape, edges, np.ones(is_edge.sum(), np.int32))
+    return from_counts(name, counts, matrices, stochastic)
+
+
+def _normalized(name: str, weights: Iterable[Any], stochastic: Stochastic) -> Iterator[np.ndarray]:
+    """Checks the mixing matrix of each round, and yields it as float64."""
+    first_shape = None
+    for number, given in enumerate(weights):
+        matrix = _real(name, given)
+        first_shape = first_shape or matrix.shape
+        if matrix.shape != first_shape:
+            raise ValueError(
+                f"{name}: the mixing matrix has shape {first_shape} in round 0, but {matrix.shape} "
+                f"in round {number}. Use the same agents in all rounds."
+            )
+        _check_shape(name, (number + 1, *matrix.shape))
+        _check_weights(name, SparseRounds.from_matrices([matrix]), stochastic, first_round=number)
+        # Weights of a few digits, as 0.33333, would shrink models in every exchange. Others stay as they
+        # are to the bit: a run that is resumed knows its graph by a checksum.
+        sums = matrix.sum(axis=1 if stochastic == "row" else 0, keepdims=True)
+        yield np.where(np.abs(sums - 1) > 1e-12, matrix / sums, matrix)
 
 
 def own_column(rounds: int, agents: int) -> np.ndarray:
@@ -269,8 +329,7 @@ def own_column(rounds: int, agents: int) -> np.ndarray:
 def _array(name: str, what: str, values: Any) -> np.ndarray:
     """What was given, as an array."""
     try:
-        # Sparse matrices of SciPy, which takes a moment to import, have `toarray`.
-        return np.asarray(values.toarray() if hasattr(values, "toarray") else values)
+        return _by_round.to_array(values)
     except ValueError as error:  # rows of different lengths
         raise ValueError(
             f"{name}: {what} is not an array ({error}); all rows must have the same length"
@@ -288,45 +347,29 @@ def _real(name: str, weights: Any) -> np.ndarray:
     return weights.astype(np.float64)
 
 
-def _link(peers: np.ndarray, mask: np.ndarray) -> tuple[Edges, Edges]:
-    """Gives both directions of the edges, each knowing its place in the other's table."""
-    rounds, agents, _ = peers.shape
-    slots = np.zeros(peers.shape, np.int32)
-    back: list[list[list[tuple[int, int]]]] = [[[] for _ in range(agents)] for _ in range(rounds)]
-    for r, i, d in zip(*np.nonzero(mask), strict=True):
-        slots[r, i, d] = len(back[r][peers[r, i, d]])
-        back[r][peers[r, i, d]].append((i, d))
-    fan_out = max(1, max(len(edges) for row in back for edges in row))
-    out = Edges(
-        np.repeat(own_column(rounds, agents), fan_out, axis=2),
-        np.zeros((rounds, agents, fan_out), np.int32),
-        np.zeros((rounds, agents, fan_out), bool),
-    )
-    for r, row in enumerate(back):
-        for j, edges in enumerate(row):
-            for o, (i, d) in enumerate(edges):
-                out.peers[r, j, o], out.slots[r, j, o], out.mask[r, j, o] = i, d, True
-    return Edges(peers, slots, mask), out
+def _check_shape(name: str, shape: tuple[int, ...]) -> None:
+    if len(shape) != 3 or shape[1] != shape[2] or 0 in shape:
+        raise ValueError(
+            f"{name}: mixing weights have shape {shape}; they must be [rounds, agents, agents]"
+        )
 
 
-def _check_weights(name: str, weights: np.ndarray, stochastic: Stochastic) -> None:
+def _check_weights(
+    name: str, weights: SparseRounds, stochastic: Stochastic, first_round: int = 0
+) -> None:
     if stochastic not in ("row", "column"):
         raise ValueError(f"{name}: stochastic is {stochastic!r}; it must be 'row' or 'column'")
-    if weights.ndim != 3 or weights.shape[1] != weights.shape[2] or 0 in weights.shape:
+    is_invalid = ~np.isfinite(weights.values) | (weights.values < 0)
+    if is_invalid.any():
+        r, i, j, value = (x[is_invalid.argmax()] for x in (*weights.coordinates, weights.values))
         raise ValueError(
-            f"{name}: mixing weights have shape {weights.shape}; they must be "
-            "[rounds, agents, agents]"
-        )
-    if not np.isfinite(weights).all() or (weights < 0).any():
-        r, i, j = np.argwhere(~np.isfinite(weights) | (weights < 0))[0]
-        raise ValueError(
-            f"{name}: agent {i} gives agent {j} the weight {weights[r, i, j]} in round {r}; "
+            f"{name}: agent {i} gives agent {j} the weight {value} in round {first_round + r}; "
             "weights must be finite and not negative"
         )
     sums = weights.sum(axis=2 if stochastic == "row" else 1)
     if not np.allclose(sums, 1, atol=1e-6):
         r, i = np.argwhere(~np.isclose(sums, 1, atol=1e-6))[0]
         raise ValueError(
-            f"{name}: {stochastic} {i} of the mixing matrix of round {r} sums to {sums[r, i]:.6g}; "
-            f"every {stochastic} must sum to 1"
+            f"{name}: {stochastic} {i} of the mixing matrix of round {first_round + r} sums to "
+            f"{sums[r, i]:.6g}; every {stochastic} must sum to 1"
         )

@@ -1,7 +1,7 @@
 """Graphs over time that come with their own mixing weights, all doubly stochastic.
 
-Builders return float64 mixing matrices, `[rounds, agents, agents]` or `[agents, agents]`, entry
-(r, i, j) the weight that i gives to j. The network repeats them after the last round.
+Builders yield a float64 mixing matrix `[agents, agents]` for each round, or return one if the graph is
+static. Entry (i, j) is the weight that i gives to j. The network repeats them after the last round.
 
 Base-(k+1) and Simple Base-(k+1): Takezawa et al., NeurIPS 2023, https://arxiv.org/abs/2305.11420. At
 most k neighbours a round; the product of a period is the exact mean for any number of agents.
@@ -10,14 +10,16 @@ EquiStatic and EquiDyn: Song et al., NeurIPS 2022, https://arxiv.org/abs/2210.07
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from ccl_jax.graphs._by_round import ByRound
 from ccl_jax.graphs.over_time import ROUNDS
 
 
-def base(agents: int, k: int) -> np.ndarray:
+@ByRound
+def base(agents: int, k: int) -> Iterator[np.ndarray]:
     """Base-(k+1): the (k+1)-smooth part of the agents' number is mixed by itself, if that is shorter.
 
     Args:
@@ -27,15 +29,23 @@ def base(agents: int, k: int) -> np.ndarray:
     Raises:
       ValueError: k is below 1.
     """
-    simple = simple_base(agents, k)
+    simple_rounds = _count_simple_rounds(agents, k)
     smooth = math.gcd(agents, math.prod(b ** _log(b, agents) for b in range(2, k + 2)))
     rest = agents // smooth
-    inside = [np.kron(np.eye(smooth), w) for w in simple_base(rest, k)]
-    across = [np.kron(w, np.eye(rest)) for w in _matrices(_hypercuboid(range(smooth), k), smooth)]
-    return simple if len(simple) < len(inside) + len(across) else np.stack(inside + across)
+    across = _hypercuboid(range(smooth), k)
+    if simple_rounds < _count_simple_rounds(rest, k) + len(across):
+        yield from simple_base.generate(agents, k)
+    else:
+        yield from (np.kron(np.eye(smooth), w) for w in simple_base.generate(rest, k))
+        yield from (np.kron(w, np.eye(rest)) for w in _matrices(across, smooth))
 
 
-def simple_base(agents: int, k: int) -> np.ndarray:
+def _count_simple_rounds(agents: int, k: int) -> int:
+    return sum(1 for _ in simple_base.generate(agents, k))
+
+
+@ByRound
+def simple_base(agents: int, k: int) -> Iterator[np.ndarray]:
     """Simple Base-(k+1): blocks by the digits of n in base k + 1; arguments as `base`.
 
     First every block finds its own mean; then block t balances its mean with that of all later
@@ -45,7 +55,8 @@ def simple_base(agents: int, k: int) -> np.ndarray:
         raise ValueError(f"base-graph needs at least 1 neighbour per round, got {k}.")
     whole = _hypercuboid(range(agents), k)
     if whole is not None:
-        return np.stack(_matrices(whole, agents))
+        yield from _matrices(whole, agents)
+        return
     blocks = _blocks(agents, k)
     last = len(blocks) - 1
     nodes = [[i for part in block for i in part] for block in blocks]
@@ -55,7 +66,7 @@ def simple_base(agents: int, k: int) -> np.ndarray:
         for b, block in enumerate(blocks)
     ]
     own = [[g for rounds in alone for g in rounds[r % len(rounds)]] for r in range(len(alone[0]))]
-    matrices = _matrices(own, agents)
+    yield from _matrices(own, agents)
     done = [0] * len(blocks)
     t = 0
     while done[0] < len(spread[0]):
@@ -66,9 +77,8 @@ def simple_base(agents: int, k: int) -> np.ndarray:
             if b < t or (b == last and t >= last):
                 _average(w, spread[b][done[b] % len(spread[b])])
                 done[b] += 1
-        matrices.append(w)
+        yield w
         t += 1
-    return np.stack(matrices)
 
 
 def _balance(w: np.ndarray, blocks: list[list[list[int]]], t: int, k: int) -> None:
@@ -125,12 +135,11 @@ def _side_by_side(parts: list[list[list[list[int]]]]) -> list[list[list[int]]]:
     ]
 
 
-def _matrices(rounds: list[list[list[int]]], agents: int) -> list[np.ndarray]:
-    matrices = []
+def _matrices(rounds: list[list[list[int]]], agents: int) -> Iterator[np.ndarray]:
     for groups in rounds:
-        matrices.append(np.eye(agents))
-        _average(matrices[-1], groups)
-    return matrices
+        w = np.eye(agents)
+        _average(w, groups)
+        yield w
 
 
 def _average(w: np.ndarray, groups: list[list[int]]) -> None:
@@ -166,9 +175,10 @@ def equi_static_matrix(agents: int, offsets: Sequence[int], directed: bool) -> n
     return w if directed else (w + w.T) / 2
 
 
+@ByRound
 def equi_dynamic(
     agents: int, directed: bool, eta: float = 0.5, rounds: int = ROUNDS, seed: int = 0
-) -> np.ndarray:
+) -> Iterator[np.ndarray]:
     """OD-EquiDyn or OU-EquiDyn: one neighbour a round, at an offset drawn anew from 1..n-1.
 
     Args:
@@ -187,12 +197,12 @@ def equi_dynamic(
             "rounds."
         )
     if agents == 1:
-        return np.ones((1, 1))
+        yield np.ones((1, 1))
+        return
     rng = np.random.default_rng(seed)
     draws = zip(rng.integers(1, agents, rounds), rng.integers(agents, size=rounds), strict=True)
-    return np.stack(
-        [equi_dynamic_matrix(agents, p, eta, None if directed else s) for p, s in draws]
-    )
+    for offset, start in draws:
+        yield equi_dynamic_matrix(agents, offset, eta, None if directed else start)
 
 
 def equi_dynamic_matrix(agents: int, offset: int, eta: float, start: int | None) -> np.ndarray:

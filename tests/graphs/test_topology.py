@@ -260,7 +260,11 @@ def test_connected_agrees_with_networkx():
         (lambda: topology.from_matrix("g", np.eye(2) + 0.5j), r"complex128 \(2, 2\); .* real"),
         (lambda: topology.from_matrix("g", np.array([["1", "0"], ["0", "1"]])), "<U1.* real"),
         (lambda: topology.from_matrix("g", [[None, 1], [1, None]]), "object .* real"),
-        (lambda: topology.from_matrix("g", [sparse.eye_array(2)] * 2), "object .* real"),
+        (
+            lambda: topology.from_matrix("g", [sparse.eye_array(2), np.eye(3)]),
+            r"\(3, 3\) in round 1",
+        ),
+        (lambda: topology.from_matrix("g", [np.eye(2), 2 * np.eye(2)]), "round 1 sums to 2"),
         (lambda: topology.from_matrix("g", nx.cycle_graph(3)), "mixing"),
         (lambda: topology.from_matrix("g", [[1], [0, 1]]), "g: the mixing matrix is not an array"),
         (lambda: topology.from_matrix("g", sparse.eye_array(2) * 2), "row 0 .* sums to 2"),

@@ -1,0 +1,40 @@
+"""Reads the matrices of a graph one round at a time, so that they are never all in memory."""
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+
+
+class ByRound:
+    """Decorates a generator of the rounds' matrices. A call returns them as one array.
+
+    Attributes:
+      generate: The generator function, which `graphs.make` calls instead.
+    """
+
+    def __init__(self, generate: Callable[..., Iterator[np.ndarray]]) -> None:
+        functools.update_wrapper(self, generate)
+        self.generate = generate
+
+    def __call__(self, *args: Any, **kwargs: Any) -> np.ndarray:
+        return np.stack(list(self.generate(*args, **kwargs)))
+
+
+def generator_of(build: Callable[..., Any]) -> Callable[..., Iterator[np.ndarray]] | None:
+    """Returns the generator function behind a `ByRound` builder, or None for any other builder."""
+    if isinstance(build, functools.partial) and isinstance(build.func, ByRound):
+        return functools.partial(build.func.generate, *build.args, **build.keywords)
+    return build.generate if isinstance(build, ByRound) else None
+
+
+def is_list_of_matrices(given: Any) -> bool:
+    """Whether `given` is a list or tuple that starts with a dense or sparse matrix."""
+    is_list = isinstance(given, list | tuple) and len(given) > 0
+    return is_list and getattr(given[0], "ndim", None) == 2
+
+
+def to_array(given: Any) -> np.ndarray:
+    """Like `np.asarray`, but it also accepts a sparse matrix of SciPy, which is slow to import."""
+    return np.asarray(given.toarray() if hasattr(given, "toarray") else given)
