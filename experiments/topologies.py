@@ -68,7 +68,7 @@ def positions(topology: Topology) -> np.ndarray:
         size = graphs.GRAPHS["torus"].parse(options)["size"] if options else None
         _, columns = size or static.grid_size(topology.agents)
         return np.array([(i % columns, -(i // columns)) for i in range(topology.agents)], float)
-    graph = nx.from_numpy_array(topology.adjacency[0])
+    graph = nx.from_numpy_array(topology.sparse.adjacency[0])
     places = (nx.kamada_kawai_layout if kind in SPREAD else nx.circular_layout)(graph)
     return np.array([places[i] for i in range(topology.agents)])
 
@@ -95,7 +95,7 @@ def draw(topologies: Sequence[Topology], path: str | pathlib.Path) -> None:
 
 
 def _draw_round(ax: Axes, topology: Topology, r: int) -> None:
-    received = topology.adjacency[r] > 0
+    received = topology.sparse.adjacency[r] > 0
     directed = (received != received.T).any()
     graph = nx.from_numpy_array(received.T, create_using=nx.DiGraph if directed else nx.Graph)
     # Edges that close the rows and columns of a grid would run over the others.

@@ -77,14 +77,14 @@ def doubly_stochastic(topology: Topology, hyperparameters: dict[str, Any]) -> No
 
 def tree(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses graphs with a cycle."""
-    edges = int(topology.adjacency.sum(axis=(1, 2)).max())
+    edges = int(topology.sparse.incoming.degrees.sum(axis=1).max())
     is_tree = not topology.directed and edges == 2 * (topology.agents - 1)
     _need(is_tree and topology.connected, topology, "a tree", "chain or star")
 
 
 def star(topology: Topology, hyperparameters: dict[str, Any]) -> None:
     """Refuses graphs that are not one hub and its leaves."""
-    degrees = sorted(topology.adjacency[0].sum(axis=1))
+    degrees = sorted(topology.sparse.incoming.degrees[0])
     hub = [1] * (topology.agents - 1) + [topology.agents - 1]
     _need(topology.agents < 3 or degrees == hub, topology, "a star", "star")
 

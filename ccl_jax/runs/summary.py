@@ -186,12 +186,10 @@ def draw_features(run: Run, variables: dict[str, Any], file: Path) -> None:
 
 def _plot_of_features(run: Run, variables: dict[str, Any]) -> drawing.Plot | None:
     """Computes what `draw_features` shows; None where nobody has a neighbour."""
-    topology = run.network.topology
-    pairs = np.argwhere(topology.mask)
+    pairs = run.network.topology.sparse.incoming.pairs
     if not len(pairs):
         return None
-    hop, one, slot = pairs[0]
-    pair = (int(one), int(topology.neighbors[hop, one, slot]))
+    pair = pairs[0].tolist()
     labels = run.dataset.test_labels
     chosen = np.concatenate(
         [np.flatnonzero(labels == k)[:IMAGES_A_CLASS] for k in np.unique(labels)[:MOST_CLASSES]]

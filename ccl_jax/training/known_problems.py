@@ -252,7 +252,8 @@ def _unequal_shares(choices: Choices, topology: Topology) -> Iterator[str]:
     if not gossips or averages or topology.directed:
         return
     # After many exchanges all agents have the same mean, in which each counts by its share.
-    shares = np.linalg.matrix_power(functools.reduce(np.matmul, topology.weights[::-1]), 2**20)[0]
+    period = functools.reduce(np.matmul, reversed(topology.sparse.weights))
+    shares = np.linalg.matrix_power(period, 2**20)[0]
     if (most := topology.agents * shares.max()) >= LARGE_SHARE:
         yield (
             f"On {topology.name} with its present weights, one agent's data count {most:.1f} times as "
@@ -261,7 +262,7 @@ def _unequal_shares(choices: Choices, topology: Topology) -> Iterator[str]:
 
 
 def _drifting_momentum(choices: Choices, algorithm: Algorithm, topology: Topology) -> Iterator[str]:
-    least_own_weight = np.diagonal(topology.weights, axis1=1, axis2=2).min()
+    least_own_weight = topology.sparse.weights.diagonals.min()
     # All eigenvalues of one matrix are then at least -1/3, where these methods keep agents together at
     # a gossip rate of 1; by their published recursion, GUT and QG-GUTm mix more at a smaller one.
     is_steady = topology.rounds == 1 and least_own_weight >= 1 / 3 - 1e-6

@@ -206,8 +206,14 @@ def _code(component: str, config: Config) -> Parts:
 
 
 def _graph(config: Config) -> Parts:
-    weights = np.asarray(preparation.make_topology(config.replace(seed=0)).weights)
-    return {"edges and weights": digest(weights.round(6).tolist())}
+    """Returns the `digest` of the list of all mixing matrices, which is read one round at a time."""
+    topology = preparation.make_topology(config.replace(seed=0))
+    checksum = hashlib.sha256(b"[")
+    for number, matrix in enumerate(topology.sparse.weights):
+        separator = ", " if number else ""
+        checksum.update((separator + json.dumps(matrix.round(6).tolist())).encode())
+    checksum.update(b"]")
+    return {"edges and weights": checksum.hexdigest()[:12]}
 
 
 def _checkpoint(config: Config) -> Parts:

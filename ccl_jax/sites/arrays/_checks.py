@@ -121,7 +121,7 @@ def check_graph(topology: Topology, file: SiteFile) -> None:
         )
     if file.topology is None:
         return
-    if not np.array_equal(graphs.make(file.topology, count).adjacency, topology.adjacency):
+    if not graphs.make(file.topology, count).sparse.adjacency.equals(topology.sparse.adjacency):
         raise ValueError(
             f"The site file specifies the graph {file.topology}, but the step has other edges. Pass "
             f"ccl_jax.graphs.make({file.topology!r}, {count}) to make_train_step, or remove the graph "

@@ -74,7 +74,7 @@ def describe(
         "lambda_m": parts.choices.lambda_m,
         "lambda_d": parts.choices.lambda_d,
         "privacy": privacy and _rounded(dataclasses.asdict(privacy)),
-        "graph": fingerprints.of_values([parts.network.topology.weights]),
+        "graph": fingerprints.of_values([parts.network.topology.sparse.weights]),
         "batch_form": {trees.name_of(path): trees.form(x) for path, x in example},
         "shared_names": sorted(shared),
         **shared,

@@ -133,7 +133,7 @@ def _graph(topology: Any, file: site_file.SiteFile) -> nx.Graph:
             f"topology has {chosen.agents} agents, but the site file lists {count} sites. Each site is "
             f"one agent, so build the graph for {count}."
         )
-    if in_file is not None and not np.array_equal(in_file.adjacency, chosen.adjacency):
+    if in_file is not None and not in_file.sparse.adjacency.equals(chosen.sparse.adjacency):
         raise ValueError(
             f"The site file specifies the graph {file.topology}, but topology has other edges. Omit "
             "topology, or remove the graph from the site file."

@@ -20,6 +20,7 @@ import numpy as np
 from jax.extend import core
 
 from ccl_jax import lowering, models, trees
+from ccl_jax.graphs import SparseRounds
 from ccl_jax.sites._transport import comparison, labels
 from ccl_jax.sites.driver import reductions
 from ccl_jax.training.step import TrainState
@@ -143,6 +144,8 @@ def of_values(values: Iterable[Any]) -> Fingerprint:
 
 def _split(value: Any) -> tuple[str, list[float]]:
     """Returns the discrete part of an array, and numbers whose change is the array's relative change."""
+    if isinstance(value, SparseRounds):
+        return _split_array(value)
     if jnp.issubdtype(value.dtype, jax.dtypes.prng_key):
         value = jax.random.key_data(value)
     array = np.asarray(value)
@@ -157,7 +160,7 @@ def _split_scalar(data: bytes, dtype: np.dtype) -> tuple[str, list[float]]:
     return _split_array(np.frombuffer(data, dtype).reshape(()))
 
 
-def _split_array(array: np.ndarray) -> tuple[str, list[float]]:
+def _split_array(array: np.ndarray | SparseRounds) -> tuple[str, list[float]]:
     form = f"{array.dtype}{array.shape}"
     if not jnp.issubdtype(array.dtype, jnp.inexact):
         return form + digest([array]), []
@@ -185,8 +188,12 @@ def _weights(random: np.random.Generator, *shape: int) -> np.ndarray:
     return values + np.copysign(0.5, values)
 
 
-def _chunks(array: np.ndarray) -> Iterator[np.ndarray]:
+def _chunks(array: np.ndarray | SparseRounds) -> Iterator[np.ndarray]:
     """Yields all values in row-major order, as flat contiguous arrays."""
+    if isinstance(array, SparseRounds):
+        for matrix in array:
+            yield from _chunks(matrix)
+        return
     array = array.reshape(-1) if array.flags.c_contiguous else array
     rows = max(1, _CHUNK_VALUES // max(1, math.prod(array.shape[1:])))
     for start in range(0, len(array), rows):

@@ -92,6 +92,14 @@ def test_graphs_initial_models_and_further_domains_are_inputs(tmp_path):
     assert changed_parts(before, config) == ["images", "edges and weights", "weights"]
 
 
+def test_a_changing_graph_from_a_file_keeps_the_checksum_of_stored_records(tmp_path):
+    (tmp_path / "graph.txt").write_text("0 1\n1 2\n")
+    config = Config(agents=3, topology=f"alternating:ring+file:{tmp_path}/graph.txt")
+    ring = [[0.333333] * 3] * 3
+    chain = [[0.5, 0.5, 0.0], [0.333333] * 3, [0.0, 0.5, 0.5]]
+    assert inputs._graph(config) == {"edges and weights": inputs.digest([ring, chain])}
+
+
 def load_anew(extension):
     for name in [name for name in sys.modules if name.startswith("my_parts")]:
         del sys.modules[name]

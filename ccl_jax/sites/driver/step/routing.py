@@ -88,7 +88,7 @@ class Tables(NamedTuple):
 def graph_of_sites(topology: Topology, site_of_agent: np.ndarray) -> nx.Graph:
     """Returns the graph that connects two sites if any of their agents ever communicate."""
     graph = nx.empty_graph(int(site_of_agent.max()) + 1)
-    for pair in site_of_agent[np.argwhere(topology.adjacency.any(axis=0))].tolist():
+    for pair in site_of_agent[np.argwhere(topology.sparse.adjacency.sum(axis=0))].tolist():
         if pair[0] != pair[1]:
             graph.add_edge(*pair)
     if not nx.is_connected(graph):
@@ -108,7 +108,7 @@ class Router:
     def __init__(self, topology: Topology, site_of_agent: np.ndarray, exchange: Exchange) -> None:
         self._topology, self._site_of_agent, self._exchange = topology, site_of_agent, exchange
         self.sums = Sums(exchange)
-        adjacent = topology.adjacency.sum(axis=0) > 0
+        adjacent = topology.sparse.adjacency.sum(axis=0) > 0
         self._adjacent = adjacent | adjacent.T
         foreign = {
             site: np.flatnonzero(
@@ -198,12 +198,12 @@ class Router:
         if key not in self._routes:
             ids, theirs = self._tables[sender].ids, self._tables[receiver]
             if kind == "reply":
-                edges = self._topology.incoming
-                is_theirs = self._site_of_agent[edges.peers[graph_round, ids]] == receiver
-                source = np.nonzero(edges.mask[graph_round, ids] & is_theirs)
+                edges = self._topology.sparse.incoming.of_round(graph_round)
+                is_theirs = self._site_of_agent[edges.peers[ids]] == receiver
+                source = np.nonzero(edges.mask[ids] & is_theirs)
             else:
                 is_any = graph_round == ANY_ROUND
-                listens = self._adjacent if is_any else self._topology.adjacency[graph_round]
+                listens = self._adjacent if is_any else self._topology.sparse.adjacency[graph_round]
                 source = np.nonzero(listens[np.ix_(theirs.ids, ids)].any(axis=0))
             target = (theirs.place[ids[source[0]]] - len(theirs.ids), *source[1:])
             self._routes[key] = (source, target)
