@@ -15,6 +15,7 @@ import pytest
 from ccl_jax import algorithms, graphs, losses, models, tasks
 from ccl_jax.data import datasets
 from ccl_jax.models import pretrained
+from ccl_jax.network import compression
 from ccl_jax.runs import trackers
 from ccl_jax.training import metrics
 from experiments import cli
@@ -39,6 +40,7 @@ def registries():
         losses.REGISTRY,
         models.MODELS,
         graphs.GRAPHS,
+        compression.REGISTRY,
         datasets.REGISTRY,
         metrics.REGISTRY,
         trackers.REGISTRY,

@@ -3,7 +3,7 @@
 import numpy as np
 
 from ccl_jax.algorithms import base, graph_checks
-from ccl_jax.network import Network, events
+from ccl_jax.network import CustomCompressor, Network, events
 from ccl_jax.network.compression import INT8
 from ccl_jax.network.low_bit import Codec
 
@@ -53,6 +53,8 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
             f"gossip_steps is {network.gossip_steps}, but {name} does not gossip. Remove "
             "--gossip_steps."
         )
+    if bears.along_tree and isinstance(network.compressor, CustomCompressor):
+        raise ValueError(network.compressor.refusal_of_sums(name))
     is_low_bit = isinstance(network.compressor, Codec)
     if bears.along_tree and not is_low_bit and network.compressor not in (None, INT8):
         raise ValueError(
@@ -138,7 +140,6 @@ def _check_faults(
     settings = method.hyperparameters | method.fixed | hyperparameters
     why = bears.lossless(settings) if callable(bears.lossless) else bears.lossless
     both_ways = (graph_checks.undirected, graph_checks.tree, graph_checks.doubly_stochastic)
-    weights = network.topology.weights
     if network.faults.straggle and (bears.keeps_sums or why):
         broken = (
             "tracks sums over all agents"
@@ -153,8 +154,8 @@ def _check_faults(
         return
     if network.faults.one_way and any(check in method.checks for check in both_ways):
         _refuse(method, "needs links that fail in both directions. Remove --drop_one_way")
-    if graph_checks.doubly_stochastic in method.checks and not np.allclose(
-        weights, weights.transpose(0, 2, 1)
+    if graph_checks.doubly_stochastic in method.checks and not all(
+        np.allclose(weights, weights.T) for weights in network.topology.sparse.weights
     ):
         _refuse(method, "tolerates faults only with symmetric weights. Use a graph such as ring")
 

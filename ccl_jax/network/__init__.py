@@ -12,12 +12,11 @@ from ccl_jax.network.traffic import Traffic
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.network import _events as events  # noqa: F401
+from ccl_jax.network._custom_compressor import CustomCompressor  # noqa: F401
+from ccl_jax.network._graph_rows import graph_rows  # noqa: F401
 from ccl_jax.network._layouts import Layout  # noqa: F401
 from ccl_jax.network._layouts import guess as guess_layout  # noqa: F401
-from ccl_jax.network._links import (
-    Links,  # noqa: F401
-    graph_rows,  # noqa: F401
-)
+from ccl_jax.network._links import Links  # noqa: F401
 from ccl_jax.network._outline import OutlineNetwork  # noqa: F401
 from ccl_jax.network._piecewise import Piecewise  # noqa: F401
 from ccl_jax.network._sum_plan import (

@@ -32,7 +32,7 @@ class Accounts:
         self._network, self._ids, self._step, self._exact = network, ids, step, exact
         self._agents = network.topology.agents
         self._ledger = Ledger(len(ids), network.faults.any)
-        has_edges = bool(network.topology.mask.any())
+        has_edges = bool(network.topology.sparse.incoming.degrees.any())
         self._counter = RoundCounter(int(has_edges), network.gossip_steps, self._agents)
         self._operations: list[_timeline.Operation] = []
         self._resent_rounds: list[jax.Array] = []

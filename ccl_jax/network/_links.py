@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import lowering, trees
-from ccl_jax.graphs.topology import Edges, Topology
+from ccl_jax.graphs.topology import Edges
 from ccl_jax.network._turns import Turn
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.mixing import Tables
@@ -23,17 +23,6 @@ from ccl_jax.network.mixing import Tables
 PyTree = Any
 WeightedSums = Callable[[Tables, PyTree, PyTree], PyTree]
 CrossFn = Callable[[PyTree, PyTree], PyTree]
-
-
-def graph_rows(
-    topology: Topology, index: jax.Array | int, block: Block
-) -> tuple[jax.Array, Edges, Edges]:
-    """Returns a block's rows of the mixing matrix and of both edge tables in one round of a graph."""
-    # The weights stay float64 if that is enabled, so that tests of the mathematics are exact.
-    return jax.tree.map(
-        lambda table: jnp.asarray(table)[index, block.ids],
-        (topology.weights, topology.incoming, topology.outgoing),
-    )
 
 
 @dataclasses.dataclass(frozen=True)

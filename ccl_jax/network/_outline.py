@@ -30,7 +30,7 @@ class OutlineNetwork(Network):
 class _Unchanged:
     """A compressor that does nothing."""
 
-    def __call__(self, tree: PyTree, lead: int) -> PyTree:
+    def __call__(self, tree: PyTree, lead: int, keys: jax.Array | None = None) -> PyTree:
         return tree
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:

@@ -39,12 +39,16 @@ class Piecewise:
     compressor: PieceCompressor
     layouts: tuple[Layout, ...]
 
-    def __call__(self, tree: PyTree, lead: int) -> PyTree:
+    def __call__(self, tree: PyTree, lead: int, keys: jax.Array | None = None) -> PyTree:
+        """Compresses a tree. Only a `CustomCompressor` accepts `keys`, one for each agent."""
         leaves, structure = jax.tree.flatten(tree)
-        compressed = (
-            self.compressor.compress_pieces(x, layout, lead)
-            for x, layout in zip(leaves, self.layouts, strict=True)
-        )
+        compressed = []
+        for number, (x, layout) in enumerate(zip(leaves, self.layouts, strict=True)):
+            compress: Any = self.compressor.compress_pieces
+            if keys is not None:
+                leaf_keys = jax.vmap(jax.random.fold_in, in_axes=(0, None))(keys, number)
+                compress = functools.partial(compress, keys=leaf_keys)
+            compressed.append(compress(x, layout, lead))
         return jax.tree.unflatten(structure, compressed)
 
     def message_bytes(self, tree: PyTree, lead: int) -> int:

@@ -7,6 +7,8 @@ edges (`ccl_jax.network.faults`).
 """
 
 import dataclasses
+import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -14,6 +16,7 @@ import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax.network import compression
+from ccl_jax.network._custom_compressor import CustomCompressor
 from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.traffic import message_bytes
@@ -30,12 +33,14 @@ class Moment(NamedTuple):
       late: `[agents]` bool, whose messages lag behind.
       keys: `[agents]` random keys, one for each agent's message in this exchange; None in a network
         without noise.
+      compression_keys: Such keys for a user's compressor; None with any other compression.
     """
 
     first: jax.Array
     active: jax.Array
     late: jax.Array
     keys: jax.Array | None = None
+    compression_keys: jax.Array | None = None
 
 
 class Channel(Protocol):
@@ -184,7 +189,7 @@ class Compressed:
         what is then sent, where that is alike.
     """
 
-    compressor: Compressor | Piecewise
+    compressor: Compressor | CustomCompressor | Piecewise
     before: Channel = Exact()
     from_zero: bool = False
 
@@ -211,7 +216,8 @@ class Compressed:
     ) -> tuple[PyTree, PyTree]:
         """The sender's part: returns the compressed difference, and the new memory of `before`."""
         values, memory = self.before.send(values, memory, moment, alike)
-        return self.compressor(jax.tree.map(jnp.subtract, values, known), lead=1), memory
+        compress = _with_keys(self.compressor, moment)
+        return compress(jax.tree.map(jnp.subtract, values, known), lead=1), memory
 
     def receive(self, known: PyTree, difference: PyTree, moment: Moment) -> tuple[PyTree, PyTree]:
         """The receiver's part: returns the received values, and the new copy."""
@@ -240,7 +246,7 @@ class Feedback(Exact):
       before: What the values go through first, which remembers nothing.
     """
 
-    compressor: Compressor | Piecewise
+    compressor: Compressor | CustomCompressor | Piecewise
     before: Channel = Exact()
 
     def start(self, values: PyTree) -> PyTree:
@@ -250,7 +256,8 @@ class Feedback(Exact):
         self, values: PyTree, memory: PyTree, moment: Moment, alike: bool = True
     ) -> tuple[PyTree, PyTree]:
         values, _ = self.before.send(values, (), moment, alike)
-        sent, error = compression.feedback(self.compressor, values, memory, lead=2)
+        compress = _with_keys(self.compressor, moment)
+        sent, error = compression.feedback(compress, values, memory, lead=2)
         # What is not sent is not forgotten either.
         return sent, trees.where(moment.active, error, memory)
 
@@ -267,6 +274,13 @@ class OnlySums(Exact):
             "int4 and int2 compress only the sums of tree-all-reduce and diloco, but gossip or a "
             "feature loss sends other messages. Use --compression=int8."
         )
+
+
+def _with_keys(compressor: Any, moment: Moment) -> Callable[..., PyTree]:
+    """Binds the keys of a message to a user's compressor, and returns any other one unchanged."""
+    if moment.compression_keys is None:
+        return compressor
+    return functools.partial(compressor, keys=moment.compression_keys)
 
 
 def _with_own_exactly(

@@ -2,20 +2,21 @@
 
 A compressor turns one message tensor into what its receiver reconstructs, and knows how many bytes
 that takes on the wire. Error feedback (Karimireddy et al., arXiv:1901.09847) adds what was lost in one
-message to the next.
+message to the next. `register` adds a user's compressor.
 """
 
 import math
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.names import look_up
+from ccl_jax.names import check_free, look_up_own
 from ccl_jax.network import _layouts
+from ccl_jax.network._custom_compressor import CustomCompressor, Registration
 from ccl_jax.network._layouts import Layout, Shape
-from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.low_bit import Codec
 
 PyTree = Any
@@ -72,7 +73,7 @@ class Compressor(NamedTuple):
 
 
 def feedback(
-    compressor: Compressor | Piecewise, tree: PyTree, error: PyTree, lead: int
+    compressor: Callable[[PyTree, int], PyTree], tree: PyTree, error: PyTree, lead: int
 ) -> tuple[PyTree, PyTree]:
     """Compresses with error feedback: z = x + e; sends s = C(z); e <- z - s.
 
@@ -142,17 +143,80 @@ _BUILDERS: dict[str, Callable[[str], Compressor | Codec | None]] = {
 
 NAMES = tuple(_BUILDERS)
 
+REGISTRY: dict[str, Registration] = {}
+"""The compressors that users have registered."""
 
-def make(name: str) -> Compressor | Codec | None:
-    """A compressor by name: "none", "sign", "int8", or "top-k:0.01" with the fraction kept.
+
+def register(name: str, *, summary: str, reference: str = "") -> Callable[..., Any]:
+    """Registers a compressor under a name, for `make_train_step`, `Config` and the commands.
+
+    The decorated function returns two functions:
+
+    - `compress(x, key)` maps a vector `[size]` to the vector that the receiver reconstructs. `x` is one
+      array of one agent's message, or one layer of a stacked array. The random key follows the seed,
+      and differs between steps, agents, messages and arrays. If `x` is zero, NaN counts as zero.
+    - `wire_bytes(size)` returns the number of bytes that are sent for such a vector. It is rounded up.
+
+    The arguments of the decorated function are the compressor's options. They follow the name in their
+    order, separated by colons, as in "rand-k:0.1". Each is converted to the type of its annotation or
+    default: `int`, `float`, `bool` or `str`. Without such a type, it is a number.
+
+    A registered compressor applies to messages between neighbours. `tree-all-reduce`, `diloco` and
+    sites, whether real or simulated, refuse it.
+
+    Args:
+      name: The name of the compressor, without options.
+      summary: One line that describes it.
+      reference: Its citation.
+
+    Returns:
+      A decorator that returns the function unchanged.
+
+    Raises:
+      ValueError: If the name is invalid, or another module has registered it.
+
+    Example:
+      >>> @ccl_jax.network.compression.register("rand-k", summary="random entries")
+      ... def rand_k(count: int):
+      ...     def compress(x, key):
+      ...         return jnp.where(jax.random.permutation(key, x.size) < count, x, 0)
+      ...     return compress, lambda size: 8 * min(count, size)
+      >>> ring = ccl_jax.graphs.make("ring", 4)
+      >>> init, step = ccl_jax.make_train_step(
+      ...     lambda w, x: (x, x @ w), ring, "choco-sgd", learning_rate=0.1, compression="rand-k:5"
+      ... )
+    """
+    if not isinstance(name, str) or not re.fullmatch(r"[^\s:,]+", name):
+        raise ValueError(
+            f"The name of a compressor is {name!r:.40}. Use a name without colons, commas or spaces, "
+            "such as 'rand-k'. The arguments of the decorated function define its options."
+        )
+
+    def enter(build: Callable[..., Any]) -> Callable[..., Any]:
+        if not callable(build):
+            raise ValueError(
+                f"The builder of compressor {name} is {build!r:.40}. Register a function that returns "
+                "compress(x, key) and wire_bytes(size)."
+            )
+        builders = _BUILDERS | {key: entry.build for key, entry in REGISTRY.items()}
+        check_free("compressor", name, build.__module__, builders)
+        REGISTRY[name] = Registration(name, build, summary, reference)
+        return build
+
+    return enter
+
+
+def make(name: str) -> Compressor | Codec | CustomCompressor | None:
+    """A compressor by name: "none", "sign", "int8", "top-k:0.01" with the fraction kept, or a user's.
 
     "int4" and "int2" apply only to `Round.tree_sum`.
 
     Raises:
-      ValueError: Unknown name, or top-k without a fraction in (0, 1].
+      ValueError: Unknown name, or invalid options, such as top-k without a fraction in (0, 1].
     """
     kind, _, option = name.partition(":")
-    return look_up("compression", kind, _BUILDERS)(option)
+    entry = look_up_own("compression", kind, {**_BUILDERS, **REGISTRY})
+    return entry.make(name) if isinstance(entry, Registration) else entry(option)
 
 
 def _fraction(option: str) -> float:

@@ -168,7 +168,7 @@ def _all_gather(agents: int, devices: int) -> Schedule:
 def _passing(topology: Topology, devices: int) -> Schedule:
     """Device d needs the rows of all agents that its own agents ever receive from or send to."""
     agents, size = topology.agents, topology.agents // devices
-    received = topology.adjacency.sum(axis=0) > 0
+    received = topology.sparse.adjacency.sum(axis=0) > 0
     needed = (received | received.T).reshape(devices, size, agents).any(axis=1)
     owner = np.arange(agents) // size
 

@@ -24,28 +24,26 @@ All arrays are stacked: they lead with the agents axis. Values made for or recei
 
 import copy
 import dataclasses
-import zlib
 from collections.abc import Callable
 from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from ccl_jax import _messages, trees
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.graphs import shallowest_trees
-from ccl_jax.network import _events, _piecewise, _tree_sums, _turns
+from ccl_jax.network import _events, _graph_rows, _piecewise, _tree_sums, _turns
 from ccl_jax.network._accounts import Accounts
-from ccl_jax.network._links import Links, graph_rows
+from ccl_jax.network._links import Links
 from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
 from ccl_jax.network.faults import Conditions, Delivery, Perfect
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
-from ccl_jax.network.setup import Setup
+from ccl_jax.network.setup import Setup, message_keys
 from ccl_jax.network.traffic import Traffic, all_reduce_bytes, message_bytes
 
 PyTree = Any
@@ -157,9 +155,8 @@ class Round:
     @property
     def unheard_weights(self) -> jax.Array:
         """`[agents]` float: the part of `own_weights` that the graph gives to neighbours."""
-        topology = self._network.topology
-        graph = jnp.asarray(topology.weights)[self._first_hop % topology.rounds]
-        return self.own_weights - graph[self.ids, self.ids]
+        in_graph = _graph_rows.own_weights(self._network.topology, self._first_hop, self.ids)
+        return self.own_weights - in_graph
 
     def postpone_exchange(self) -> None:
         """Moves the exchange from the first of the local steps to the last one.
@@ -328,7 +325,7 @@ class Round:
         network, topology = self._network, self._network.topology
         if count is None or count >= topology.degree:
             return None
-        edges = jnp.asarray(topology.mask)[self._first_hop % topology.rounds, self.ids]
+        edges = _graph_rows.incoming_mask(topology, self._first_hop, self.ids)
         exchange = self.step // network.local_steps
         number = _turns.turn_number(exchange, topology.rounds, network.gossip_steps)
         return _turns.select(edges, self.mask, count, number)
@@ -415,7 +412,7 @@ class Round:
         messages = jnp.ones(self.ids.shape, jnp.int32)
         terms, hub = tree, None
         if over_hub:
-            hub = int(self._network.topology.adjacency[0].sum(axis=1).argmax())
+            hub = int(self._network.topology.sparse.incoming.degrees[0].argmax())
             answers: jax.Array | int = self.agents - 1
             if senders is not None:
                 terms = trees.where_agent(senders[self.ids], tree, optax.tree.zeros_like(tree))
@@ -595,13 +592,13 @@ class Round:
         network, block, conditions = self._network, self._block, self.conditions
         topology = network.topology
         r = (self._first_hop + hop) % topology.rounds
-        weights, incoming, outgoing = graph_rows(topology, r, block)
+        weights, incoming, outgoing = _graph_rows.graph_rows(topology, r, block)
         if network.local_steps > 1:
             own = block.ids[:, None] == jnp.arange(topology.agents, dtype=jnp.int32)[None]
             weights = jnp.where(self.active, weights, own.astype(weights.dtype))
             incoming = incoming._replace(mask=incoming.mask & self.active)
             outgoing = outgoing._replace(mask=outgoing.mask & self.active)
-        columns = jnp.asarray(topology.weights)[r][:, block.ids].T
+        columns = _graph_rows.weight_columns(topology, r, block.ids)
         columns = jnp.where(self.active, columns, 0.0)
         weights = conditions.reweigh(weights, columns, block.ids, topology.stochastic)
         delivery = conditions.delivery(incoming, outgoing)
@@ -668,13 +665,12 @@ class Round:
 
     def _moment_of(self, name: str, hop: jax.Array | int = 0) -> Moment:
         """The moment of the hop-th message of a name, with its keys."""
-        if self._noise_key is None:
-            return self._moment
-        key = self._noise_key
-        for part in (np.uint32(zlib.crc32(name.encode())), hop):
-            key = jax.random.fold_in(key, part)
-        keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(key, self.ids)
-        return self._moment._replace(keys=keys)
+        noise_keys = compression_keys = None
+        if self._noise_key is not None:
+            noise_keys = message_keys(self._noise_key, name, hop, self.ids)
+        if (key := self._network.compression_key(self.step)) is not None:
+            compression_keys = message_keys(key, name, hop, self.ids)
+        return self._moment._replace(keys=noise_keys, compression_keys=compression_keys)
 
 
 def _warn_that_exact(operation: str, ignored: str) -> None:

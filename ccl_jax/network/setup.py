@@ -11,6 +11,7 @@ import numpy as np
 from ccl_jax import _messages, randomness, ranges
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import device_blocks
+from ccl_jax.network._custom_compressor import CustomCompressor
 from ccl_jax.network.channels import Channel, Compressed, Exact, Feedback, Lagging, Noisy, OnlySums
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.faults import Faults
@@ -80,7 +81,7 @@ class Setup(TalkSettings):
         topology: Topology,
         *,
         coins: int | None = None,
-        compressor: Compressor | Codec | None = None,
+        compressor: Compressor | Codec | CustomCompressor | None = None,
         devices: int = 1,
         faults: Faults | None = None,
         noise_seed: int = 0,
@@ -119,12 +120,24 @@ class Setup(TalkSettings):
         self.speeds = speeds
         self.rates = None if speeds is None else speeds.for_agents(topology.agents)
         if self.rates is not None:
-            peers, mask = topology.outgoing.peers, topology.outgoing.mask
-            self.rates.check_links(
-                zip(mask.nonzero()[1].tolist(), peers[mask].tolist(), strict=True)
-            )
+            self.rates.check_links(topology.sparse.outgoing.pairs.tolist())
         if average_from is not None:
             self.check_all_reduce()
+
+    @property
+    def sites(self) -> bool:
+        """Whether the agents are at sites. `train_at_site` sets this on a copy of a step's network."""
+        return self._sites
+
+    @sites.setter
+    def sites(self, sites: bool) -> None:
+        # Sites would send dense arrays, and count the bytes that the compressor declares.
+        if sites and isinstance(self.compressor, CustomCompressor):
+            raise ValueError(
+                f"The compressor {self.compressor.name} does not work at sites, which can encode only "
+                "the built-in compressors. Use --compression=int8, sign or top-k:FRACTION."
+            )
+        self._sites = sites
 
     def check_all_reduce(self) -> None:
         """Raises ValueError if the table of links omits one that a ring all-reduce uses."""
@@ -160,6 +173,12 @@ class Setup(TalkSettings):
             return None
         return randomness.step_key(jax.random.key(self.noise_seed), randomness.Stream.NOISE, step)
 
+    def compression_key(self, step: jax.Array) -> jax.Array | None:
+        """Returns the key of a user's compressor in a step, or None without such a compressor."""
+        if not isinstance(self.compressor, CustomCompressor):
+            return None
+        return jax.random.fold_in(self.named_key("ccl_jax.network.compression"), step)
+
     def named_key(self, name: str) -> jax.Array:
         """Returns a key for an algorithm's own random numbers, which does not depend on the step."""
         key = jax.random.fold_in(jax.random.key(self.noise_seed), int(randomness.Stream.ALGORITHM))
@@ -169,6 +188,13 @@ class Setup(TalkSettings):
         """Returns the key that samples agents, which is the same in all local steps of an exchange."""
         key = jax.random.key(self.noise_seed)
         return randomness.step_key(key, randomness.Stream.CLIENTS, step // self.local_steps)
+
+
+def message_keys(key: jax.Array, name: str, hop: jax.Array | int, ids: jax.Array) -> jax.Array:
+    """Derives from the key of a step one key for each agent's `hop`-th message with a name."""
+    for part in (np.uint32(zlib.crc32(name.encode())), hop):
+        key = jax.random.fold_in(key, part)
+    return jax.vmap(jax.random.fold_in, in_axes=(None, 0))(key, ids)
 
 
 class Channels(NamedTuple):
@@ -191,7 +217,7 @@ class Channels(NamedTuple):
 
 def _channels(
     topology: Topology,
-    compressor: Compressor | Codec | None,
+    compressor: Compressor | Codec | CustomCompressor | None,
     start: str,
     faults: Faults,
     message_noise: float,

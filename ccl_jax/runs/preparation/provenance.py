@@ -15,7 +15,7 @@ import platform
 import re
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.launcher import without_password
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
-from ccl_jax.network import Speeds
+from ccl_jax.network import Speeds, compression
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation.model_kinds import kind_of
@@ -159,19 +159,27 @@ def checksums(
         )
     else:
         content = (dataset.train_labels, dataset.test_labels)
-    arrays = {
+    arrays: dict[str, Iterable[np.ndarray]] = {
         "split": (*content, *held, sizes),
-        "graph": (topology.weights, topology.neighbors, topology.mask),
+        "graph": _arrays_of_graph(topology),
     }
     if isinstance(config.latency_ms, str):
         links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
         arrays["links"] = (links.latency_ms, links.bandwidth_mbps)
     if isinstance(dataset, Dataset):
         arrays["images"] = (dataset.train_images, dataset.test_images)
-    short = {name: digest(*found)[:12] for name, found in arrays.items()} | of_task
+    short = {name: _digest_of_all(found)[:12] for name, found in arrays.items()} | of_task
     short |= {"weights": weights[:12]} if weights else {}
     cells = {"own_cells": found} if (found := cell_checksums(config)) else {}
     return {"data": short, "own_code": extension_checksums(config), **cells}
+
+
+def _arrays_of_graph(topology: Topology) -> Iterator[np.ndarray]:
+    """Yields the bytes of `weights`, `neighbors` and `mask`, one round at a time."""
+    weights, incoming, _ = topology.sparse
+    yield from weights
+    yield from (incoming.of_round(number).peers for number in range(topology.rounds))
+    yield from (incoming.of_round(number).mask for number in range(topology.rounds))
 
 
 def agree(config: Config, checksums: dict[str, dict[str, str]]) -> None:
@@ -230,7 +238,7 @@ def check_unchanged(
 
 
 def extension_checksums(config: Config) -> dict[str, str]:
-    """Checksums by name of a user's own files that define the method, model, losses, graph or data."""
+    """Checksums by name of a user's own files that define a component of the run."""
     found = {Path(file) for _, file in _builders(config) if file}
     ours = Path(__file__).parents[2]
     files = [file for file in sorted(found) if ours not in file.parents and file.is_file()]
@@ -275,6 +283,7 @@ def components() -> dict[str, Any]:
         **{f"dataset {name}": entry.load for name, entry in datasets.REGISTRY.items()},
         **{f"task {name}": tasks.get(name).read for name in tasks.names()},
         **{f"graph {name}": entry.build for name, entry in graphs.GRAPHS.items()},
+        **{f"compressor {name}": entry.build for name, entry in compression.REGISTRY.items()},
         **{f"metric {name}": metric for name, metric in metrics.REGISTRY.items()},
     }
 
@@ -286,6 +295,9 @@ def component_names(settings: Mapping[str, Any]) -> list[str]:
     model = f"model source {source}" if source else f"model {settings['model']}"
     if task := settings.get("task"):
         model, sets = f"task {task}", []
+    # The built-in compressors belong to the code that all runs share.
+    compressor = settings["compression"].partition(":")[0]
+    compressors = [] if compressor in compression.NAMES else [f"compressor {compressor}"]
     return [
         f"algorithm {settings['algorithm']}",
         model,
@@ -294,12 +306,13 @@ def component_names(settings: Mapping[str, Any]) -> list[str]:
         *(f"dataset {text.partition(':')[0]}" for text in sets),
         # A graph may be made of others: alternating:ring+mine.
         *(f"graph {name}" for name in re.split(r"[:+]", settings["topology"])),
+        *compressors,
         *(f"metric {name}" for name in metrics.REGISTRY),
     ]
 
 
 def _builders(config: Config) -> list[tuple[Any, str | None]]:
-    """What makes a run's method, model, losses, graph, data and metrics, each with its file if any."""
+    """Returns the builders of a run's components, each with its file if it has one."""
     registered = components()
     used = [registered[name] for name in component_names(vars(config)) if name in registered]
     used = [each.func if isinstance(each, functools.partial) else each for each in used]
@@ -309,6 +322,10 @@ def _builders(config: Config) -> list[tuple[Any, str | None]]:
 
 def digest(*arrays: np.ndarray) -> str:
     """SHA-256 of the numbers of arrays."""
+    return _digest_of_all(arrays)
+
+
+def _digest_of_all(arrays: Iterable[np.ndarray]) -> str:
     found = hashlib.sha256()
     for array in arrays:
         found.update(np.ascontiguousarray(array).data)
