@@ -116,7 +116,8 @@ def read(settings: type, name: str, value: Any, where: str = "") -> Any:
     if type(value) in declared and not (mixed and isinstance(value, str)):
         return value  # Nearly all are, and studies read thousands of settings.
     value = as_given(value)
-    if mixed and isinstance(value, tuple) and all(_is(part, float) for part in value):
+    is_list = isinstance(value, tuple) and len(value) > 1
+    if mixed and is_list and all(_is(part, float) for part in value):
         value = ",".join(map(str, value))  # As on a command line.
     if mixed and isinstance(value, str):
         number = literal(value)

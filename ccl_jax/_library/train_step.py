@@ -125,8 +125,9 @@ def make_train_step(
         gradient; other algorithms clip each agent's gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
       sam_adaptive: Whether to use its adaptive form, ASAM.
-      compression: "sign", "int8" or "top-k:FRACTION". Strong compression needs a small `gossip_rate`.
-        "tree-all-reduce" and "diloco" accept "int8", "int4" and "int2".
+      compression: "sign", "int8", "top-k:FRACTION" or the name of a registered compressor. Strong
+        compression needs a small `gossip_rate`. "tree-all-reduce" and "diloco" accept "int8", "int4"
+        and "int2".
       faults: Dropped messages, offline agents and stragglers. `Faults` has its own seed.
       message_noise: The standard deviation of Gaussian noise on messages.
       local_steps: The number of steps per exchange.

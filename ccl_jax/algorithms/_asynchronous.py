@@ -218,7 +218,7 @@ class _Rule:
             event = jax.tree.map(lambda x: x[number], taken.events)
             return self._apply(agents, grads, event, lr, jax.random.fold_in(key, number))
 
-        agents = jax.lax.fori_loop(jnp.int32(0), taken.count, apply, agents)
+        agents = jax.lax.fori_loop(jnp.int32(0), taken.length, apply, agents)
         if len(comm.ids) < comm.agents:
             agents = jax.tree.map(lambda x: x[comm.ids], agents)
         shared = trees.Shared(agenda)
@@ -321,7 +321,7 @@ def _change_if(
         for number, row in zip(numbers, lowering.in_one_call(changed_leaves, agents), strict=True):
             for k, x in row.items():
                 leaves[k] = jax.lax.dynamic_update_index_in_dim(leaves[k], x, number, 0)
-        return structure.unflatten(leaves)
+        return jax.tree.unflatten(structure, leaves)
 
     return jax.lax.fori_loop(jnp.int32(0), condition.astype(jnp.int32), write, agents)
 

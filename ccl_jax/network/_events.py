@@ -101,7 +101,7 @@ class Events(NamedTuple):
 
     Attributes:
       events: The events in their order, followed by unused entries.
-      count: The number of events.
+      length: The number of events.
       updated: `[N]` bool, the agents whose gradients are used.
       sent: `[N]` int32, the number of messages that each agent sends.
       rounds: The growth of the longest chain of messages.
@@ -109,7 +109,7 @@ class Events(NamedTuple):
     """
 
     events: Event
-    count: jax.Array
+    length: jax.Array
     updated: jax.Array
     sent: jax.Array
     rounds: jax.Array
@@ -218,13 +218,14 @@ class Scheduler:
         """Returns the events that one gradient per agent allows, and the agenda after them."""
         agents, zero = len(self.compute), jnp.int32(0)
         capacity, nobody = _MAX_EVENTS_PER_AGENT * agents, jnp.zeros(agents, bool)
-        unused = Event(*jnp.zeros((3, capacity), jnp.int32), jnp.zeros((capacity, 2), bool))
+        numbers = jnp.zeros(capacity, jnp.int32)
+        unused = Event(numbers, numbers, numbers, jnp.zeros((capacity, 2), bool))
         empty = Events(unused, zero, nobody, jnp.zeros(agents, jnp.int32), zero, jnp.float32(0))
 
         def continues(carry: tuple[_Progress, tuple[jax.Array, ...]]) -> jax.Array:
             progress, (time, kind, agent) = carry
             needs_new_gradient = self.pattern.uses_gradient(kind) & progress.has_begun[agent]
-            return ~needs_new_gradient & (progress.result.count < capacity) & (time < _HORIZON)
+            return ~needs_new_gradient & (progress.result.length < capacity) & (time < _HORIZON)
 
         def take_event(
             carry: tuple[_Progress, tuple[jax.Array, ...]],
@@ -279,8 +280,8 @@ class Scheduler:
         event = Event(kind, agent, peer, jnp.stack([begins[agent], begins[peer] & (peer != agent)]))
         senders = (everyone == agent) | ((everyone == peer) & self.pattern.mutual)
         result = result._replace(
-            events=jax.tree.map(lambda xs, x: xs.at[result.count].set(x), result.events, event),
-            count=result.count + 1,
+            events=jax.tree.map(lambda xs, x: xs.at[result.length].set(x), result.events, event),
+            length=result.length + 1,
             updated=result.updated | updates,
             sent=result.sent + (senders & (kind == SEND)).astype(jnp.int32),
         )

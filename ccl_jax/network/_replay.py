@@ -146,8 +146,8 @@ class _Replay:
                 self._requested, self._has_request = _later(self._requested, arrived), True
 
     def _reply(self, column: int) -> None:
-        edges = self._step.program.topology.incoming
-        bursts = self._bursts(edges, column, self._requested, hop=0, hops=1)
+        edges = self._edges(hop=0, is_reply=True)
+        bursts = self._bursts(edges, column, self._requested, hops=1)
         arrived = _after_arrivals(self._requested, self._wires.transmit(bursts))
         self._now = _later(self._now, arrived)
         if self._has_request:
@@ -155,18 +155,23 @@ class _Replay:
 
     def _broadcast(self, name: str, column: int, ready: Times, hop: int, hops: int) -> Times:
         """Sends to all neighbours, and returns when each agent has its neighbours' messages."""
-        bursts = self._bursts(self._step.program.topology.outgoing, column, ready, hop, hops)
+        bursts = self._bursts(self._edges(hop), column, ready, hops)
         arrivals = self._wires.transmit(bursts)
         if bursts and self._step.program.staleness:
             arrivals = self._with_stragglers(name, bursts, arrivals)
         return _after_arrivals(ready, arrivals)
 
-    def _bursts(self, edges: Edges, column: int, ready: Times, hop: int, hops: int) -> list[Burst]:
+    def _edges(self, hop: int, is_reply: bool = False) -> Edges:
+        """Returns the agents to which each one sends in a gossip step."""
+        topology = self._step.program.topology
+        edges = topology.sparse.incoming if is_reply else topology.sparse.outgoing
+        return edges.of_round((self._step.graph_round + hop) % topology.rounds)
+
+    def _bursts(self, edges: Edges, column: int, ready: Times, hops: int) -> list[Burst]:
         """Returns the messages along edges in one of the `hops` that share a column."""
         step, bursts = self._step, []
         for sender, count in enumerate(step.counts[column]):
-            graph_round = (step.graph_round + hop) % step.program.topology.rounds
-            receivers = edges.peers[graph_round, sender][edges.mask[graph_round, sender]].tolist()
+            receivers = edges.peers[sender][edges.mask[sender]].tolist()
             if count and receivers:
                 # An agent replies only to the requests that arrived, so it may use fewer of its edges.
                 size = step.sizes[column] * min(count / hops / len(receivers), 1)

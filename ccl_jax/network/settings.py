@@ -27,8 +27,9 @@ class NetworkSettings:
     weights: str = setting("uniform", f"mixing weights: {listed(graphs.WEIGHTS)}")
     compression: str = setting(
         "none",
-        f"message compression: {listed(compressions.NAMES)}:FRACTION; top-k needs a small "
-        "--gossip_rate: start at the fraction, or at 3 times it with choco-sgd and dsgd",
+        f"message compression: {listed(compressions.NAMES)}:FRACTION, or a registered compressor; "
+        "top-k needs a small --gossip_rate: start at the fraction, or at 3 times it with "
+        "choco-sgd and dsgd",
     )
     drop: float = setting(0.0, "probability that a link drops its messages in a step")
     drop_burst: float | None = setting(

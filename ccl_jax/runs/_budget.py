@@ -84,5 +84,5 @@ def _make_dry_run(fitter: Fitter) -> Callable[[int], Traffic]:
 
 def _clocks(traffic: Traffic) -> Iterator[Clock]:
     leaves, structure = jax.tree.flatten(traffic)
-    steps = map(structure.unflatten, zip(*leaves, strict=True))
+    steps = (jax.tree.unflatten(structure, of_step) for of_step in zip(*leaves, strict=True))
     return itertools.islice(itertools.accumulate(steps, Clock.after, initial=Clock()), 1, None)

@@ -29,6 +29,7 @@ _COMPONENT_FOLDERS = tuple(
 _SHARED = (
     *("training/", "network/", "privacy/", "fine_tuning/", "trees.py", "losses/needs.py"),
     *("models/__init__.py", "graphs/topology.py", "graphs/weights.py"),
+    *("graphs/_edges.py", "graphs/_sparse.py"),
     *("data/augment.py", "data/feature_shift.py", "data/feeds.py", "data/partition.py"),
     *("tasks/_dataset.py", "tasks/_evaluation.py", "tasks/_feed.py"),
 )

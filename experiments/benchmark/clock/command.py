@@ -129,8 +129,8 @@ def draw(records: Sequence[Record], file: Path) -> None:
     colors = dict(zip(_cases.NETWORKS, plots.COLORS, strict=False))
     markers = {method: plots.marker(k) for k, method in enumerate(_cases.METHODS)}
     for x in records:
-        style = {"color": colors[x["network"]], "fillstyle": "full" if x["sites"] > 3 else "none"}
-        axes.plot(x["seconds"], x["modelled_seconds"], markers[x["method"]], **style)
+        point, fill = (x["seconds"], x["modelled_seconds"]), "full" if x["sites"] > 3 else "none"
+        axes.plot(*point, markers[x["method"]], color=colors[x["network"]], fillstyle=fill)
     for name, color in colors.items():
         axes.plot([], [], color=color, linewidth=6, label=f"limit: {name}")
     for method, marker in markers.items():
