@@ -9,7 +9,17 @@ from ccl_jax.runs.reporting.statistics import Difference, Spread
 from ccl_jax.training import metrics
 from ccl_jax.training.metrics import Metric
 
+OF_CLOCK = {"modelled_seconds": -1, "samples_seen_per_agent": 1, "samples_seen_per_agent_min": 1}
+"""The keys that every run with speeds has, each with the factor that makes higher values better."""
+
+BY_SPEED = ("local_accuracy_slow_classes", "local_accuracy_fast_classes")
+"""The keys that a run on images has if its agents differ in their `seconds_per_step`."""
+
 _HEADINGS = {
+    "modelled_seconds": "modelled time",
+    "samples_seen_per_agent_min": "fewest samples seen by an agent",
+    "local_accuracy_slow_classes": "mean local accuracy on the slow agents' classes",
+    "local_accuracy_fast_classes": "mean local accuracy on the fast agents' classes",
     "local_accuracy_last5": "mean local accuracy of the last five epochs",
     "local_accuracy_after_gossip": "mean local accuracy after further gossip",
     "local_accuracy_own_distribution": "mean local accuracy on the agent's own distribution",
@@ -27,7 +37,8 @@ class Quantity:
 
     Attributes:
       key: The key, such as "local_loss_mean".
-      metric: The metric that it measures. None if it has no direction, like a cost or a setting.
+      metric: The metric that it measures. None if it does not measure the models, like a cost or a
+        setting.
       is_of_task: Whether the runs train a task.
     """
 
@@ -38,7 +49,17 @@ class Quantity:
     @property
     def is_image_accuracy(self) -> bool:
         """Whether the rules for accuracies on images apply, on which published reports depend."""
-        return not self.is_of_task and self.key in chance.ACCURACIES
+        return not self.is_of_task and self.key in (*chance.ACCURACIES, *BY_SPEED)
+
+    @property
+    def is_of_clock(self) -> bool:
+        """Whether it is a time or a number of samples. These have a direction, but no chance level."""
+        return self.key in OF_CLOCK
+
+    @property
+    def has_direction(self) -> bool:
+        """Whether methods can be ranked by it."""
+        return self.metric is not None or self.is_of_clock
 
     @property
     def follows_metric(self) -> bool:
@@ -55,13 +76,15 @@ class Quantity:
     @property
     def sign(self) -> int:
         """The factor that makes higher values better."""
-        return self.metric.sign if self.metric else 1
+        return self.metric.sign if self.metric else OF_CLOCK.get(self.key, 1)
 
     @property
     def unit(self) -> str:
         """The unit. On images, every accuracy is a percentage, even if it is registered without one."""
         if self.metric and self.metric.unit:
             return self.metric.unit
+        if self.key == "modelled_seconds":
+            return "s"
         return "%" if "accuracy" in self.key and not self.is_of_task else ""
 
     @property
@@ -113,7 +136,7 @@ class Quantity:
     @property
     def direction(self) -> str:
         """A sentence that states the direction; "" if there is none, and for an accuracy on images."""
-        if not self.follows_metric:
+        if not self.has_direction or self.is_image_accuracy:
             return ""
         return "Higher is better." if self.sign > 0 else "Lower is better."
 
@@ -146,7 +169,7 @@ class Quantity:
     def verdict(self, difference: Difference) -> str:
         """Returns the conclusion that a difference allows."""
         verdict = difference.verdict_on_accuracy if self.is_share else difference.verdict
-        if self.follows_metric and verdict in ("higher", "lower"):
+        if self.direction and verdict in ("higher", "lower"):
             return "better" if self.sign * difference.mean > 0 else "worse"
         return verdict
 
@@ -163,7 +186,9 @@ class Quantity:
         if self.is_share:
             return ".2f"
         largest = max((abs(x) for x in values if math.isfinite(x)), default=0.0)
-        if self.metric is None or not 1e-4 <= largest < 1e6:
+        if self.is_of_clock and (self.unit != "s" or largest >= 1e6):
+            return ".0f"
+        if not self.has_direction or not 1e-4 <= largest < 1e6:
             return "#.3g"
         return f".{max(0, digits - 1 - math.floor(math.log10(largest)))}f"
 
@@ -171,7 +196,8 @@ class Quantity:
 def of(key: str, config: Config | None = None) -> Quantity:
     """Describes a key of the runs with some settings; by default, of runs on images."""
     if config is None or config.task is None:
-        return Quantity(key, metrics.of_key(key), is_of_task=False)
+        metric = metrics.ACCURACY if key in BY_SPEED else metrics.of_key(key)
+        return Quantity(key, metric, is_of_task=False)
     return Quantity(key, metrics.of_key(key, config.metrics()), is_of_task=True)
 
 

@@ -32,6 +32,7 @@ from experiments.study import (
 )
 from experiments.study._flags import results_flag
 from experiments.study._jobs import all_jobs, called_for, collect, folder, lean
+from experiments.study._remaining import Remaining
 from experiments.study.plan import Job, Study
 from experiments.study.records import Record
 
@@ -105,10 +106,11 @@ def _missing(study: Study, results: Path, tune_only: bool) -> tuple[list[Job], l
 
 def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> None:
     _clients.check(study)
-    began, count = time.monotonic(), 0
+    began, remaining = time.monotonic(), Remaining(jobs)
     make = functools.partial(_make, results=results, keys=study.metrics)
     load = functools.partial(_load, tuple(extensions.LOADED))
     for job, record in pool.run_all(jobs, make, workers, load):
+        remaining.finish(job, record)
         if record is None:  # Another process was quicker.
             continue
         records.append(folder(study, results) / "runs.jsonl", lean(study, record))
@@ -116,8 +118,7 @@ def _run_all(study: Study, jobs: Sequence[Job], results: Path, workers: int) -> 
             records.share(record, results)
         records.replaced(job.identity, results)
         _check_inputs(study, results, record)
-        count += 1
-        left = duration((time.monotonic() - began) / count * (len(jobs) - count))
+        count, left = remaining.finished, duration(remaining.seconds(time.monotonic() - began))
         key, summary = study.metrics[0], record["summary"]
         number = math.nan if summary.get(key) is None else summary[key]
         tell(f"{count}/{len(jobs)} {job}: {record['status']}, {key} {number:.4g}; {left} left")

@@ -15,6 +15,7 @@ from typing import Any
 
 from ccl_jax import compat, ranges, settings
 from ccl_jax.names import check_distinct, look_up, look_up_own
+from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from experiments import extensions
@@ -180,7 +181,9 @@ def _study(
     _check_different(
         "methods", {m: (x, study.tuned(m), controls.get(m)) for m, x in methods.items()}
     )
-    _check_same_metrics(study, _any_jobs(study))  # Building their Configs has checked them.
+    jobs = _any_jobs(study)  # Building their Configs checks them.
+    _check_same_metrics(study, jobs)
+    _check_timed_metrics(study, jobs)
     return study
 
 
@@ -191,7 +194,13 @@ def _metrics(table: dict[str, Any], defaults: Config) -> tuple[str, ...]:
     for key in keys:
         look_up_own("metric", str(key), dict.fromkeys(comparable(defaults)))
     check_distinct("metrics", keys)
-    if (table.get("tune") or table.get("ranking")) and not _quantities.of(keys[0], defaults).metric:
+    first = _quantities.of(keys[0], defaults)
+    if table.get("tune") and first.is_of_clock:
+        raise ValueError(
+            f"With [tune], the first entry of metrics must measure the models, but {keys[0]} does "
+            f"not. Put a metric such as {usual[0]} first."
+        )
+    if (table.get("tune") or table.get("ranking")) and not first.has_direction:
         raise ValueError(
             f"With {'[tune]' if table.get('tune') else 'ranking'}, the first entry of metrics must "
             f"have a direction, but {keys[0]} has none. Put a metric such as {usual[0]} first."
@@ -218,6 +227,21 @@ def _check_same_metrics(study: Study, jobs: Sequence[Job]) -> None:
                 f"The task {job.config.task} does not have the metric {names[0]} of the task "
                 f"{study.defaults.task} with the same direction and unit. Give each task its own "
                 "[data.NAME] table."
+            )
+
+
+def _check_timed_metrics(study: Study, jobs: Sequence[Job]) -> None:
+    """Raises ValueError if the plan lists a metric that none of its runs has the speeds for."""
+    for key in study.metrics:
+        if key in _quantities.OF_CLOCK and not any(job.config.speeds() for job in jobs):
+            raise ValueError(
+                f"metrics lists {key}, but no run has speeds. Set seconds_per_step, bandwidth_mbps or "
+                "latency_ms, or remove this metric."
+            )
+        if key in _quantities.BY_SPEED and not any(plan.has_slow_agents(x.config) for x in jobs):
+            raise ValueError(
+                f"metrics lists {key}, but all agents are equally fast. Set seconds_per_step to a "
+                "list with one value per agent, or remove this metric."
             )
 
 
@@ -441,7 +465,7 @@ def _settings(where: str, table: Any, *others: str) -> Settings:
             value = None
         elif name == "hparam" and isinstance(value, dict):
             value = [f"{key}={each}" for key, each in value.items()]
-        elif isinstance(value, list):
+        elif isinstance(value, list) and name not in SPEED_SETTINGS:
             value = list(map(str, value))
         elif isinstance(value, str) and tuple[str, ...] in _DECLARED.get(name, ()):
             value = [value]  # Like a repeatable flag that is passed once.

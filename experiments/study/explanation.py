@@ -1,5 +1,6 @@
 """Shows where the settings of a study come from, and finds stated values that have no effect."""
 
+from ccl_jax.network.settings import SPEED_SETTINGS
 from experiments._support import recommended_preset
 from experiments._support.resolver import Resolved, resolve
 from experiments.study.plan import Choices, Study, Tune
@@ -48,7 +49,21 @@ def notes(study: Study) -> list[str]:
             if not study.tuned(method)
         ]
         sentences += _notes_on_relative_rates(study, study.tune)
+        sentences += _notes_on_replaced_speeds(runs)
     return list(dict.fromkeys(sentences))
+
+
+def _notes_on_replaced_speeds(runs: list[Resolved]) -> list[str]:
+    """An option applies at all grid points, so its speeds can make different networks equal."""
+    return [
+        f"{new} from {new.layer.source} replaces {old} from {old.layer.source}. If the speeds must "
+        "differ between grid points, give each network its own [data.NAME] table with its own options."
+        for run in runs
+        for old in run.replaced
+        if old.key in SPEED_SETTINGS and old.layer.source.startswith(("axes.", "overrides."))
+        if (new := run.values[old.key]).layer.source.startswith("tune.options.")
+        if not run.is_effective(old)
+    ]
 
 
 def _notes_on_relative_rates(study: Study, tune: Tune) -> list[str]:

@@ -1,4 +1,4 @@
-"""Checksums of everything that a run reads besides its settings: data, code, graphs and weights.
+"""Checksums of everything that a run reads besides its settings: data, code, graphs, links and weights.
 
 Each input has a name that follows from the settings, and a checksum for each of its parts:
 
@@ -20,6 +20,7 @@ from ccl_jax import tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
+from ccl_jax.network import Speeds
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import provenance, run_data
@@ -86,6 +87,8 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     if "file:" in complete["topology"]:
         qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
         functions[f"graph {complete['topology']}{qualifiers}"] = _graph
+    if isinstance(complete["latency_ms"], str):
+        functions[f"table {complete['latency_ms']}{_qualifiers(complete, ['agents'])}"] = _links
     if pretrained.source_of(complete["model"]):
         functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
     if complete["init_from"]:
@@ -208,6 +211,12 @@ def _code(component: str, config: Config) -> Parts:
 def _graph(config: Config) -> Parts:
     weights = np.asarray(preparation.make_topology(config.replace(seed=0)).weights)
     return {"edges and weights": digest(weights.round(6).tolist())}
+
+
+def _links(config: Config) -> Parts:
+    assert config.latency_ms is not None
+    links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
+    return {"links": digest([links.latency_ms.tolist(), links.bandwidth_mbps.tolist()])}
 
 
 def _checkpoint(config: Config) -> Parts:

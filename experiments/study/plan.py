@@ -8,7 +8,7 @@ from typing import Any
 
 from ccl_jax import compat, losses, tasks
 from ccl_jax.runs.config import Config
-from ccl_jax.settings import AUTO
+from ccl_jax.settings import AUTO, literal
 from ccl_jax.training import metrics
 from experiments import presets
 from experiments._support import recommended_preset, resolver
@@ -33,6 +33,9 @@ SUMMARY = (
     *("spectral_gap", "seconds_compile", "seconds_training", "seconds_evaluation"),
 )
 """The same for the end of a run."""
+
+TIMED_CURVES = ("modelled_seconds", "samples_seen_per_agent")
+"""The further keys of every evaluation of a run with speeds."""
 
 Cell = tuple[str, ...]
 """A label for each axis."""
@@ -400,7 +403,23 @@ class Study:
         if method in tune.same_lr:
             tried = {"lr": tried["lr"]}
         changes = tried | length | {"seed": seed, "validation": tune.validation}
-        return Job(method, cell, self.config(method, cell, **changes), candidate)
+        config = self.config(method, cell, **changes)
+        if config.budget_seconds is not None and tune.epochs is not None:
+            changes |= self._shortened(self.config(method, cell, **tried), cell, tune.epochs)
+            config = self.config(method, cell, **changes)
+        return Job(method, cell, config, candidate)
+
+    def _shortened(self, config: Config, cell: Cell, epochs: int) -> Settings:
+        """Returns the length of a tuning run with a budget, which fewer epochs alone would not shorten.
+
+        The first method's epochs determine the fraction, so that all methods get the same time.
+        """
+        whole = self.whole
+        fraction = epochs / whole.config(next(iter(whole.methods)), cell).epochs
+        return {
+            "budget_seconds": float(f"{fraction * config.budget_seconds:.6g}"),
+            "epochs": max(1, round(fraction * config.epochs)),
+        }
 
     def tuning_pairs(self) -> list[tuple[str, Cell]]:
         """The methods and cells for which tuning chooses."""
@@ -486,9 +505,14 @@ def further_image_keys() -> list[str]:
     ]
 
 
+def has_slow_agents(config: Config) -> bool:
+    """Returns whether the agents of a run differ in their `seconds_per_step`."""
+    return len({literal(part) for part in str(config.seconds_per_step).split(",")}) > 1
+
+
 def curve_keys(config: Config) -> list[str]:
     """Returns the keys that a record can have for every evaluation."""
-    return [*_keys_of(config, CURVES), *losses_recorded()]
+    return [*_keys_of(config, (*CURVES, *TIMED_CURVES)), *losses_recorded()]
 
 
 def comparable(config: Config | None = None) -> list[str]:
@@ -497,7 +521,8 @@ def comparable(config: Config | None = None) -> list[str]:
     These are the final values, and the means of the feature losses over all epochs.
     """
     means = (f"{name}_mean" for name in losses_recorded())
-    return [*_keys_of(config, SUMMARY), *losses_recorded(), *means]
+    keys = (*SUMMARY, *_quantities.OF_CLOCK, *_quantities.BY_SPEED)
+    return [*_keys_of(config, keys), *losses_recorded(), *means]
 
 
 def _keys_of(config: Config | None, image_keys: Sequence[str]) -> list[str]:

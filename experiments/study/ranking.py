@@ -38,7 +38,8 @@ def table(outcome: Outcome) -> Table:
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
                 level = "at chance or worse" if outcome.deciding.follows_metric else "at chance"
-                row["runs"] += f" ({level}; not in costs)"
+                counted = f"{level}; " if outcome.deciding.includes_diverged else ""
+                row["runs"] += f" ({counted}not in costs)"
             rows.append(row)
     return as_table(rows)
 

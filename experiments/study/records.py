@@ -20,6 +20,7 @@
                had changed Python or TOML files, in the oldest records any file; `shared_code` has
                checksums of the code that all methods share; `finished` is the Unix time of the run's
                end, and later than that of every record that it replaces
+    is_asynchronous  true if the speeds have determined the order of the run's events
     is_rerun   true if `--rerun` has requested the run
 
 A results directory has runs/ID/ (working files of runs, not kept for good) and STUDY-DATA/runs.jsonl
@@ -47,6 +48,7 @@ from typing import Any
 
 import jax
 
+from ccl_jax import algorithms
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.runs import preparation, trainer
@@ -197,12 +199,19 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             "summary": {name: _short(value) for name, value in ends.items()},
             "rows": {name: [*map(_short, own)] for name, own in curves.items() if {*own} - {None}},
             "cost": cost._asdict(),
+            **({"is_asynchronous": True} if is_asynchronous(config.algorithm) else {}),
             **({"samples_by_agent_and_class": counts} if has_classes else {}),
             "made_with": made_with
             | {"cpu": _processor(), "date": datetime.date.today().isoformat()}
             | {"shared_code": package_code.shared(), "finished": round(time.time(), 3)},
         }
     )
+
+
+def is_asynchronous(algorithm: str) -> bool:
+    """Returns whether an algorithm is registered as asynchronous."""
+    method = algorithms.REGISTRY.get(algorithm)
+    return bool(method and method.capabilities and method.capabilities.how == "events")
 
 
 def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Record:
@@ -458,6 +467,12 @@ def replace(file: Path, text: str) -> None:
         partial.replace(file)
     finally:
         partial.unlink(missing_ok=True)
+
+
+def measured_seconds(record: Record) -> float:
+    """Returns the time that a run has really taken."""
+    kinds = ("seconds_compile", "seconds_training", "seconds_evaluation")
+    return sum(record["summary"].get(kind) or 0.0 for kind in kinds)
 
 
 def value(record: Record, name: str) -> Any:

@@ -429,9 +429,8 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
 
 def _time(found: Sequence[Record]) -> str:
     """Number of runs and their total time; a run that several cells share counts once."""
-    unique = {record["id"]: record["summary"] for record in found}.values()
-    kinds = ("seconds_compile", "seconds_training", "seconds_evaluation")
-    seconds = sum(summary.get(kind) or 0.0 for summary in unique for kind in kinds)
+    unique = {record["id"]: record for record in found}.values()
+    seconds = sum(map(records.measured_seconds, unique))
     many = "s" if len(unique) > 1 else ""
     return f"{len(unique)} run{many} in {command.duration(seconds)}" if unique else ""
 

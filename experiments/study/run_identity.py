@@ -12,6 +12,7 @@ from typing import Any
 
 from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
+from ccl_jax.settings import literal
 from experiments.study import _paths
 
 Settings = dict[str, Any]
@@ -58,7 +59,18 @@ def settings_of(config: Config) -> Settings:
         }
         | own_data(vars(config))
         | label_settings(vars(config))
+        | _lists_by_agent(config)
     )
+
+
+def _lists_by_agent(config: Config) -> Settings:
+    """Gives a list one spelling, so that "0.1, 1" and [0.1, 1.0] are the same run."""
+    lists = {}
+    for name in ("seconds_per_step", "bandwidth_mbps"):
+        if isinstance(text := getattr(config, name), str):
+            values = (str(literal(part.strip())).removesuffix(".0") for part in text.split(","))
+            lists[name] = ",".join(values)
+    return lists
 
 
 def own_data(settings: Settings) -> Settings:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import chance
 from experiments.study import plan, records
-from experiments.study._quantities import Quantity
+from experiments.study._quantities import BY_SPEED, Quantity
 from experiments.study.plan import Job, Study
 from experiments.study.records import Record
 
@@ -84,6 +84,8 @@ def with_levels(study: Study, found: Sequence[tuple[Job, Record]]) -> list[tuple
     def completed(job: Job, record: Record) -> Record:
         record = with_classes(record, stored)
         levels = chance.summary(_levels(record))
+        if job.config.task is None and plan.has_slow_agents(job.config):
+            levels |= dict.fromkeys(BY_SPEED, chance.accuracy(classes(record)))
         finished = [x for other, x in found if other.cell == job.cell and not has_diverged(x)]
         for quantity in quantities:
             measured = [other["summary"].get(quantity.key) for other in finished]
