@@ -5,7 +5,7 @@
 A directory that holds several runs, such as a comparison by experiments.digits, stands for all of them.
 Runs may be unfinished. The CSV file has one row per run and epoch, with every metric and with the
 settings that differ, in columns such as config.lr. The figure is written next to it and shows the
-epochs at which all runs were evaluated.
+epochs at which all runs were evaluated, against modelled seconds if all runs have them.
 
 Runs that differ only in their seed share a row and a curve, and their averages are written to
 comparison-mean.csv. Averages omit seeds that are still training, unless none has finished. Diverged runs
@@ -60,7 +60,7 @@ _NOT_ALWAYS = (
     Column("own distribution", "local_accuracy_own_distribution"),
 )
 _ACCURACIES = (*summary.ACCURACIES[:3], *_NOT_ALWAYS, *summary.ACCURACIES[3:])
-_COSTS = (summary.DISAGREEMENT, summary.MEGABYTES)
+_COSTS = (summary.DISAGREEMENT, summary.MEGABYTES, summary.SECONDS)
 _COSTS += (Column("seconds", "seconds_training", 1, ".1f", ""),)
 
 _TASK_RULE = (
@@ -326,7 +326,7 @@ def _results(groups: Sequence[Sequence[Compared]], columns: Sequence[Column]) ->
     for column in columns:
         values = [list(_values(group, column.metric).values()) for group in groups]
         measured = any(run.last(column.metric) is not None for x in groups for run in _counted(x))
-        if measured or column not in _NOT_ALWAYS:
+        if measured or column not in (*_NOT_ALWAYS, summary.SECONDS):
             found.append([column.title, *map(column.cell, values)])
     return found
 
@@ -344,9 +344,9 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
 
 
 def draw(runs: Sequence[Compared], path: Path) -> str:
-    """Draws the first metric against steps, with one curve per group; returns the unit of the axis."""
+    """Draws the first metric, with one curve per group; returns the unit of the horizontal axis."""
     groups = by_seed(runs)
-    shown, rows = averages(groups), [_curves(group) for group in groups]
+    shown, rows = averages(groups), [_curves(list(map(_never_improving, x))) for x in groups]
     settings = differing(shown)
     known = lambda run: [f"{s} {v}" for s in settings if (v := _text(run.settings.get(s)))]
     names = [": ".join(filter(None, [run.name, ", ".join(known(run))])) for run in shown]
@@ -354,7 +354,24 @@ def draw(runs: Sequence[Compared], path: Path) -> str:
         names = [run.name for run in shown]
     local_steps = max(run.settings["local_steps"] for run in runs)
     curves.draw(dict(zip(names, rows, strict=True)), path, "", local_steps, deciding_metric(runs))
-    return plots.step_unit(local_steps)
+    is_timed = all("modelled_seconds" in row for run in runs for row in run.rows)
+    return "modelled seconds" if is_timed else plots.step_unit(local_steps)
+
+
+def _never_improving(run: Compared) -> Compared:
+    """Keeps a diverged run at its last values if these were worse than the levels at which it counts.
+
+    A loss usually grows far beyond its chance level before it is no longer finite.
+    """
+    if run.status != "diverged":
+        return run
+    levels = chance.summary(run.classes)
+    for metric in run.metrics:
+        worst = min if metric.higher_is_better else max
+        for key in levels.keys() & metric.keys:
+            last = [row[key] for row in run.rows[:-1] if row.get(key) is not None][-1:]
+            levels[key] = worst([levels[key], *last])
+    return run._replace(classes=levels)
 
 
 def _text(value: object) -> str:

@@ -1,4 +1,4 @@
-"""Floating-point operations of a network's forward pass.
+"""Floating-point operations of a network's forward pass, and of a training step.
 
 `forward` counts convolutions and matrix products in the traced program: what could run at the rate of a
 matrix product, for speeds. `forward_by_xla` has XLA's count of everything, for modelled time. Both are
@@ -18,6 +18,10 @@ from jax.extend import core
 from ccl_jax import jaxprs, lowering, models
 from ccl_jax.kernels.convolution import as_defined
 from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.runs import preparation
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.training import Objective
 
 
 @functools.cache
@@ -58,6 +62,32 @@ def forward_by_xla(
         return float(forward(model, num_classes, image_shape))
     with as_defined(), lowering.compiled_for("cpu"), jax.default_device(cpu):
         return float(jax.jit(apply).lower(*shapes).cost_analysis()["flops"])
+
+
+def of_step(config: Config, num_classes: int, forward_flops: float) -> float:
+    """Returns the operations of a step of the agent with the most neighbours.
+
+    A gradient counts as three forward passes and a cross-feature as one. With SAM there are two
+    gradients for each.
+
+    Args:
+      config: The settings, with a batch size other than 0.
+      num_classes: The number of classes.
+      forward_flops: The operations of the forward pass of one sample.
+    """
+    neighbors = int(preparation.make_topology(config).mask.sum(axis=-1).max())
+    has_cross_gradients = Objects().make_algorithm(config).combine is not None
+    objective = Objective(
+        num_classes,
+        config.lambda_m,
+        config.lambda_d,
+        feature_losses=config.feature_losses(),
+        local_steps=config.local_steps,
+        sam_rho=config.sam_rho,
+        cross_neighbors=config.cross_neighbors,
+    )
+    passes = objective.passes(neighbors, has_cross_gradients, 1 / config.local_steps)
+    return passes * config.batch_size * forward_flops
 
 
 def count(jaxpr: jaxprs.Program) -> int:

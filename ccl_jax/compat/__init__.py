@@ -203,6 +203,9 @@ def _moved(old: str, new: str, names: str) -> dict[str, str]:
     return {f"{old}.{name}": f"{new}.{name}" for name in names.split()}
 
 
+# It needs the experiments, which this package must not import.
+_OLD_WALL_CLOCK = "experiments.study._old_wall_clock"
+
 # Names that have moved out of a module that is there, or have another name.
 NAMES: dict[str, str] = {
     "ccl_jax.devices.hosts.are_sites": "ccl_jax.compat.joined_sites.are_sites",
@@ -378,12 +381,13 @@ NAMES: dict[str, str] = {
         "experiments.study.run_identity",
         "default_of identity identity_of own_data settings_of",
     ),
+    **_moved("experiments.study.wall_clock", _OLD_WALL_CLOCK, "Cost Link cost"),
     "experiments.wall_clock.forward_flops": "experiments.flops.forward",
     "experiments.workload.count_flop": "experiments.flops.count",
 }
 
 
-# What stands for those of `functions`.
+# What stands for those of `functions` and of the old wall clock.
 _INSTEAD = {
     "agree": "ccl_jax.runs.preparation.provenance.agree",
     "board_of": "ccl_jax.runs.trackers.Trackers",
@@ -393,6 +397,7 @@ _INSTEAD = {
     "check_unchanged": "ccl_jax.runs.preparation.provenance.check_unchanged",
     "claim": "ccl_jax.runs.sweep.train_all",
     "clip_per_agent": "ccl_jax.algorithms.base.clip",
+    **dict.fromkeys(("Cost", "cost"), "ccl_jax.Clock"),
     "CrossFeatures": "the result of ccl_jax.losses.collect",
     "dense": "ccl_jax.network.mixing.dense",
     "exchange": "ccl_jax.losses.collect",
@@ -401,6 +406,7 @@ _INSTEAD = {
         ("find", "read", "check_md5", "load_cifar10", "load_cifar100", "load_fmnist"),
         "ccl_jax.data.datasets.load",
     ),
+    "Link": "ccl_jax.Speeds",
     "made_of": "Run.checksums",
     "of_convolution": "ccl_jax.lowering.way_of_convolution",
     **dict.fromkeys(("SMALL", "MOST_UNROLLED"), "ccl_jax.lowering.over_agents"),
@@ -466,11 +472,8 @@ def _find(module: str, name: str, places: Sequence[str] = ()) -> Any:
         if found is old_forms.make:  # It warns by itself if a program unpacks two values.
             return found
         if found is not None:
-            warn(
-                old,
-                _INSTEAD.get(last, new) if home == f"{__name__}.functions" else new,
-                stacklevel=4,
-            )
+            is_retired = home in (f"{__name__}.functions", _OLD_WALL_CLOCK)
+            warn(old, _INSTEAD.get(last, new) if is_retired else new, stacklevel=4)
             return found() if new.endswith("()") else found
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 

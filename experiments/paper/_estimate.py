@@ -16,7 +16,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import programs
 from experiments import flops
-from experiments.study import command, inputs, reuse, tuning, wall_clock
+from experiments.study import command, inputs, reuse, tuning
 from experiments.study.plan import Job, Study
 
 # Steps are timed until this many seconds have passed, and at least one chunk of steps has run.
@@ -69,10 +69,13 @@ def _prepare(config: Config, directory: str) -> Run:
     return preparation.prepare(config, inputs.dataset(config))
 
 
+def _forward_flops(run: Run) -> float:
+    config, dataset = run.config, run.dataset
+    return flops.forward_by_xla(config.model, dataset.num_classes, dataset.image_shape, config.norm)
+
+
 def _step_flops(run: Run) -> float:
-    dataset = run.dataset
-    per_agent = wall_clock.cost(run.config, dataset.num_classes, dataset.image_shape).flops
-    assert per_agent is not None  # Only a record can lack the count.
+    per_agent = flops.of_step(run.config, run.dataset.num_classes, _forward_flops(run))
     return run.config.agents * per_agent
 
 
@@ -83,10 +86,7 @@ def _run_flops(run: Run) -> float:
     evaluations = sum(map(options.evaluates, range(1, config.epochs + 1)))
     evaluations += options.evaluate_gossiped is not None
     images = evaluations * (config.agents + 1) * len(dataset.test_labels)
-    forward = flops.forward_by_xla(
-        config.model, dataset.num_classes, dataset.image_shape, config.norm
-    )
-    return run.steps * _step_flops(run) + images * forward
+    return run.steps * _step_flops(run) + images * _forward_flops(run)
 
 
 def _measure(run: Run) -> Speed:

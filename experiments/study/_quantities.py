@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import re
 
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import chance, statistics
@@ -14,6 +15,8 @@ OF_CLOCK = {"modelled_seconds": -1, "samples_seen_per_agent": 1, "samples_seen_p
 
 BY_SPEED = ("local_accuracy_slow_classes", "local_accuracy_fast_classes")
 """The keys that a run on images has if its agents differ in their `seconds_per_step`."""
+
+_ABBREVIATIONS = ("auc", "f1", "mae", "mse", "rmse")
 
 _HEADINGS = {
     "modelled_seconds": "modelled time",
@@ -100,7 +103,7 @@ class Quantity:
     @property
     def name(self) -> str:
         """The metric in words, such as "balanced accuracy"."""
-        return (self.metric.name if self.metric else self.key).replace("_", " ")
+        return _in_words(self.metric.name if self.metric else self.key)
 
     @property
     def title(self) -> str:
@@ -117,6 +120,7 @@ class Quantity:
                 f"consensus_{key}_mean": f"consensus {name} of the mean client",
                 f"consensus_{key}_worst": f"consensus {name} of the worst client",
             }
+            return titles.get(self.key, self.key.replace(key, name).replace("_", " "))
         return titles.get(self.key, self.key.replace("_", " "))
 
     def with_unit(self, text: str, of_share: str = "%") -> str:
@@ -191,6 +195,12 @@ class Quantity:
         if not self.has_direction or not 1e-4 <= largest < 1e6:
             return "#.3g"
         return f".{max(0, digits - 1 - math.floor(math.log10(largest)))}f"
+
+
+def _in_words(name: str) -> str:
+    """Writes "c_index" as "C-index", and "macro_f1" as "macro F1"."""
+    words = [x.upper() if x in _ABBREVIATIONS else x for x in name.split("_")]
+    return re.sub(r"\b([a-z]) (?=[a-z])", lambda letter: f"{letter[1].upper()}-", " ".join(words))
 
 
 def of(key: str, config: Config | None = None) -> Quantity:

@@ -92,10 +92,12 @@ def _costs(outcome: Outcome) -> Drawing:
     def draw(cell: Cell, axis: str, axes: "Axes") -> None:
         for method in ranking.ranked(outcome, cell):
             cost = statistics.spread(ranking.final_costs(outcome, cell, method, axis)).mean
-            if not cost > 0:  # A logarithmic axis cannot show a method that sends nothing.
-                continue
             value = outcome.deciding.scale * outcome.spread(cell, method, outcome.metric).mean
-            axes.plot(cost, value, **styles.get(method, unnamed))
+            style = styles.get(method, unnamed)
+            if cost > 0:
+                axes.plot(cost, value, **style)
+            elif cost == 0:
+                figures.draw_level(axes, value, style | {"linestyle": ":"})
         axes.set_xscale("log")
         # The default labels of a logarithmic axis overlap if it spans about one decade.
         low, high = axes.get_xlim()
@@ -114,6 +116,8 @@ def _costs(outcome: Outcome) -> Drawing:
     ]
     title = f"{_title(outcome.deciding)} against communication rounds and traffic"
     caption = "Each point is the mean of a method's runs. A method needs a complete run to appear."
+    if any(figures.sends_nothing(outcome, *pair) for pair in outcome.pairs):
+        caption += f" {figures.SENDS_NOTHING}"
     if len(outcome.study.methods) > _MOST_NAMED:
         caption += f" The best {_MOST_NAMED} methods are named."
     return Drawing("costs", title, caption, panels, 3.0, legend=list(styles.items()), shared="y")

@@ -4,6 +4,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,11 +12,12 @@ import numpy as np
 from ccl_jax import plots
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.curves import shared_epochs
-from experiments.study import plan, scores
+from experiments.study import _time_captions, plan, ranking, scores
 from experiments.study._quantities import Quantity
 from experiments.study.figure_files import BASELINE_COLOR, Drawing, Panel, label
 from experiments.study.outcome import AXES, Outcome, Table, as_table, capital, lost
 from experiments.study.plan import Cell
+from experiments.study.table_formats import escape_markdown
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -30,6 +32,13 @@ _MOST_DIFFERENCES = 12
 _LIST_CHARACTERS = 60
 # If the values of a metric span more than this factor, a linear axis would hide all but the largest.
 _LINEAR_RANGE = 30
+_LINE_WIDTH = 1.5
+_MARKER_SIZE = 5
+
+# A position, the mean, the lowest and the highest seed, and the number of diverged runs so far.
+_Point = tuple[float, float, float, float, int]
+
+SENDS_NOTHING = "A method that sends nothing is a horizontal line at its final value."
 
 
 def of_page(outcome: Outcome) -> list[Drawing]:
@@ -178,7 +187,7 @@ def _with_counts(title: str, outcome: Outcome, cells: Sequence[Cell], treatment:
 
 
 def _style(index: int, line: bool = True) -> dict[str, Any]:
-    style = plots.look(index) | {"marker": plots.marker(index), "markersize": 5}
+    style = plots.look(index) | {"marker": plots.marker(index), "markersize": _MARKER_SIZE}
     return style if line else style | {"linestyle": "none"}
 
 
@@ -368,14 +377,8 @@ def curves(outcome: Outcome) -> Drawing:
     """
 
     def draw(cell: Cell, axis: str, axes: "Axes") -> None:
-        for index, method in enumerate(outcome.study.methods):
-            if points := list(_over_seeds(outcome, cell, method, axis)):
-                at, mean, low, high, _ = zip(*points, strict=True)
-                plots.curve(axes, at, mean, index, (low, high), len(outcome.study.methods))
-        axes.set_xlabel(AXES[axis])
-        _name_axis(axes, "y", outcome, outcome.metric, 30)
+        _draw_curves(outcome, cell, axis, axes)
         axes.label_outer(remove_inner_ticks=False)
-        axes.locator_params(axis="x", nbins=4)
 
     known = any(outcome.metric in record["rows"] for record in outcome.records)
     cells = outcome.cells[:MOST_CELLS] if known else []
@@ -385,17 +388,93 @@ def curves(outcome: Outcome) -> Drawing:
         for cell, axis in itertools.product(cells, AXES)
     ]
     title = f"{_title(outcome.deciding)} during training"
-    caption = f"Mean over seeds; bands span the lowest to the highest seed. {outcome.link.text()}"
     if not has_curves(outcome):
         title = f"Final {outcome.deciding.title} against the cost of a run"
-        caption = (
-            "Each run was evaluated only once; for learning curves, lower `eval_every`. Markers are "
-            f"means, and bars span the lowest to the highest seed. {outcome.link.text()}"
-        )
+    remarks = (
+        [SENDS_NOTHING] if any(sends_nothing(outcome, *pair) for pair in outcome.pairs) else []
+    )
+    caption = _caption_of_curves(outcome, has_curves(outcome), remarks)
     if (more := len(outcome.cells) - MOST_CELLS) > 0:
         caption += f" Grid points not shown: {more}; their curves are in runs.jsonl."
     legend = _legend(outcome, has_curves(outcome))
     return Drawing("curves", title, caption, panels, 2.4, columns=3, legend=legend, shared="y")
+
+
+def against_time(outcome: Outcome) -> Drawing:
+    """The main figure of a study with a budget: the deciding metric against modelled seconds."""
+    treatment = outcome.deciding.treatment
+    panels = [
+        (
+            _with_counts(", ".join(cell), outcome, [cell], treatment),
+            partial(_draw_curves, outcome, cell, "seconds"),
+        )
+        for cell in outcome.cells
+    ]
+    relation = "at equal" if _time_captions.has_equal_time(outcome) else "against"
+    title = f"{_title(outcome.deciding)} {relation} modelled time"
+    has_lines = has_curves(outcome) and any(outcome.metric in x["rows"] for x in outcome.records)
+    caption = _caption_of_curves(outcome, has_lines, [_time_captions.budgets(outcome)])
+    legend = _legend(outcome, has_lines)
+    columns = 2 if len(panels) == 4 else 3
+    return Drawing("time", title, caption, panels, 3.2, columns, legend, shared="y")
+
+
+def main_figures(outcome: Outcome) -> list[Drawing]:
+    """Returns the figures that precede all others."""
+    return attempt(against_time, outcome, "time") if _time_captions.has_budget(outcome) else []
+
+
+def _caption_of_curves(outcome: Outcome, has_lines: bool, remarks: Sequence[str]) -> str:
+    marks = "Mean over seeds; bands span the lowest to the highest seed."
+    if not has_lines:
+        marks = "Markers are means, and bars span the lowest to the highest seed."
+    if not has_curves(outcome):
+        marks = (
+            f"Each run was evaluated only once; for learning curves, lower `eval_every`. {marks}"
+        )
+    return " ".join([marks, *remarks, escape_markdown(_time_captions.network(outcome))])
+
+
+def _draw_curves(outcome: Outcome, cell: Cell, axis: str, axes: "Axes") -> None:
+    methods = outcome.study.methods
+    for index, method in enumerate(methods):
+        points = list(_over_seeds(outcome, cell, method, axis)) or _end(outcome, cell, method, axis)
+        points = [point for point in points if not math.isnan(point[0])]
+        if not points:
+            continue
+        at, mean, low, high, _ = zip(*points, strict=True)
+        if axis != "seconds" and sends_nothing(outcome, cell, method):
+            draw_level(axes, mean[-1], _style(index))
+            continue
+        plots.curve(axes, at, mean, index, (low, high), len(methods))
+        # `plots.curve` draws earlier curves wider, which would single out the first method.
+        axes.lines[-1].set(linewidth=_LINE_WIDTH, markersize=_MARKER_SIZE)
+    axes.set_xlabel(AXES[axis])
+    _name_axis(axes, "y", outcome, outcome.metric, 30)
+    axes.locator_params(axis="x", nbins=4)
+
+
+def _end(outcome: Outcome, cell: Cell, method: str, axis: str) -> list[_Point]:
+    """Returns the final values as the only point of a metric that has no curve."""
+    values = outcome.deciding.scale * np.array(
+        [*outcome.values(cell, method, outcome.metric).values()]
+    )
+    positions = ranking.final_costs(outcome, cell, method, axis)
+    if not (len(values) and positions):
+        return []
+    diverged = outcome.diverged(cell, method)
+    return [(fmean(positions), values.mean(), values.min(), values.max(), diverged)]
+
+
+def sends_nothing(outcome: Outcome, cell: Cell, method: str) -> bool:
+    """Returns whether a method has runs at a grid point, and none of them has sent anything."""
+    runs = outcome.runs(cell, method).values()
+    return {run["summary"].get("bytes_sent_per_agent") for run in runs} == {0}
+
+
+def draw_level(axes: "Axes", value: float, style: dict[str, Any]) -> None:
+    """Draws a result that needs no communication. As a point at 0, it would be hidden by the axis."""
+    axes.axhline(value, linewidth=_LINE_WIDTH, markevery=[0], clip_on=False, **style)
 
 
 def has_curves(outcome: Outcome) -> bool:
@@ -415,13 +494,11 @@ def table_of_curves(outcome: Outcome) -> Table:
     )
 
 
-def _over_seeds(
-    outcome: Outcome, cell: Cell, method: str, axis: str
-) -> Iterator[tuple[float, float, float, float, int]]:
-    """Yields the points of a curve: position, mean, lowest and highest seed, and diverged runs so far.
+def _over_seeds(outcome: Outcome, cell: Cell, method: str, axis: str) -> Iterator[_Point]:
+    """Yields the points of a curve.
 
-    A diverged run continues with the value at which it counts. If all runs diverged, the curve ends with
-    the last one.
+    A diverged run continues with the value at which it counts. A loss may already have been worse than
+    that, and then keeps its last value. If all runs diverged, the curve ends with the last one.
     """
     metric, runs = outcome.metric, outcome.runs(cell, method)
     evaluations = {}
@@ -432,18 +509,22 @@ def _over_seeds(
         evaluations[seed] = {epoch: (x, y) for epoch, x, y in points if y is not None}
     diverged = {seed: record for seed, record in runs.items() if scores.has_diverged(record)}
     at_chance = scores.values(diverged, metric)
+    if outcome.deciding.follows_metric:
+        for seed, level in at_chance.items():
+            last = [y for _, y in evaluations[seed].values()][-1:]
+            at_chance[seed] = min([level, *last], key=lambda y: outcome.deciding.sign * y)
     for epoch in shared_epochs([run for run in evaluations.values() if run]):
         measured = {seed: run[epoch] for seed, run in evaluations.items() if epoch in run}
         counted = at_chance | {seed: y for seed, (_, y) in measured.items()}
         shown = outcome.deciding.scale * np.array(list(counted.values()))
-        position = next(x for x, _ in measured.values())
+        position = fmean(x for x, _ in measured.values())
         yield position, shown.mean(), shown.min(), shown.max(), len(diverged.keys() - measured)
     if (
         at_chance
         and len(diverged) == len(runs)
         and metric in plan.curve_keys(outcome.study.defaults)
     ):
-        level = outcome.deciding.scale * outcome.spread(cell, method, metric).mean
+        level = outcome.deciding.scale * fmean(at_chance.values())
         end = max(outcome.diverged_at(record, axis) for record in runs.values())
         yield end, level, level, level, len(runs)
 

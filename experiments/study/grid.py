@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from ccl_jax.runs.reporting.statistics import Spread
 from ccl_jax.runs.summary import describe_test_set
-from experiments.study import records, scores
+from experiments.study import _time_captions, records, scores
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, capital, describe_cells
 from experiments.study.plan import Cell
@@ -159,6 +159,10 @@ def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
     sentences += filter(None, [quantity.direction, _diverged_note(outcome, metric)])
     if len({record["id"] for record in outcome.records}) < len(outcome.records):
         sentences.append("Entries with identical settings show the same runs.")
+    if _time_captions.has_budget(outcome) or metric == "modelled_seconds":
+        sentences += filter(
+            None, [_time_captions.budgets(outcome), _time_captions.network(outcome)]
+        )
     return " ".join(sentences)
 
 

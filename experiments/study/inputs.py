@@ -84,15 +84,25 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
     for name in code_names(settings):
         functions[name] = functools.partial(_code, name)
-    if "file:" in complete["topology"]:
-        qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
-        functions[f"graph {complete['topology']}{qualifiers}"] = _graph
-    if isinstance(complete["latency_ms"], str):
-        functions[f"table {complete['latency_ms']}{_qualifiers(complete, ['agents'])}"] = _links
+    functions |= network_readers(settings)
     if pretrained.source_of(complete["model"]):
         functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
     if complete["init_from"]:
         functions[f"initial model {complete['init_from']}"] = _initial_model
+    return functions
+
+
+def network_readers(
+    settings: plan.Settings, with_links: bool = True
+) -> dict[str, Callable[[Config], Parts]]:
+    """Returns those of the `readers` that read the graph and the table of links."""
+    complete = run_identity.with_defaults(settings)
+    functions: dict[str, Callable[[Config], Parts]] = {}
+    if "file:" in complete["topology"]:
+        qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
+        functions[f"graph {complete['topology']}{qualifiers}"] = _graph
+    if with_links and isinstance(complete["latency_ms"], str):
+        functions[f"table {complete['latency_ms']}{_qualifiers(complete, ['agents'])}"] = _links
     return functions
 
 

@@ -1,5 +1,6 @@
 """What came out of a study: its records by cell, method and seed, and what tables say of them."""
 
+import functools
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +13,7 @@ from ccl_jax.runs.reporting.statistics import Difference, Spread
 from experiments.study import _quantities, effects, records, scores
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
-from experiments.study.wall_clock import Cost, Link
+from experiments.study.wall_clock import Assumptions, Timer, is_timed
 
 # What a curve can be drawn against.
 AXES = {
@@ -45,16 +46,19 @@ class Reached(NamedTuple):
 
 
 class Outcome:
-    """Records of a study, by cell, method and seed; some may be missing. `link` is for modelled time."""
+    """Records of a study, by cell, method and seed; some may be missing.
+
+    `link` has the speeds that replace those of the runs in the modelled time.
+    """
 
     def __init__(
-        self, study: Study, found: Sequence[tuple[Job, Record]], link: Link | None = None
+        self, study: Study, found: Sequence[tuple[Job, Record]], link: Assumptions | None = None
     ) -> None:
         self.study = study
-        self.link = link or Link()
+        self.timer = Timer(found, Assumptions.of(link))
         self.metric = study.metrics[0]  # It decides.
         self.deciding = study.quantity(self.metric)
-        found = scores.with_levels(study, found)
+        found = scores.with_levels(study, [(job, self.timer.apply(job, x)) for job, x in found])
         self.records = [record for _, record in found]
         recorded = {key for record in self.records for key in record["summary"]}
         self.metrics = (*study.metrics, *(x for x in study.optional_metrics if x in recorded))
@@ -199,7 +203,9 @@ class Outcome:
         return as_table(rows if len(self.metrics) > 1 else [])
 
     def headline(self) -> str:
-        """All comparisons in short."""
+        """All comparisons in short, or the results themselves if the study compares nothing."""
+        if self.pairs and not any(map(self.study.reference_of, self.study.methods)):
+            return self._headline_of_values()
         by_verdict: dict[str, list[str]] = {}
         needed = []
         for method, _, found in self.comparisons(average=True):
@@ -214,7 +220,25 @@ class Outcome:
             text += f". Inconclusive comparisons need about {seeds} {statistics.SEEDS_NEEDED}"
         if diverged := scores.count_diverged(self.records):
             text += f". Diverged runs, {self.deciding.treatment}: {diverged}"
-        return f"{capital(self.deciding.title)} compared with the baselines: {text}."
+        baselines = {self.study.reference_of(m) for names in by_verdict.values() for m in names}
+        baseline = baselines.pop() if len(baselines) == 1 else "each method's baseline"
+        return f"{capital(self.deciding.title)} compared with {baseline}: {text}."
+
+    def _headline_of_values(self) -> str:
+        quantity, results = self.deciding, []
+        for method in dict.fromkeys(method for _, method in self.pairs):
+            spreads = [self.spread(cell, method, self.metric) for cell in self.cells]
+            spreads = sorted((x for x in spreads if x.n), key=lambda spread: spread.mean)
+            if len(spreads) > 1:
+                low, high = (quantity.show(x.mean) for x in (spreads[0], spreads[-1]))
+                results.append(f"{low} to {high} for {method} at {len(spreads)} grid points")
+            else:
+                value = quantity.show_spread(spreads[0]) if spreads else "undefined"
+                results.append(f"{value} for {method}")
+        text = f"{capital(quantity.heading)}: {'; '.join(results)}."
+        if diverged := scores.count_diverged(self.records):
+            text += f" Diverged runs, {quantity.treatment}: {diverged}."
+        return text
 
     def header(self) -> list[str]:
         """Heads of the columns of `rows`."""
@@ -246,11 +270,32 @@ class Outcome:
             sent = self.spread(cell, method, "bytes_sent_per_agent")
             row["MB sent"] = show_amount(sent.mean / 1e6, decimals=2)
             rounds = [self.along(run, "rounds")[-1] for run in runs if run["status"] == "done"]
-            rows.append(row | {"rounds": f"{np.mean(rounds):,.0f}" if rounds else "–"})
+            row["rounds"] = f"{np.mean(rounds):,.0f}" if rounds else "–"
+            rows.append(row | self.time_columns(cell, method))
         return as_table(rows)
 
+    @functools.cached_property
+    def is_timed(self) -> bool:
+        """Whether any run was trained with speeds."""
+        return any(map(is_timed, self.records))
+
+    def time_columns(self, cell: Cell, method: str) -> dict[str, str]:
+        """Returns the mean time and samples of complete runs, unless they are among the metrics."""
+        if not self.is_timed:
+            return {}
+        runs = [run for run in self.runs(cell, method).values() if run["status"] == "done"]
+        seconds = statistics.spread([self.along(run, "seconds")[-1] for run in runs]).mean
+        samples = self.spread(cell, method, "samples_seen_per_agent").mean
+        texts = {
+            "modelled_seconds": show_amount(seconds, decimals=1, separator=","),
+            "samples_seen_per_agent": show_amount(samples, separator=","),
+        }
+        return {
+            self.study.quantity(k).heading: x for k, x in texts.items() if k not in self.metrics
+        }
+
     def along(self, record: Record, axis: str) -> list[float]:
-        """A record's evaluated epochs on one of `AXES`, or in "steps". Time is the busiest agent's."""
+        """A record's evaluated epochs on one of `AXES`, or in "steps". An unknown time is NaN."""
         if not record["rows"]:  # The run diverged before its first evaluation.
             return []
         steps, most = record["rows"]["step"], record["rows"]["bytes_sent_per_agent_max"]
@@ -259,12 +304,8 @@ class Outcome:
         if axis == "steps":
             return [float(step) for step in steps]
         if axis == "megabytes":
-            # The mean is known of the end: on a graph that stays it is the same part all along.
-            whole = record["summary"].get("bytes_sent_per_agent_max", most[-1])
-            part = record["summary"]["bytes_sent_per_agent"] / max(1, whole)
-            return [part * number / 1e6 for number in most]
-        cost = Cost(**record["cost"])
-        return [self.link.seconds(cost, *point) for point in zip(steps, most, strict=True)]
+            return [records.mean_bytes(record, number) / 1e6 for number in most]
+        return self.timer.seconds(record)
 
     def diverged_at(self, record: Record, axis: str) -> float:
         """Returns the position on one of `AXES` at which a run diverged, or infinity."""

@@ -35,6 +35,7 @@ def table(outcome: Outcome) -> Table:
             row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
             megabytes = statistics.spread(final_costs(outcome, cell, method, "megabytes")).mean
             row["MB sent"] = show_amount(megabytes, separator=",")
+            row |= outcome.time_columns(cell, method)
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
                 level = "at chance or worse" if outcome.deciding.follows_metric else "at chance"

@@ -11,7 +11,8 @@
     clients    of a task: each client's agent, number of test examples, and metrics on these
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence; null if undefined
-    rows       name -> list over the evaluated epochs
+    rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
+               `samples_seen_per_agent` here
     cost       floating-point operations and communication rounds (`exchanges`) of a step, for
                `wall_clock`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
                null if they could not be counted
@@ -58,8 +59,9 @@ from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation.task_model import PreparedTask
 from ccl_jax.runs.storage import formats, task_file
 from ccl_jax.training.loop import Diverged
+from experiments import flops
 from experiments._support import package_code
-from experiments.study import claims, inputs, plan, run_identity, wall_clock
+from experiments.study import claims, inputs, plan, run_identity
 
 Record = dict[str, Any]
 
@@ -178,11 +180,13 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
     trained = config.replace(batch_size=directory.settings()["batch_size"])
     if (stored := task_file.read(directory)) is None:
         info = DatasetInfo.from_json(directory.read_json("dataset.json"))
-        described, cost = {"classes": info.num_classes}, _cost(trained, info)
+        described, operations = {"classes": info.num_classes}, _count_operations(trained, info)
     else:
-        described, cost = _describe_task(stored, summary), _cost_of_task(trained, task)
+        described, operations = _describe_task(stored, summary), _count_for_task(trained, task)
+    # A run that began in a release without a count of rounds is assumed to have one per exchange.
+    rounds_per_step = bool(summary.get("bytes_sent_per_agent")) / config.local_steps
     if summary.get("communication_rounds") is not None and rows[-1]["step"]:
-        cost = cost._replace(exchanges=summary["communication_rounds"] / rows[-1]["step"])
+        rounds_per_step = summary["communication_rounds"] / rows[-1]["step"]
     counts = directory.read_json("partition.json")["samples_by_agent_and_class"]
     has_classes = stored is None or len(counts[0]) > 1
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
@@ -198,7 +202,7 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             **diverged,
             "summary": {name: _short(value) for name, value in ends.items()},
             "rows": {name: [*map(_short, own)] for name, own in curves.items() if {*own} - {None}},
-            "cost": cost._asdict(),
+            "cost": {"flops": operations, "exchanges": rounds_per_step},
             **({"is_asynchronous": True} if is_asynchronous(config.algorithm) else {}),
             **({"samples_by_agent_and_class": counts} if has_classes else {}),
             "made_with": made_with
@@ -226,26 +230,43 @@ def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Recor
     }
 
 
-def _cost_of_task(config: Config, task: PreparedTask | None) -> wall_clock.Cost:
+def _count_for_task(config: Config, task: PreparedTask | None) -> float | None:
+    """Like `_count_operations`, but counts only matrix products and convolutions."""
     if task is not None:
-        # A user's model or method may not be traceable here, which must not lose the finished run.
+        # A user's model may not be traceable here, which must not lose the finished run.
         with contextlib.suppress(Exception):
-            return wall_clock.cost_of_task(config, task.initial)
-    return wall_clock.Cost(flops=None, exchanges=1 / config.local_steps)
+            initial = task.initial
+            forward = jax.make_jaxpr(initial.model.forward)(initial.variables, initial.inputs)
+            return flops.of_step(config, initial.num_classes or 0, flops.count(forward.jaxpr))
+    return None
 
 
-def _cost(config: Config, info: DatasetInfo) -> wall_clock.Cost:
-    """Counts the cost of a step. A failure must not lose the finished run."""
+def _count_operations(config: Config, info: DatasetInfo) -> float | None:
+    """Counts the floating-point operations of a step. A failure must not lose the finished run."""
     try:
-        return wall_clock.cost(config, info.num_classes, *backbones.computed(config, info))
+        image_shape, model = backbones.computed(config, info)
+        forward = flops.forward_by_xla(
+            model or config.model, info.num_classes, image_shape, config.norm
+        )
+        return flops.of_step(config, info.num_classes, forward)
     except Exception as error:  # Counting calls the user's model with other inputs than training.
         reason = " ".join(f"{type(error).__name__}: {error}".split())
         print(
-            f"warning: The operations of {config.label} could not be counted, so the report has no "
-            f"modelled time for this run ({reason}).",
+            f"warning: The operations of {config.label} could not be counted, so a report needs "
+            f"seconds_per_step to model the time of this run ({reason}).",
             file=sys.stderr,
         )
-        return wall_clock.Cost(flops=None, exchanges=1 / config.local_steps)
+        return None
+
+
+def mean_bytes(record: Record, most_bytes: float) -> float:
+    """Converts the bytes of the agent that sends the most to those of the mean agent.
+
+    The mean is known only at the end. On a static graph, it is the same fraction all along.
+    """
+    summary = record["summary"]
+    whole = summary.get("bytes_sent_per_agent_max", record["rows"]["bytes_sent_per_agent_max"][-1])
+    return most_bytes * summary["bytes_sent_per_agent"] / max(1, whole)
 
 
 def communication_rounds(record: Record) -> list[int]:

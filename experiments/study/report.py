@@ -3,12 +3,16 @@
     python -m experiments.report --study=first_three
     python -m experiments.report --study=claim --data=fmnist,fmnist-resnet8
     python -m experiments.report --study=rounds --bandwidth_mbps=10 --latency_ms=50 --gflops=2
+    python -m experiments.report --study=heart --seconds_per_step=0.1,0.1,0.1,1 --latency_ms=links.csv
     python -m experiments.report --all
 
 The report is RESULTS/STUDY-DATA/results.md. Its figures, learning curves (curves.csv) and tables for a
 paper (table.tex, table.md and table.csv) are written to the same directory. Each figure is a PNG file,
 and a PDF file with one column-wide page per panel. If the directory contains a finding.md, the report
 starts with it: write a first paragraph of at most 25 words, followed by at most five bullets.
+
+A run with speeds is shown with its recorded modelled time. The flags for speeds time the runs again, and
+each replaces only its own speed. Asynchronous runs cannot be timed again.
 
 With --only or fewer --seeds, an existing report is kept, and the new one is written to partial/.
 """
@@ -24,7 +28,10 @@ from pathlib import Path
 
 from absl import flags
 
-from ccl_jax import plots
+from ccl_jax import plots, ranges
+from ccl_jax.network import Speeds
+from ccl_jax.network.settings import SPEED_SETTINGS
+from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
@@ -35,6 +42,7 @@ from experiments._support import commands, csv_files
 from experiments.study import (
     _clients,
     _ranking_figures,
+    _time_captions,
     beside_published,
     command,
     figure_files,
@@ -45,8 +53,10 @@ from experiments.study import (
     records,
     reuse,
     scores,
+    stored_plan,
     table_formats,
     tuning,
+    wall_clock,
 )
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, capital
@@ -54,7 +64,7 @@ from experiments.study.plan import Study, Tune, curve_keys
 from experiments.study.records import Record
 from experiments.study.table_formats import escape_markdown as escape
 from experiments.study.table_formats import markdown
-from experiments.study.wall_clock import Link
+from experiments.study.wall_clock import Assumptions
 
 PAGE = "results.md"
 _COMMAND = "python -m experiments.report"
@@ -87,7 +97,8 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     """Writes the page of a study of so many runs, its tables and figures; returns their folder."""
     where = folder_of(outcome.study, results)
     where.mkdir(parents=True, exist_ok=True)
-    drawings = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
+    others = (_ranking_figures if outcome.study.ranking else figures).of_page(outcome)
+    drawings = [*figures.main_figures(outcome), *others]
     (where / PAGE).write_text(page(outcome, drawings, results, total), encoding="utf-8")
     table_formats.write(outcome, where)
     header, rows = figures.table_of_curves(outcome)
@@ -112,7 +123,7 @@ def folder_of(study: Study, results: Path) -> Path:
         folder /= "added"
     is_partial = study.only or not set(study.own_seeds) <= set(study.seeds)
     if is_partial and (folder / PAGE).exists():
-        other_flags = "|".join([*Link._fields, "results"])
+        other_flags = "|".join([*Assumptions._fields, "results"])
         same_command = re.escape(f"{_COMMAND} {study.options}") + f"( --({other_flags})=.*)?$"
         if not re.search(same_command, (folder / PAGE).read_text(encoding="utf-8"), re.MULTILINE):
             folder /= "partial"
@@ -143,20 +154,26 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     def annotated(table: Table, *notes: str) -> str:
         return markdown(table, " ".join(filter(None, [*notes, rule])))
 
+    network = escape(_time_captions.network(outcome))
+    of_time = [_time_captions.budgets(outcome), network] if outcome.is_timed else []
     if study.ranking:
-        summary = [annotated(ranking.table(outcome), _RANKING, _direction_of_ranking(outcome))]
+        order = _direction_of_ranking(outcome)
+        summary = [annotated(ranking.table(outcome), _RANKING, order, *of_time)]
     else:
         means = grid.of(outcome, outcome.metric)
         summary = [
             markdown(means.table(), escape(means.caption)),
             annotated(outcome.table_of(outcome.short_comparisons()), _MEANS, omissions),
         ]
-    assumed = outcome.link._asdict().items() - Link()._asdict().items()
+    notes = [*_notes(study, results), *_time_captions.notes(outcome), *_missing_values(outcome)]
+    # The stored plan has only a hash of the directory, because results are often published.
+    stored = stored_plan.read(study, command.folder(study, results))
+    data_dir = " --data_dir=DIR" if stored.needs_data_dir(study) else ""
     times = [_time(outcome.records), *([f"{_time(tuning_runs)} for tuning"] if tuning_runs else [])]
     parts = [
         f"# {escape(study.title)} ({study.label})",
         f"**{verdict}**",
-        *(f"> {escape(note)}" for note in (*_notes(study, results), *_missing_values(outcome))),
+        *(f"> {escape(note)}" for note in notes),
         escape(_test_set(outcome)),
         *map(_image, drawings[:1]),
         annotated(published, _PUBLISHED),
@@ -166,10 +183,10 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         f"Question: {escape(study.question)}" if study.question else "",
         f"Claim: {escape(study.claim)}" if study.claim else "",
         f"Unfinished: {count} of {total} runs are done." if count < total else "",
-        f"{' and '.join(times)}. To complete any missing runs and regenerate this report:",
-        f"    python -m experiments.study {study.options}{elsewhere}\n    {_COMMAND} {study.options}"
-        + "".join(f" --{name}={value:g}" for name, value in sorted(assumed))
-        + elsewhere,
+        f"{' and '.join(times)}. To complete any missing runs and regenerate this report"
+        + (", with the directory of the data as DIR:" if data_dir else ":"),
+        f"    python -m experiments.study {study.options}{data_dir}{elsewhere}\n"
+        f"    {' '.join([_COMMAND, study.options, *outcome.timer.assumptions.flags()])}{elsewhere}",
     ]
     folded = [
         (
@@ -180,7 +197,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             "Differences in the other metrics",
             annotated(outcome.table_of_other_metrics(), _OTHER_METRICS),
         ),
-        ("All results", annotated(every, reading)),
+        ("All results", annotated(every, reading, *of_time)),
         ("Other published metrics", annotated(beside_published.others(outcome))),
         (
             f"{capital(quality.name)} at equal traffic",
@@ -188,7 +205,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         ),
         (
             f"Cost to reach the target {outcome.deciding.name}",
-            markdown(_to_target(outcome), f"{_TARGET} {outcome.link.text()}"),
+            markdown(_to_target(outcome), f"{_TARGET} {network}"),
         ),
         ("Runs that diverged", markdown(_diverged(outcome))),
     ]
@@ -197,7 +214,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
             tuning.table_of_tuning(study, known),
             tuning.table_of_runners_up(study, known),
         )
-        folded += [("Tuning", markdown(tuned, _how_tuned(study.tune, quality)))]
+        folded += [("Tuning", markdown(tuned, _how_tuned(study.tune, quality, outcome)))]
         folded += [("Tuning runners-up on the test set", markdown(second, scores.rule([quality])))]
     folded += [(drawing.title, _image(drawing)) for drawing in drawings[1:]]
     folded += [
@@ -254,7 +271,7 @@ def _test_set(outcome: Outcome) -> str:
 
 
 def _direction_of_ranking(outcome: Outcome) -> str:
-    if not outcome.deciding.follows_metric:
+    if not outcome.deciding.direction:
         return ""
     return f"Methods are ranked by {escape(outcome.deciding.title)}, with the best first."
 
@@ -322,8 +339,10 @@ def _cost_text(value: float) -> str:
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _how_tuned(tune: Tune, quantity: Quantity) -> str:
+def _how_tuned(tune: Tune, quantity: Quantity, outcome: Outcome) -> str:
     length = f"; {tune.epochs} epochs" if tune.epochs else ""
+    if length and _time_captions.has_budget(outcome):
+        length += ", with the corresponding fraction of the budget"
     sentences = [
         f"Candidates are ranked by the study's first metric on a validation set of "
         f"{tune.validation:.0%} of the training data (seeds: {', '.join(map(str, tune.seeds))}{length})."
@@ -415,8 +434,11 @@ _VERSIONS = (
 def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     """Settings, versions, hardware, dates and time; what differs between runs has all its values."""
     made = [run["made_with"] for run in (*outcome.records, *tuning_runs)]
-    settings = _SETTINGS if outcome.study.defaults.task is None else _TASK_SETTINGS
-    facts = {name: [records.value(run, name) for run in outcome.records] for name in settings}
+    names = _SETTINGS if outcome.study.defaults.task is None else _TASK_SETTINGS
+    facts = {name: [records.value(run, name) for run in outcome.records] for name in names}
+    for name in (*SPEED_SETTINGS, "budget_seconds"):
+        stated = [run["settings"][name] for run in outcome.records if name in run["settings"]]
+        facts[name] = [f"[{x}]" if "," in str(x) else x for x in stated]
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
     facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
     runs = [*outcome.records, *tuning_runs]
@@ -461,14 +483,17 @@ def _all(results: Path) -> None:
 
 
 def _define() -> flags.FlagValues:
-    values, link = command.define(), Link()
-    for name, text in (
-        ("bandwidth_mbps", "bandwidth per agent in Mbit/s, for the modelled time"),
-        ("latency_ms", "latency of a message in milliseconds, for the modelled time"),
-        ("gflops", "compute speed per agent in GFLOP/s, for the modelled time"),
-        ("seconds_per_step", "compute time per step, for the modelled time; overrides --gflops"),
-    ):
-        flags.DEFINE_float(name, getattr(link, name), text, 1e-9, flag_values=values)
+    values, defaults = command.define(), wall_clock.DEFAULTS
+    by_agent = "one value, or a comma-separated list by agent"
+    values.define_texts(
+        bandwidth_mbps=f"modelled Mbit/s of an agent; {by_agent}; default: the run's own speeds, or "
+        f"{defaults.bandwidth_mbps:g}",
+        latency_ms="modelled one-way latency; one value, or a CSV file with the columns a, b and "
+        f"latency_ms; default: the run's own speeds, or {defaults.latency_ms:g}",
+        seconds_per_step=f"modelled computation per step; {by_agent}; overrides --gflops",
+    )
+    gflops = f"modelled GFLOP/s of an agent; default: the run's own speeds, or {defaults.gflops:g}"
+    flags.DEFINE_float("gflops", None, gflops, 1e-9, flag_values=values)
     flags.DEFINE_bool("all", False, "regenerate every report in --results", flag_values=values)
     return values
 
@@ -479,7 +504,7 @@ def read(values: flags.FlagValues) -> Outcome:
 
 
 def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
-    results = Path(str(values["results"].value))
+    results, assumptions = Path(str(values["results"].value)), _assumptions(values)
     found = command.collect(wanted, results)
     for note in _notes(wanted, results):
         print(f"note: {note}", file=sys.stderr)
@@ -488,7 +513,22 @@ def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
             f"{results} contains no runs of {wanted.name} on {wanted.label}. Run `python -m "
             f"experiments.study {wanted.options}{command.results_flag(results)}` first."
         )
-    return Outcome(wanted, found, Link._make(values[name].value for name in Link._fields))
+    outcome = Outcome(wanted, found, assumptions)
+    for note in _time_captions.notes(outcome):
+        print(f"note: {note}", file=sys.stderr)
+    return outcome
+
+
+def _assumptions(values: flags.FlagValues) -> Assumptions:
+    """Reads the flags for speeds as the training commands do. The runs decide whether a list fits."""
+    config = Config(**{name: values[name].value for name in SPEED_SETTINGS})
+    speeds = {name: getattr(config, name) for name in SPEED_SETTINGS}
+    for name in ("seconds_per_step", "bandwidth_mbps"):
+        if (given := speeds[name]) is not None:
+            Speeds(**{name: given}).for_agents(str(given).count(",") + 1)
+    if (gflops := values["gflops"].value) is not None:
+        ranges.check_range("gflops", gflops, ranges.POSITIVE)
+    return Assumptions(**speeds, gflops=gflops)
 
 
 def _report(values: flags.FlagValues) -> None:

@@ -22,6 +22,8 @@ from experiments.study.plan import Study
 
 FILE = "plan.json"
 
+_DEFAULT_LOCATION = "default"
+
 
 @dataclasses.dataclass
 class StoredPlan:
@@ -54,6 +56,12 @@ class StoredPlan:
     def expected(self, study: Study) -> Inputs:
         """Returns the inputs that the study's records must have."""
         return self.inputs | self.data_by_location.get(_location(study), {})
+
+    def needs_data_dir(self, study: Study) -> bool:
+        """Returns whether the study has only ever run with a --data_dir that is now omitted."""
+        is_elsewhere = _location(study) not in self.data_by_location
+        has_directory = bool(self.data_by_location.keys() - {_DEFAULT_LOCATION})
+        return study.data_dir is None and is_elsewhere and has_directory
 
     def changes(self, recorded: Inputs, expected: Inputs) -> list[Change]:
         """Returns the recorded parts that differ from the expected ones."""
@@ -178,4 +186,4 @@ def _configs(study: Study) -> list[Config]:
 def _location(study: Study) -> str:
     """Returns a hash instead of the path, because results are often published."""
     data_dir = study.defaults.data_dir
-    return inputs.digest(str(Path(data_dir).resolve())) if data_dir else "default"
+    return inputs.digest(str(Path(data_dir).resolve())) if data_dir else _DEFAULT_LOCATION

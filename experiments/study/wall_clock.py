@@ -1,134 +1,219 @@
-"""A model of how long a step takes on a stated network of agents, to compare methods by time.
+"""The modelled time of a study's runs.
 
-    seconds a step = flops / speed  +  rounds * latency  +  bytes * 8 / bandwidth
-
-for the slowest agent: the one with the most neighbours. Agents work side by side; computing and sending
-do not overlap. A gradient counts as three forward passes, a cross-feature as one; with SAM there are two
-gradients for each.
+A run with speeds has recorded its time. For any other run, and for other speeds, the same clock replays
+the run's exchanges; see `_exchange`.
 """
 
-import functools
 import math
-from typing import NamedTuple
+import os
+import shlex
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
-import jax
-
-from ccl_jax import algorithms, losses
-from ccl_jax.algorithms.base import Method
+from ccl_jax import algorithms, compat, graphs
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.models.finetuning import FineTuned
-from ccl_jax.runs import preparation
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation.task_model import InitialModel
-from ccl_jax.training import Objective
-from experiments import flops, methods
+from ccl_jax.network import Speeds
+from ccl_jax.network.settings import SPEED_SETTINGS
+from ccl_jax.network.speeds import Rates
+from experiments.study import _exchange, _paths, inputs, records
+from experiments.study.plan import Job
+from experiments.study.records import Record
+
+__getattr__ = compat.names(__name__)
+
+_ASYNCHRONOUS = (
+    "The speeds determine how an asynchronous method trains, so its runs cannot be timed for other "
+    "speeds. To get their time, set the speeds in the plan and run the study."
+)
+_UNCOUNTED = "The operations of the model could not be counted. Pass --seconds_per_step."
 
 
-class Cost(NamedTuple):
-    """What a step costs the slowest agent, with its communication rounds as `exchanges`.
+class Assumptions(NamedTuple):
+    """Speeds, as the flags of a report state them. None is a speed that is not stated.
 
-    `flops` is None if the operations could not be counted.
+    `seconds_per_step` takes precedence over `gflops`.
     """
 
-    flops: float | None
-    exchanges: float
+    bandwidth_mbps: float | str | None = None
+    latency_ms: float | str | None = None
+    gflops: float | None = None
+    seconds_per_step: float | str | None = None
+
+    @classmethod
+    def of(cls, given: Sequence[Any] | None) -> "Assumptions":
+        """Also accepts the `Link` of earlier releases, which states the fields that it changes."""
+        if isinstance(given, cls):
+            return given
+        pairs = zip(given or DEFAULTS, DEFAULTS, strict=True)
+        return cls(*(None if value == default else value for value, default in pairs))
+
+    def stated(self) -> dict[str, Any]:
+        """Returns the speeds that are not None."""
+        return {name: value for name, value in self._asdict().items() if value is not None}
+
+    def flags(self) -> list[str]:
+        """Returns the flags that state these speeds, quoted for a shell."""
+        texts = {name: str(value).removesuffix(".0") for name, value in self.stated().items()}
+        return [f"--{name}={shlex.quote(text)}" for name, text in sorted(texts.items())]
+
+    def describe(self) -> tuple[str, str, str]:
+        """Returns the computation, the bandwidth and the latency in words."""
+        computation = f"{_span(self.seconds_per_step or 0)} s of computation per step"
+        if self.gflops is not None:
+            computation = f"computation at {self.gflops:g} GFLOP/s"
+        bandwidth = "no limit on an agent's bandwidth"
+        if self.bandwidth_mbps is not None:
+            bandwidth = f"{_span(self.bandwidth_mbps)} Mbit/s per agent"
+        if isinstance(self.latency_ms, str):
+            return computation, bandwidth, f"the links of {self.latency_ms.rpartition('/')[2]}"
+        return computation, bandwidth, f"{self.latency_ms or 0:g} ms of one-way latency"
 
 
-class Link(NamedTuple):
-    """What is assumed of agents and the links between them; `seconds_per_step` replaces `gflops`."""
+DEFAULTS = Assumptions(bandwidth_mbps=100.0, latency_ms=10.0, gflops=10.0)
+"""The speeds of a run that has none of its own."""
 
-    bandwidth_mbps: float = 100.0
-    latency_ms: float = 10.0
-    gflops: float = 10.0
-    seconds_per_step: float | None = None
 
-    def seconds(self, cost: Cost, steps: float, bytes_sent: float) -> float:
-        """Modelled seconds of some steps in which the slowest agent sent so many bytes in all."""
-        given, waiting = self.seconds_per_step, cost.exchanges * self.latency_ms / 1e3
-        operations = math.nan if cost.flops is None else cost.flops
-        compute = operations / (1e9 * self.gflops) if given is None else given
-        return steps * (compute + waiting) + bytes_sent * 8 / (1e6 * self.bandwidth_mbps)
+def is_timed(record: Record) -> bool:
+    """Returns whether a run was trained with speeds."""
+    return any(records.value(record, name) is not None for name in SPEED_SETTINGS)
 
-    def text(self) -> str:
-        """The model in one sentence."""
-        given, counted = self.seconds_per_step, f"computation at {self.gflops:g} GFLOP/s"
-        return (
-            "The modelled time per step is the slowest agent's "
-            f"{counted if given is None else f'{given:g} s of computation'}, "
-            f"plus {self.latency_ms:g} ms per communication round, plus transmission at "
-            f"{self.bandwidth_mbps:g} Mbit/s. A gradient counts as three forward passes and a "
-            "cross-feature as one."
+
+class Timer:
+    """Finds the modelled time of the runs of a study.
+
+    Args:
+      found: The runs. Their settings locate the files that the records name.
+      assumptions: Each speed that is stated replaces that speed in all runs.
+    """
+
+    def __init__(self, found: Iterable[tuple[Job, Record]], assumptions: Assumptions) -> None:
+        self.assumptions = assumptions
+        self._configs = {record["id"]: job.config for job, record in found}
+        self._topologies: dict[tuple[Any, ...], Topology] = {}
+        self._rates: dict[tuple[Any, ...], Rates] = {}
+        self._paces: dict[tuple[_exchange.Exchange, Topology, Rates], _exchange.Pace] = {}
+
+    def speeds(self, record: Record) -> Assumptions:
+        """Returns the speeds at which a run is shown. Only one of the two for computation is set."""
+        speeds = self._own_speeds(record) if is_timed(record) else DEFAULTS
+        if self.assumptions.gflops is not None:
+            speeds = speeds._replace(seconds_per_step=None)
+        speeds = speeds._replace(**self.assumptions.stated())
+        return speeds if speeds.seconds_per_step is None else speeds._replace(gflops=None)
+
+    def has_recorded_time(self, record: Record) -> bool:
+        """Returns whether a run is shown at the speeds that it was trained with."""
+        return is_timed(record) and _values(self.speeds(record)) == _values(
+            self._own_speeds(record)
         )
 
+    def obstacle(self, record: Record) -> str:
+        """Returns the reason why a run has no modelled time, or ""."""
+        if self.has_recorded_time(record):
+            return ""
+        algorithm = records.value(record, "algorithm")
+        if record.get("is_asynchronous") or records.is_asynchronous(algorithm):
+            return _ASYNCHRONOUS
+        if self.speeds(record).gflops is not None and record.get("cost", {}).get("flops") is None:
+            return _UNCOUNTED
+        try:
+            self._topology(record)
+            self._check_files(record)
+        except (OSError, ValueError) as error:
+            return f"{str(error).rstrip('.')}."
+        return ""
 
-def cost(
-    config: Config,
-    num_classes: int,
-    image_shape: tuple[int, int, int],
-    model: FineTuned | None = None,
-) -> Cost:
-    """Counts a step on images `(H, W, C)`, or on what the trained part of a pretrained `model` sees.
+    def seconds(self, record: Record) -> list[float]:
+        """Returns the time of each evaluation of a run, which is NaN if there is an `obstacle`.
 
-    The rounds are an estimate. The record of a run replaces it with the count of the run.
-    """
-    per_image = flops.forward_by_xla(model or config.model, num_classes, image_shape, config.norm)
-    return _of_step(config, num_classes, per_image)
+        Raises:
+          ValueError: If the assumed speeds do not fit the run's agents or its graph.
+        """
+        rows = record["rows"]
+        if self.has_recorded_time(record) and "modelled_seconds" in rows:
+            return list(rows["modelled_seconds"])
+        if self.obstacle(record):
+            return [math.nan] * len(rows["step"])
+        topology, rates = self._topology(record), self._rates_of(record)
+        times, seconds, done = [], 0.0, 0.0
+        for exchange, count in _exchange.rebuild(record, topology):
+            key = exchange, topology, rates
+            if key not in self._paces:
+                self._paces[key] = _exchange.pace(*key)
+            seconds += self._paces[key].after(done + count) - self._paces[key].after(done)
+            done += count
+            times.append(seconds)
+        return times
+
+    def apply(self, job: Job, record: Record) -> Record:
+        """Returns the record with the time at the assumed speeds in place of a recorded one.
+
+        Raises:
+          ValueError: As `seconds`; the message names the run.
+        """
+        if not (self.assumptions.stated() and record["rows"]) or self.has_recorded_time(record):
+            return record
+        try:
+            times = [None if math.isnan(time) else time for time in self.seconds(record)]
+        except ValueError as error:
+            raise ValueError(f"The speeds in the flags do not fit {job}: {error}") from error
+        if not is_timed(record):
+            return record
+        return record | {
+            "rows": record["rows"] | {"modelled_seconds": times},
+            "summary": record["summary"] | {"modelled_seconds": times[-1]},
+        }
+
+    def _setting(self, record: Record, name: str) -> Any:
+        """Returns a setting that can name a file, with the folder in which the plan has found it."""
+        located, written = getattr(self._configs[record["id"]], name), records.value(record, name)
+        return located if _paths.as_written(located) == written else written
+
+    def _own_speeds(self, record: Record) -> Assumptions:
+        return Assumptions(**{name: self._setting(record, name) for name in SPEED_SETTINGS})
+
+    def _topology(self, record: Record) -> Topology:
+        method = algorithms.REGISTRY.get(records.value(record, "algorithm"))
+        name, agents = self._setting(record, "topology"), records.value(record, "agents")
+        options = {"weights": records.value(record, "weights"), "seed": record["seed"]}
+        if method is not None:
+            options["stochastic"] = method.stochastic
+        key = (name, agents, *options.values())
+        if key not in self._topologies:
+            self._topologies[key] = graphs.make(name, agents, **options)
+        return self._topologies[key]
+
+    def _rates_of(self, record: Record) -> Rates:
+        speeds, agents = self.speeds(record), records.value(record, "agents")
+        if speeds.gflops is not None:
+            seconds = record["cost"]["flops"] / (1e9 * speeds.gflops)
+            speeds = speeds._replace(gflops=None, seconds_per_step=seconds)
+        if (speeds, agents) not in self._rates:
+            self._rates[speeds, agents] = Speeds(**speeds.stated()).for_agents(agents)
+        return self._rates[speeds, agents]
+
+    def _check_files(self, record: Record) -> None:
+        """Raises ValueError if a graph or a table that the replay reads is not the one of the run."""
+        uses_own_links = self.speeds(record).latency_ms == self._setting(record, "latency_ms")
+        config = self._configs[record["id"]]
+        for name, read in inputs.network_readers(record["settings"], uses_own_links).items():
+            if inputs.changes(record.get("inputs", {}), {name: read(config)}):
+                raise ValueError(f"The {name} has changed since the run. Restore it.")
 
 
-def cost_of_task(config: Config, initial: InitialModel) -> Cost:
-    """Like `cost`, but counts only the matrix products and convolutions of a task's model."""
-    forward = jax.make_jaxpr(initial.model.forward)(initial.variables, initial.inputs)
-    return _of_step(config, initial.num_classes or 0, flops.count(forward.jaxpr))
+def _numbers(value: float | str) -> list[float]:
+    return [float(part) for part in str(value).split(",")]
 
 
-def _of_step(config: Config, num_classes: int, forward_flops: float) -> Cost:
-    topology = preparation.make_topology(config)
-    neighbors = int(topology.mask.sum(axis=-1).max())
-    # On a small graph the same is measured faster, and once for all runs.
-    measured = (
-        _measured(config.algorithm)
-        or _try_measure(algorithms.get(config.algorithm), topology)
-        or _assumed(config)
-    )
-    crossed = measured.gradients != "1"
-    objective = Objective(
-        num_classes,
-        config.lambda_m,
-        config.lambda_d,
-        feature_losses=config.feature_losses(),
-        local_steps=config.local_steps,
-        sam_rho=config.sam_rho,
-        cross_neighbors=config.cross_neighbors,
-    )
-    passes = objective.passes(neighbors, crossed, 1 / config.local_steps)
-    # Models that the method itself does not send, and replies, come once, however often agents mix.
-    apart = losses.needs.foreign(objective.needs) and not measured.sends_models
-    replies = crossed + ("class_sums" in objective.needs)
-    waits = (measured.exchanges - crossed) * config.gossip_steps + apart + replies
-    # What else losses send goes with what is sent anyway, if anything is.
-    waits = max(waits, any(losses.needs.NEEDS[need].sends for need in objective.needs))
-    return Cost(passes * config.batch_size * forward_flops, waits / config.local_steps)
+def _span(value: float | str) -> str:
+    low, high = min(_numbers(value)), max(_numbers(value))
+    return f"{low:g}" if low == high else f"{low:g} to {high:g}"
 
 
-@functools.cache
-def _measured(algorithm: str) -> methods.Cost | None:
-    method = algorithms.get(algorithm)
-    if method.capabilities and method.capabilities.how == "average":
-        return None  # Its rounds depend on the graph.
-    topology = methods.fitting_graph(method)
-    return None if topology is None else _try_measure(method, topology)
-
-
-def _try_measure(method: Method, topology: Topology) -> methods.Cost | None:
-    """The probe has made-up parameters and no losses, whereas a user's method may rely on real ones."""
-    try:
-        return methods.measure(method, topology)
-    except Exception:
-        return None
-
-
-def _assumed(config: Config) -> methods.Cost:
-    """Assumes one exchange of models for a method that cannot be measured."""
-    algorithm = algorithms.create(config.algorithm, **config.hyperparameters())
-    crossed = algorithm.combine is not None
-    return methods.Cost(1 + crossed, 1.0, sends_models=True, gradients="1 + d" if crossed else "1")
+def _values(speeds: Assumptions) -> tuple[Any, ...]:
+    """Returns speeds in a form that is equal for all their spellings."""
+    latency = speeds.latency_ms or 0.0
+    if isinstance(latency, str):
+        latency = os.path.realpath(latency)
+    by_agent = speeds.seconds_per_step or 0.0, speeds.bandwidth_mbps or math.inf
+    return *map(_numbers, by_agent), latency, speeds.gflops

@@ -411,3 +411,31 @@ def test_methods_keep_the_order_and_so_the_colours_of_their_command(tmp_path):
         make(tmp_path / name, [row(1, 0.5)], lr=0.1)
     (tmp_path / "sweep.json").write_text('{"settings": {}, "methods": ["dsgd", "ccl"]}')
     assert [run.name for run in compare.read([tmp_path])] == ["dsgd", "ccl"]
+
+
+@pytest.mark.parametrize("all_timed", [True, False])
+def test_the_axis_is_modelled_seconds_if_all_runs_have_them(tmp_path, capsys, figures, all_timed):
+    rows = [row(1, 0.3), row(2, 0.4)]
+    timed = [each | {"modelled_seconds": 2.5 * each["epoch"]} for each in rows]
+    paths = make(tmp_path / "a", timed), make(tmp_path / "b", timed if all_timed else rows, lr=1)
+    assert main(*paths, f"--output={tmp_path / 'x.csv'}") == 0
+    unit, positions = ("modelled seconds", [2.5, 5]) if all_timed else ("steps", [10, 20])
+    printed = capsys.readouterr().out
+    assert f"accuracy against {unit}: " in printed and "modelled s " in printed
+    assert list(figures[0].axes[0].lines[0].get_xdata()) == positions
+
+
+def test_a_diverged_run_is_not_drawn_as_improving(tmp_path, figures):
+    def run(name, losses, status):
+        rows = [{"epoch": n, "step": n, "local_loss_mean": x} for n, x in enumerate(losses, 1)]
+        if status == "diverged":
+            rows.append({"epoch": 3, "step": 3, "diverged": "the loss is no longer finite"})
+        settings = {"seed": 0, "local_steps": 1, "algorithm": name}
+        levels = {"local_loss_mean": 2.0}
+        return compare.Compared(
+            name, settings, rows, status, classes=levels, metrics=(compare.LOSS,)
+        )
+
+    runs = [run("good", [1.5, 1, 0.5], "done"), run("bad", [3, 50], "diverged")]
+    compare.draw(runs, tmp_path / "x.png")
+    assert list(figures[0].axes[0].lines[1].get_ydata()) == [3, 50, 50]

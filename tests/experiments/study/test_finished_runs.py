@@ -7,7 +7,7 @@ import pytest
 
 from ccl_jax import algorithms
 from experiments import flops, methods
-from experiments.study import catalogue, command, figures, outcome, records, report, wall_clock
+from experiments.study import catalogue, command, figures, outcome, records, report
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.reported import made_up
 from tests.support.studies import SMALL
@@ -16,7 +16,7 @@ ONE_RUN = "target = 0.01\n" + SMALL.replace("[0, 1]", "[0]").replace('"ccl"', '#
 
 
 @pytest.mark.parametrize("needs", ["losses", "layer"])
-def test_a_method_that_cannot_take_the_step_of_the_probe_has_a_cost(registries, write, needs):
+def test_a_method_that_needs_real_losses_or_layers_has_a_cost(registries, write, needs):
     dsgd = algorithms.create("dsgd")
 
     def update(grads, params, state, talk, lr):
@@ -27,12 +27,12 @@ def test_a_method_that_cannot_take_the_step_of_the_probe_has_a_cost(registries, 
     algorithms.register(name, summary="-", reference="-")(lambda: dsgd._replace(update=update))
     config = catalogue.load(write(ONE_RUN)).jobs()[0].config.replace(algorithm=name)
     forward = flops.forward_by_xla("mlp", 10, (8, 8, 1), None)
-    assert wall_clock.cost(config, 10, (8, 8, 1)) == (3 * 64 * forward, 1)
+    assert flops.of_step(config, 10, forward) == 3 * 64 * forward
     assert "not measured" in methods.details(algorithms.get(name))
 
 
 @pytest.mark.integration
-def test_a_run_survives_its_cost_probe_and_its_repetition_wins(
+def test_a_run_survives_a_failed_count_and_its_repetition_wins(
     write, tmp_path, monkeypatch, capsys
 ):
     results = tmp_path / "results"
@@ -40,7 +40,7 @@ def test_a_run_survives_its_cost_probe_and_its_repetition_wins(
     other = catalogue.load(str(shutil.copy(main.file, tmp_path / "other.toml")))
     monkeypatch.setattr(figures, "of_page", lambda outcome: [])
     with monkeypatch.context() as patch:
-        patch.setattr(wall_clock, "cost", lambda *arguments: 1 / 0)
+        patch.setattr(flops, "of_step", lambda *arguments: 1 / 0)
         command.run(other, results)
     assert "could not be counted" in capsys.readouterr().err
     folder = report.write(outcome.Outcome(other, command.collect(other, results)), results, 1)

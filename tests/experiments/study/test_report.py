@@ -299,7 +299,8 @@ def test_the_command(partly, tmp_path, capsys):
     assert shown == str(partly / "results.md")
     text = Path(shown).read_text()
     assert (
-        "0.5 s of computation, plus 7 ms" in text and "3 Mbit/s" in text and "8 of 20 runs" in text
+        "0.5 s of computation per step, 3 Mbit/s per agent and 7 ms" in text
+        and "8 of 20 runs" in text
     )
     line = "    python -m experiments.report --study=first_three "
     assert f"{line}{' '.join(flags)} --results={tmp_path}\n" in text

@@ -281,7 +281,7 @@ def test_the_report_follows_the_direction_and_the_unit(write):
     # The differences are -2, -1.9 and -2.1, and the quantile of 2 degrees of freedom is 4.303.
     assert_mentions(
         text,
-        "Mean local error compared with the baselines: better for gossip.",
+        "Mean local error compared with alone: better for gossip.",
         "Error is measured on all test examples of line. Lower is better.",
         "| gossip | alone | 2.000 ± 0.954 | 4.000 ± 1.000 | −2.00 [−2.25, −1.75] | better |",
         "| worst local error (days) | mean error on own data (days) |",

@@ -1,98 +1,169 @@
-"""What a round costs, and how long it takes on a stated network, by hand."""
+"""The modelled time of records, against the clock of real steps and against values by hand."""
+
+import itertools
+import math
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 import pytest
 
-from ccl_jax import algorithms
-from experiments import digits, flops, methods
-from experiments.study import wall_clock
+import ccl_jax
+from ccl_jax.runs.config import Config
+from experiments import digits, flops
+from experiments.study import inputs, run_identity
+from experiments.study.plan import Job
+from experiments.study.wall_clock import Assumptions, Timer
+
+UNEQUAL = {"seconds_per_step": "0.01,0.01,0.05,0.01,0.02,0.01", "bandwidth_mbps": "8,8,8,2,8,8"}
+ASSUMED = Assumptions(**UNEQUAL, latency_ms=20.0)
+PARAMETERS = 2000 * 10
 
 
-def test_modelled_time_by_hand():
-    cost = wall_clock.Cost(flops=2e9, exchanges=3)
-    link = wall_clock.Link(bandwidth_mbps=8, latency_ms=20, gflops=10)
-    # 5 rounds of 0.2 s and 3 x 20 ms; 4 MB at 1 MB/s.
-    assert link.seconds(cost, 5, 4e6) == pytest.approx(5 * (0.2 + 0.06) + 4)
-    assert link._replace(seconds_per_step=1.0).seconds(cost, 5, 0) == pytest.approx(5 * 1.06)
-    assert link._replace(seconds_per_step=0.0).seconds(cost, 5, 0) == pytest.approx(5 * 0.06)
+def run_of(config, steps, rounds, most_bytes, mean_bytes=None, **recorded):
+    """Returns a job and its record. The lists have one entry per evaluation."""
+    job = Job("mine", (), config)
+    rows = {"step": steps, "communication_rounds": rounds, "bytes_sent_per_agent_max": most_bytes}
+    summary = {"bytes_sent_per_agent": mean_bytes or most_bytes[-1], "parameters": PARAMETERS}
+    record = {"id": job.identity, "settings": run_identity.settings_of(config), "seed": 0}
+    return job, record | {"rows": rows | recorded, "summary": summary, "cost": {"flops": 2e9}}
 
 
-def test_a_method_for_other_graphs_than_small_ones_is_measured_on_its_own(registries):
-    def even(topology, hyperparameters):
-        if topology.agents % 2:
-            raise ValueError("give an even number of agents")
-
-    enter = algorithms.register("even-dsgd", summary="-", reference="-", check=(even,))
-    enter(lambda: algorithms.make("dsgd"))
-    config = digits.DEFAULTS.replace(agents=6)
-    cost = lambda name: wall_clock.cost(config.replace(algorithm=name), 10, (8, 8, 1))
-    assert cost("even-dsgd") == cost("dsgd")
-    assert "not measured" in methods.table([algorithms.get("even-dsgd")])
-    details = methods.details(algorithms.get("even-dsgd")).split()
-    assert " ".join(details).startswith("even-dsgd: - rounds: not measured")
+def seconds(run, **flags):
+    return Timer([run], Assumptions(**flags)).seconds(run[1])
 
 
-def test_cost_of_a_round():
-    config = digits.DEFAULTS.replace(algorithm="dsgdm-n", agents=6, batch_size=4)
-    shape = (10, (8, 8, 1))
-    plain = wall_clock.cost(config, *shape)
-    # The two convolutions alone: 36 of 64 positions of the first see 9 pixels ... in all (3*8-2)^2 = 484
-    # and (3*4-2)^2 = 100 pairs of position and tap, for 1 x 16 and 16 x 64 channels; 2 flops each.
-    convolutions = 2 * (484 * 16 + 100 * 16 * 64)
-    forward = plain.flops / (3 * 4)
-    assert convolutions < forward < 1.25 * convolutions
-    # Two neighbours: two forward passes beside three for the gradient; L_dv has a reply.
-    ccl = wall_clock.cost(config.replace(lambda_d=0.1), *shape)
-    assert ccl.flops / plain.flops == pytest.approx(5 / 3)
-    assert (plain.exchanges, ccl.exchanges) == (1, 2)
-    assert wall_clock.cost(config.replace(lambda_m=0.1), *shape).exchanges == 1
-    # Prototypes go with the models, and take no forward pass.
-    assert wall_clock.cost(config.replace(feature_loss=("prototype:0.1",)), *shape) == plain
-    passes = lambda changed: wall_clock.cost(changed, *shape).flops / (4 * forward)
-    moon = config.replace(feature_loss=("moon:1",))
-    assert passes(moon) == pytest.approx(3 + 2 + 1)
-    assert passes(moon.replace(local_steps=2)) == pytest.approx(3 + 2)  # both models are its own
-    assert passes(config.replace(feature_loss=("logit_distillation:1",))) == pytest.approx(3 + 2)
-    assert passes(config.replace(sam_rho=0.1)) == pytest.approx(6)
-    assert passes(config.replace(sam_rho=0.1, lambda_m=0.1)) == pytest.approx(6 + 2)
-    assert passes(config.replace(sam_rho=0.1, algorithm="ngc")) == pytest.approx(18)
-    # With local steps neighbours are heard, and shown images, in every second step only.
-    rare = wall_clock.cost(config.replace(local_steps=2, lambda_d=0.1), *shape)
-    assert rare.flops / plain.flops == pytest.approx(4 / 3) and rare.exchanges == 1
-    assert passes(config.replace(algorithm="ngc", local_steps=2)) == pytest.approx(3 * (1 + 1))
-    # All-reduce and RelaySGD do not send neighbours their models, which L_mv needs.
-    exchanges = lambda **changes: wall_clock.cost(config.replace(**changes), *shape).exchanges
-    assert exchanges(algorithm="all-reduce") == 10  # 2 (N - 1)
-    assert exchanges(algorithm="tree-all-reduce") == 6  # Twice the radius of the ring.
-    assert exchanges(algorithm="all-reduce", lambda_m=0.1) == 11
-    assert exchanges(algorithm="all-reduce", lambda_d=0.1) == 12
-    relay = {"algorithm": "relaysgd", "topology": "chain"}
-    assert (exchanges(**relay), exchanges(**relay, lambda_d=0.1)) == (1, 3)
-    isolated = {"algorithm": "isolated"}
-    assert exchanges(**isolated) == 0
-    assert exchanges(**isolated, feature_loss=("prototype:0.1",)) == 1
-    # Agents mix three times; replies come once.
-    assert exchanges(gossip_steps=3, lambda_d=0.1) == 4
-    assert exchanges(algorithm="ngc", gossip_steps=3) == 4
-    crossed = wall_clock.cost(config.replace(algorithm="ngc"), *shape)
-    assert crossed.flops / plain.flops == pytest.approx(3) and crossed.exchanges == 2
+def traffic_of(config, steps):
+    """Returns the traffic of each step of a linear model, at the assumed speeds."""
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: (x[:, :8] * w[0, 0], x @ w),
+        ccl_jax.runs.preparation.make_topology(config),
+        config.algorithm,
+        learning_rate=0.1,
+        faults=config.faults(),
+        speeds=ccl_jax.Speeds(**ASSUMED.stated()),
+        **{
+            name: getattr(config, name)
+            for name in ("lambda_m", "lambda_d", "local_steps", "gossip_steps", "compression")
+        },
+    )
+    batch = jnp.zeros((config.agents, 1, 2000)), jnp.zeros((config.agents, 1), int)
+
+    def take_step(state, _):
+        state, metrics = step(state, batch)
+        return state, metrics.traffic
+
+    def take_steps():
+        return jax.lax.scan(take_step, init(jnp.zeros((2000, 10)), batch[0][0]), length=steps)[1]
+
+    traffic = jax.device_get(jax.jit(take_steps)())
+    return [jax.tree.map(lambda x, k=k: x[k], traffic) for k in range(steps)]
 
 
-def test_operations_are_counted_beside_a_gpu(monkeypatch):
-    """There JAX counts none before it compiles, but for its CPU."""
-    count, ask = flops.forward_by_xla.__wrapped__, jax.stages.Lowered.cost_analysis
-    digits_cnn = ("digits-cnn", 10, (8, 8, 1))
-    known = count(*digits_cnn)
-    on_cpu = lambda self: ask(self) if jax.config.jax_default_device is not None else None
-    monkeypatch.setattr(jax.stages.Lowered, "cost_analysis", on_cpu)
-    assert count(*digits_cnn) == known
-    # With JAX_PLATFORMS=cuda there is no CPU.
-    monkeypatch.setattr(jax, "local_devices", lambda backend: jax.devices("no such platform"))
-    assert count(*digits_cnn) == flops.forward(*digits_cnn)
+# The tolerance is 1% if the rebuilt messages are the real ones, apart from their order. It is larger if
+# they differ in size, or if the faults are drawn again.
+CASES = {
+    "gossip": ({"algorithm": "dsgd"}, 0.01),
+    "trees": ({"algorithm": "tree-all-reduce"}, 0.01),
+    # The first average comes before the local steps, which shifts all later ones.
+    "hub": ({"algorithm": "fedavg", "topology": "star", "local_steps": 5}, 0.04),
+    "all-reduce": ({"algorithm": "all-reduce"}, 0.01),
+    "alone": ({"algorithm": "isolated"}, 1e-9),
+    "diloco": ({"algorithm": "diloco", "local_steps": 7}, 0.01),
+    # So small a model is compressed as one tile, which cannot be divided among the trees.
+    "int4": ({"algorithm": "diloco", "local_steps": 7, "compression": "int4"}, 0.2),
+    "changing": ({"algorithm": "sgp", "topology": "one-peer-exponential"}, 0.01),
+    "gossip-steps": ({"algorithm": "dsgd", "topology": "star", "gossip_steps": 3}, 0.01),
+    "relay": ({"algorithm": "relaysgd", "topology": "chain"}, 0.01),
+    "ccl": ({"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1}, 0.1),
+    "ccl-trees": ({"algorithm": "tree-all-reduce", "lambda_m": 0.1, "lambda_d": 0.1}, 0.1),
+    "stragglers": ({"algorithm": "dsgd", "straggle": "0.5:2"}, 0.1),
+    "resent": ({"algorithm": "tree-all-reduce", "drop": 0.1}, 0.1),
+}
 
 
-def test_a_mistake_in_a_method_is_not_taken_for_a_graph_that_does_not_fit(registries):
-    wrong = algorithms.make("dsgd")._replace(communicate=lambda params, state, talk, lr: (params,))
-    algorithms.register("wrong-dsgd", summary="-", reference="-")(lambda: wrong)
-    with pytest.raises(ValueError, match="communicate of the method returns 1 value"):
-        methods.table([algorithms.get("wrong-dsgd")])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.slow_except("gossip", "trees", "hub", "ccl")
+@pytest.mark.parametrize("case", CASES)
+def test_a_record_without_a_time_gets_that_of_the_clock(case):
+    settings, tolerance = CASES[case]
+    config = Config(agents=6, **settings)
+    traffic = traffic_of(config, steps=70)
+    clocks = list(itertools.accumulate(traffic, ccl_jax.Clock.after, initial=ccl_jax.Clock()))
+    sent = np.cumsum([step.bytes_sent() for step in traffic], axis=0)
+    rounds = np.cumsum([step.rounds[0] for step in traffic])
+    totals = rounds[[34, 69]].tolist(), sent[[34, 69]].max(axis=1).tolist(), sent[-1].mean()
+    rebuilt = seconds(run_of(config, [35, 70], *totals), **ASSUMED.stated())
+    assert rebuilt == pytest.approx([clocks[35].seconds, clocks[70].seconds], rel=tolerance)
+
+
+def test_a_long_run_is_extrapolated():
+    run = run_of(Config(agents=4), [10**8], [10**8], [2 * 10**6 * 10**8])
+    # 0.2 s at 10 GFLOP/s, 10 ms, and two messages of 1 MB at 100 Mbit/s.
+    assert seconds(run) == pytest.approx([10**8 * (0.2 + 0.01 + 0.16)])
+
+
+def test_an_old_record_that_counts_an_all_reduce_as_one_round_waits_for_all_of_them():
+    run = run_of(Config(agents=4, algorithm="all-reduce"), [10], [10], [10 * 6 * 10**6])
+    assert seconds(run, bandwidth_mbps=8) == pytest.approx([10 * (0.2 + 6 * (0.01 + 1))])
+
+
+def test_rounds_are_charged_when_they_take_place():
+    """As with merge_at, whose averages begin in a later epoch."""
+    run = run_of(Config(agents=4), [10, 20], [10, 70], [120, 240])
+    times = seconds(run, seconds_per_step=1, bandwidth_mbps=math.inf)
+    assert times == pytest.approx([10.1, 20.7])
+
+
+TIMED = Config(agents=4, seconds_per_step="1,1,1,1", bandwidth_mbps=16, latency_ms=100)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ({}, 12345),
+        ({"bandwidth_mbps": 16, "seconds_per_step": "1, 1, 1, 1.0"}, 12345),
+        ({"bandwidth_mbps": 8}, 10 * (1 + 2 + 0.1)),
+        ({"latency_ms": 10}, 10 * (1 + 1 + 0.01)),
+        ({"gflops": 10}, 10 * (0.2 + 1 + 0.1)),
+        ({"gflops": 10, "seconds_per_step": 3}, 10 * (3 + 1 + 0.1)),
+    ],
+)
+def test_a_flag_replaces_only_its_own_speed(flags, expected):
+    run = run_of(TIMED, [10], [10], [2 * 10**7], modelled_seconds=[12345])
+    assert seconds(run, **flags) == pytest.approx([expected])
+
+
+def test_a_speed_that_a_timed_run_omits_takes_no_time():
+    run = run_of(Config(agents=4, latency_ms=100), [10], [10], [2 * 10**7], modelled_seconds=[1])
+    assert seconds(run, latency_ms=300) == pytest.approx([3])
+
+
+def test_an_asynchronous_run_has_only_its_recorded_time():
+    run = run_of(TIMED.replace(algorithm="ad-psgd"), [10], [10], [10], modelled_seconds=[7])
+    assert seconds(run) == seconds(run, latency_ms=100) == [7]
+    assert math.isnan(*seconds(run, latency_ms=50))
+    # The report may not have loaded the file that registers a user's algorithm.
+    job, record = run_of(Config(algorithm="mine"), [10], [10], [10])
+    assert math.isnan(*seconds((job, record | {"is_asynchronous": True})))
+
+
+def test_a_table_that_has_changed_since_the_run_is_not_used(tmp_path):
+    table = tmp_path / "links.csv"
+    table.write_text("a,b,latency_ms\n0,1,500\n")
+    job, record = run_of(Config(agents=2, latency_ms=table), [10], [10], [10], modelled_seconds=[5])
+    readers = inputs.network_readers(record["settings"])
+    record["inputs"] = {name: read(job.config) for name, read in readers.items()}
+    assert seconds((job, record), seconds_per_step=1) == pytest.approx([15])
+    table.write_text("a,b,latency_ms\n0,1,100\n")
+    timer = Timer([(job, record)], Assumptions(seconds_per_step=1))
+    assert "links.csv (agents=2) has changed since the run" in timer.obstacle(record)
+    assert seconds((job, record)) == [5]
+    assert seconds((job, record), latency_ms=200) == pytest.approx([2])
+
+
+def test_operations_of_a_step():
+    config = digits.DEFAULTS.replace(agents=6, batch_size=4)
+    assert flops.of_step(config, 10, forward_flops=100) == 3 * 4 * 100
+    assert flops.of_step(config.replace(lambda_m=0.1), 10, 100) == (3 + 2) * 4 * 100
+    assert flops.of_step(config.replace(algorithm="ngc"), 10, 100) == 3 * (1 + 2) * 4 * 100
