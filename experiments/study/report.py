@@ -521,7 +521,7 @@ def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
 
 def _assumptions(values: flags.FlagValues) -> Assumptions:
     """Reads the flags for speeds as the training commands do. The runs decide whether a list fits."""
-    config = Config(**{name: values[name].value for name in SPEED_SETTINGS})
+    config = Config().replace(**{name: values[name].value for name in SPEED_SETTINGS})
     speeds = {name: getattr(config, name) for name in SPEED_SETTINGS}
     for name in ("seconds_per_step", "bandwidth_mbps"):
         if (given := speeds[name]) is not None:

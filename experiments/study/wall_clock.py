@@ -45,7 +45,7 @@ class Assumptions(NamedTuple):
         if isinstance(given, cls):
             return given
         pairs = zip(given or DEFAULTS, DEFAULTS, strict=True)
-        return cls(*(None if value == default else value for value, default in pairs))
+        return cls._make(None if value == default else value for value, default in pairs)
 
     def stated(self) -> dict[str, Any]:
         """Returns the speeds that are not None."""

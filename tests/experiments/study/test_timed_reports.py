@@ -183,3 +183,12 @@ def test_the_headline_names_the_baseline_or_else_states_the_result(write):
 def test_metrics_are_spelled_as_in_papers(name, title):
     metric = Metric(name, higher_is_better=True)
     assert Quantity(f"consensus_{name}", metric, is_of_task=True).title == title
+
+
+def test_a_loss_that_has_diverged_is_not_drawn_as_falling(write):
+    study = catalogue.load(write('metrics = ["consensus_loss"]' + PLAN))
+    job = study.jobs()[0]
+    record = record_of(job) | {"status": "diverged", "step": 30, "reason": "NaN"}
+    record["rows"]["consensus_loss"] = [3, 50]
+    (drawing,) = figures.main_figures(Outcome(study, [(job, record)]))
+    assert list(lines_of(drawing.panels[0])[0].get_ydata()) == [3, 50, 50]
