@@ -1,4 +1,4 @@
-"""Checksums of everything that a run reads besides its settings: data, code, graphs and weights.
+"""Checksums of everything that a run reads besides its settings: data, code, graphs, links and weights.
 
 Each input has a name that follows from the settings, and a checksum for each of its parts:
 
@@ -20,6 +20,7 @@ from ccl_jax import tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
+from ccl_jax.network import Speeds
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import provenance, run_data
@@ -83,13 +84,25 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
     for name in code_names(settings):
         functions[name] = functools.partial(_code, name)
-    if "file:" in complete["topology"]:
-        qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
-        functions[f"graph {complete['topology']}{qualifiers}"] = _graph
+    functions |= network_readers(settings)
     if pretrained.source_of(complete["model"]):
         functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
     if complete["init_from"]:
         functions[f"initial model {complete['init_from']}"] = _initial_model
+    return functions
+
+
+def network_readers(
+    settings: plan.Settings, with_links: bool = True
+) -> dict[str, Callable[[Config], Parts]]:
+    """Returns those of the `readers` that read the graph and the table of links."""
+    complete = run_identity.with_defaults(settings)
+    functions: dict[str, Callable[[Config], Parts]] = {}
+    if "file:" in complete["topology"]:
+        qualifiers = _qualifiers(complete, ["agents", "weights", "algorithm"])
+        functions[f"graph {complete['topology']}{qualifiers}"] = _graph
+    if with_links and isinstance(complete["latency_ms"], str):
+        functions[f"table {complete['latency_ms']}{_qualifiers(complete, ['agents'])}"] = _links
     return functions
 
 
@@ -214,6 +227,12 @@ def _graph(config: Config) -> Parts:
         checksum.update((separator + json.dumps(matrix.round(6).tolist())).encode())
     checksum.update(b"]")
     return {"edges and weights": checksum.hexdigest()[:12]}
+
+
+def _links(config: Config) -> Parts:
+    assert config.latency_ms is not None
+    links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
+    return {"links": digest([links.latency_ms.tolist(), links.bandwidth_mbps.tolist()])}
 
 
 def _checkpoint(config: Config) -> Parts:

@@ -35,10 +35,12 @@ def table(outcome: Outcome) -> Table:
             row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
             megabytes = statistics.spread(final_costs(outcome, cell, method, "megabytes")).mean
             row["MB sent"] = show_amount(megabytes, separator=",")
+            row |= outcome.time_columns(cell, method)
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
                 level = "at chance or worse" if outcome.deciding.follows_metric else "at chance"
-                row["runs"] += f" ({level}; not in costs)"
+                counted = f"{level}; " if outcome.deciding.includes_diverged else ""
+                row["runs"] += f" ({counted}not in costs)"
             rows.append(row)
     return as_table(rows)
 

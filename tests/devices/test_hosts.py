@@ -27,6 +27,7 @@ from ccl_jax.runs.directory import RunDirectory
 from tests.devices.test_parallel import SUITABLE
 from tests.support import tiny_main
 from tests.support.messages import assert_each_mentions, assert_mentions
+from tests.support.methods import ASYNCHRONOUS, SYNCHRONOUS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/scaling.md").read_text()
@@ -253,7 +254,6 @@ import sys
 import numpy as np
 
 from ccl_jax.devices import environment, hosts
-from tests.support.methods import ASYNCHRONOUS, SYNCHRONOUS
 
 environment.keep_programs(sys.argv[3])
 hosts.join(f"localhost:{sys.argv[1]}", 2, int(sys.argv[2]))
