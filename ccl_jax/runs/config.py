@@ -189,13 +189,7 @@ class Config(
                 )
 
     def _check_budget(self) -> None:
-        if self.budget_seconds is None:
-            return
-        if self.seconds_per_step is None:
-            raise ValueError(
-                "--budget_seconds requires --seconds_per_step, the time that an agent computes per step."
-            )
-        if self.dp_epsilon is not None:
+        if self.budget_seconds is not None and self.dp_epsilon is not None:
             raise ValueError(
                 "--dp_epsilon needs the number of steps in advance. Remove --budget_seconds."
             )

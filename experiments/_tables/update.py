@@ -14,6 +14,7 @@ from pathlib import Path
 from ccl_jax.names import look_up
 from experiments._tables import accuracy, sources, speed
 from experiments.benchmark import compression
+from experiments.benchmark.clock import command as clock
 from experiments.benchmark.many_sites import command as many_sites
 from experiments.benchmark.slow_links import command as slow_links
 from experiments.study.outcome import Table
@@ -24,6 +25,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "best_result": accuracy.best_result,
     "candidates": accuracy.candidates,
     "ccl_effect": accuracy.ccl_effect,
+    "clock": lambda path: clock.table(sources.read(path)),
     "columns": speed.columns,
     "compression": lambda path: compression.table(sources.read(path)),
     "differences": accuracy.differences,

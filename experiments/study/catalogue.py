@@ -83,7 +83,8 @@ def load(
     """
     table, short = read(name, folder), name
     if _is_file(name):
-        table, short = _paths.locate(table, Path(name).parent), Path(name).stem
+        folder, short = Path(name).parent, Path(name).stem
+    table = _paths.locate(table, folder)
     try:
         study = _study(short, data, table, tuple(seeds), changes)
     except ValueError as error:

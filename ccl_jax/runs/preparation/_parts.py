@@ -55,6 +55,10 @@ def make_parts(
             "Sites measure their time instead of modelling it. Remove --seconds_per_step, "
             "--bandwidth_mbps and --latency_ms."
         )
+    if config.budget_seconds is not None and config.seconds_per_step is None:
+        raise ValueError(
+            "--budget_seconds requires --seconds_per_step, the time that an agent computes per step."
+        )
     topology = objects.topology or make_topology(config)
     objective = training.Objective(
         num_classes,

@@ -36,7 +36,8 @@
                           those of tasks have `metrics`, `chance` and `clients` instead of `classes`;
                           the settings `seconds_per_step`, `bandwidth_mbps`, `latency_ms` and
                           `budget_seconds`, with which a checkpoint's progress has `clock` and `samples`;
-                          `own_code` and the `inputs` of study records cover a user's compressor
+                          `own_code` and the `inputs` of study records cover a user's compressor;
+                          records with speeds have `modelled_seconds`, and may have `is_asynchronous`
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -120,7 +120,7 @@ def table(records: Sequence[Record]) -> Table:
 def draw(records: Sequence[Record], file: Path) -> None:
     """Draws the modelled against the measured seconds per step."""
     figure = plots.new_figure(figsize=(7.5, 4.6), layout="constrained")
-    axes = figure.add_subplot(xscale="log", yscale="log", aspect="equal")
+    axes = figure.add_subplot(xscale="log", yscale="log")
     seconds = [x[key] for x in records for key in ("seconds", "modelled_seconds")]
     ends = np.array([min(seconds) / 1.25, max(seconds) * 1.25])
     band = (ends * (1 - TOLERANCE), ends * (1 + TOLERANCE))
