@@ -197,6 +197,10 @@ def image_size(name: str) -> int:
 def load_pretrained(name: str, image_size: int | None = None) -> tuple[nn.Module, dict[str, Any]]:
     """Loads a pretrained model as a Flax Linen module and its variables.
 
+    A checkpoint consists of config.json, the weights and, for transformers, preprocessor_config.json.
+    The weights are in model.safetensors or, if PyTorch is installed, in pytorch_model.bin. Both may be
+    sharded into several files.
+
     Args:
         name: A model on the Hugging Face Hub, such as "facebook/dinov2-small"; a directory with such a
             model; or "SOURCE:NAME" for a registered source.

@@ -26,6 +26,11 @@ class Mechanism:
     then take the place of examples in the attributes below: they are counted, sampled and clipped as a
     whole, and the gradient of a group is the mean of its examples' gradients.
 
+    A private step from `make_train_step` warns through a host callback when its budget is spent, and
+    `jax.export` does not support such callbacks. You therefore cannot export the step for the platform
+    on which you call `jax.export`. You can export it for other platforms, for example for a TPU on a
+    machine without one. The exported step still stops at the budget, but it does not warn.
+
     Attributes:
       noise_multiplier: The standard deviation of the noise, in units of `clip`.
       steps: The number of training steps that the guarantee covers.

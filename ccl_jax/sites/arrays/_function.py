@@ -167,6 +167,39 @@ def train_at_site(
       Diverged: If the parameters are no longer finite.
       Stopped: If a signal interrupts the run, which is saved.
 
+    Notes:
+      **Frozen parameters.** If `state` holds one model's parameters, the frozen ones are held once
+      per device, and are not saved. `load_site_model` takes them from its argument.
+
+      **Grain datasets.** A `grain.MapDataset` continues through its epochs, so `random_map` and `mix`
+      give new elements in every epoch. Only the first epoch determines the site's size and the
+      checksum of its data. In two cases, the site prints a warning and repeats the first epoch
+      instead:
+
+      - The dataset is sliced after it was shuffled or mixed. Its later epochs would include examples
+        from outside the slice.
+      - A shuffled or mixed dataset is used with privacy or with the argument `weights`. Both need
+        each example at a fixed position.
+
+      **The best model.** If a site drops out, two validations are compared by their means over the
+      sites that took part in both. The `validation_metrics` instead cover all sites that took part in
+      each validation. Scores that are not finite are reported by site. A model with such a score can
+      replace the best model only if that model had no finite score at the same site either.
+
+      **Traffic of validations.** A validation does not send arrays that are equal at all sites, such
+      as constant buffers and models after an exact average. The best model goes only to sites that
+      lack it.
+
+      **Early stopping.** Validations with a score that is not finite do not count, and extending a
+      run resets the count.
+
+      **Exceptions in callbacks.** After `StopTraining`, all sites end after the next exchange, or
+      after a few more with gossip. Any other exception in `on_step` saves a checkpoint. The sites
+      that need this site then save and exit after `patience` seconds.
+
+      **Extending a run.** All sites may pass a new learning rate, schedule or Optax optimizer. A new
+      optimizer must have the same kind of state, because the state is kept.
+
     Example:
       >>> def train(name, x, y):
       ...     ring = ccl_jax.graphs.make("ring", 3)

@@ -44,6 +44,15 @@ class StopTraining(Exception):
 class SiteResult(NamedTuple):
     """The result of `train_at_site`.
 
+    The summary of `train_at_site` has the keys that docs/sites.md lists. It also has these
+    keys, if they apply to the run:
+
+    - `end_reason` is "steps", "early_stopping" or "StopTraining". It can be "unknown" at a site that
+      missed the end.
+    - `validation` and `best_validation` are the last and the best validation.
+    - `planned_steps` is the original length of a run that stopped early.
+    - `changes` lists the changes at each extension of the run.
+
     Attributes:
       consensus: `(params, model_state)` of the mean of all sites' models, without an agents axis.
       state: The `TrainState` of this site, with leaves `[1, ...]`.

@@ -87,6 +87,30 @@ def sum_over_sites(
         overflow the sum, all sites raise the same error.
       ConnectionError: If a neighbour refuses this site or sends an invalid message.
 
+    Notes:
+      **Results.** The order of the additions is fixed, so all sites receive the same bits. A sum can
+      also follow training, for example to pool test scores.
+
+      **Restarts.** Each site stores the sum as sum-LABEL.json in its run directory. It then waits up
+      to `patience` seconds for its neighbours to store it.
+
+      - If a site restarts before any site has the sum, the others wait, and the sum continues.
+      - A site that has missed or lost the sum waits until a neighbour provides it. That neighbour
+        must be training, serving its result, or in a call of `sum_over_sites`.
+      - A site raises an error if it restarts with another list of sites, or with values that differ
+        even in the last bit. To use the new values, pass a new `workdir` at every site.
+
+      **Errors.** If the pytrees differ in structure, shapes or dtypes, all sites raise the same
+      error, which names the difference. Three other cases cause an error:
+
+      - A value is not finite, or could overflow the sum. All sites raise the same error. The site
+        with that value waits up to `patience` seconds for the others to start.
+      - One site calls this function, while a neighbour trains without that sum or passes another
+        label. The site that started later raises an error. The other site prints it as a warning, and
+        waits.
+      - Two run directories hold different sums with the same label. When the sites connect, the site
+        that started later raises an error.
+
     Example:
       >>> def shared_mean(name, x):
       ...     ring = ccl_jax.graphs.make("ring", 3)
