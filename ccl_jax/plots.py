@@ -12,7 +12,7 @@ import shutil
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -179,9 +179,21 @@ def attempt(what: object) -> Iterator[None]:
 
 
 def step_unit(local_steps: int) -> str:
-    """The unit of the horizontal axis of learning curves, as in progress bars and checkpoints."""
-    del local_steps  # A step is a step whether or not agents communicate in it.
-    return "steps"
+    """Returns the unit of the horizontal axis for the trainer's runs without a modelled time."""
+    del local_steps  # An epoch has the same samples whether or not agents communicate in it.
+    return "epochs"
+
+
+def horizontal_axis(runs: Iterable[Iterable[Mapping[str, Any]]]) -> tuple[str, str]:
+    """Returns the key and the unit of the fairest horizontal axis that all rows of metrics have.
+
+    Steps are the last resort, because their samples and communication rounds differ between methods.
+    """
+    rows = [row for run in runs for row in run]
+    for key, unit in (("modelled_seconds", "modelled seconds"), ("epoch", "epochs")):
+        if all(key in row for row in rows):
+            return key, unit
+    return "step", "steps"
 
 
 def look(index: int) -> dict[str, Any]:
@@ -232,22 +244,25 @@ def accuracy_curves(
     metric: str = "accuracy",
     unit: str = "%",
 ) -> None:
-    """Draws the test accuracy, or another metric, against training steps.
+    """Draws the test accuracy, or another metric, of the own models and the consensus model.
 
-    If all rows have `modelled_seconds`, that is the horizontal axis.
+    The horizontal axis is `modelled_seconds` if all rows have it, and otherwise `epoch`. An epoch is one
+    pass over the data, unless a run sets `steps_per_epoch` or `budget_seconds`. Epochs thus compare
+    methods at equal samples, but not at equal communication. Rows without `epoch` are drawn against
+    `step`, which is fair only if the steps of all runs cost the same.
 
     Args:
-      runs: Label -> rows of metrics with `step`, `local_accuracy_mean`, `_min`, `_max` and
-        `consensus_accuracy`; over several seeds also `consensus_accuracy_min` and `_max`. Rows without
-        an evaluation are passed over. The legend names runs that have no evaluation at all.
-      path: File to write; its ending chooses the format.
-      title: Above the figure.
-      local_steps: From one exchange to the next, the largest number of a run.
+      runs: The rows of metrics of each run, by label. A row has `epoch`, `local_accuracy_mean`, `_min`,
+        `_max` and `consensus_accuracy`. A mean over seeds also has `consensus_accuracy_min` and `_max`.
+        Rows without an evaluation are skipped. The legend names runs that have no evaluation at all.
+      path: The file to write. Its extension selects the format.
+      title: The text above the figure.
+      local_steps: Has no effect, and is accepted for compatibility.
       metric: The name that replaces "accuracy" in the keys of the rows.
       unit: Its unit. With "%", the values are fractions.
     """
     scale = 100 if unit == "%" else 1
-    is_timed = all("modelled_seconds" in row for rows in runs.values() for row in rows)
+    axis_key, axis_unit = horizontal_axis(runs.values())
     beside = len(runs) > 4  # A legend of more lines would hide the curves.
     figure = new_figure(figsize=(12, max(3.8, 0.18 * len(runs))) if beside else (9, 3.8))
     if beside:
@@ -264,7 +279,7 @@ def accuracy_curves(
             shown = lambda key, known=known: scale * np.array([row[key] for row in known], float)
             ends = f"{key}_min", f"{key}_max"
             band = (shown(ends[0]), shown(ends[1])) if known and ends[0] in known[0] else None
-            positions = [row["modelled_seconds" if is_timed else "step"] for row in known]
+            positions = [row[axis_key] for row in known]
             curve(axes, positions, shown(mean), index, band, len(runs), label)
     local.set_title("agents' own models (mean; band: min to max)")
     consensus.set_title("consensus model")
@@ -272,7 +287,8 @@ def accuracy_curves(
     if metric == "accuracy":
         local.set_ylim(top=min(1.01 * scale, local.get_ylim()[1]))
     for axes in (local, consensus):
-        axes.set_xlabel("modelled seconds" if is_timed else step_unit(local_steps))
+        axes.set_xlabel(axis_unit)
+        axes.locator_params(axis="x", integer=axis_key != "modelled_seconds", min_n_ticks=1)
         axes.grid()
     if beside:
         figure.legend(handles=consensus.get_lines(), fontsize=8, loc="outside right upper")

@@ -42,7 +42,28 @@ def test_equal_curves_do_not_hide_each_other(tmp_path, drawn):
     assert below.get_linewidth() > above.get_linewidth() + 1
 
 
-def test_accuracy_curves_show_percent_against_steps(tmp_path, drawn):
+@pytest.mark.parametrize(
+    "timed, unit, positions",
+    [
+        ((), "epochs", [[1, 2], [1, 2]]),
+        (("gossip",), "epochs", [[1, 2], [1, 2]]),
+        (("gossip", "exact"), "modelled seconds", [[9, 18], [0.5, 1]]),
+    ],
+)
+def test_methods_with_different_steps_share_a_fair_axis(timed, unit, positions, tmp_path, drawn):
+    runs = {
+        name: [row(steps * epoch, *[0.5] * 4) | {"epoch": epoch} for epoch in (1, 2)]
+        for name, steps in {"gossip": 18, "exact": 1}.items()
+    }
+    for name in timed:
+        runs[name] = [each | {"modelled_seconds": each["step"] / 2} for each in runs[name]]
+    plots.accuracy_curves(runs, tmp_path / "a.png")
+    for axes in drawn[-1].axes:
+        assert axes.get_xlabel() == unit
+        assert [list(line.get_xdata()) for line in axes.lines] == positions
+
+
+def test_rows_without_epochs_show_percent_against_steps(tmp_path, drawn):
     rows = [
         {"step": 5, "cross_entropy": 2.0},  # An epoch without an evaluation.
         row(10, 0.5, 0.25, 0.75, 0.6),

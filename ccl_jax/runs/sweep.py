@@ -364,7 +364,7 @@ def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None
         drawing.draw(file, plot)
         drawing.finish()
         if file.is_file():
-            axis = "modelled seconds" if config.speeds() else plots.step_unit(config.local_steps)
+            _, axis = plots.horizontal_axis(seed for seeds in rows.values() for seed in seeds)
             print(f"{metric.name} against {axis}: {file}")
 
 

@@ -102,7 +102,7 @@ def test_the_table_has_what_differs_and_what_came_of_it(runs, tmp_path, capsys):
         "",
         "Accuracy: each agent's model is tested on all test images of digits.",
     ]
-    assert figure == f"accuracy against steps: {tmp_path}/out/x.png"
+    assert figure == f"accuracy against epochs: {tmp_path}/out/x.png"
     assert metrics == f"all metrics: {tmp_path}/out/x.csv"
 
 

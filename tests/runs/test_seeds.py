@@ -190,7 +190,7 @@ def test_the_figure_of_several_seeds_shows_all(tmp_path, monkeypatch, capsys):
             directory.replace_metrics(rows)
             runs.append(sweep.Ended(config, {}))
     sweep.draw(RunDirectory(tmp_path), runs)
-    assert f"accuracy against steps: {tmp_path}/figures/accuracy.png" in capsys.readouterr().out
+    assert f"accuracy against epochs: {tmp_path}/figures/accuracy.png" in capsys.readouterr().out
     last = drawn["a (1 diverged: chance)"][-1]
     assert [last[name] for name in names] == pytest.approx([1.3 / 3, 0.1, 0.7])
     assert last["consensus_accuracy_max"] == 0.7

@@ -39,4 +39,5 @@ def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
         with plots.attempt(workdir.path / "figures" / f"{metric.name}.png"):
             file = workdir.figures / f"{metric.name}.png"
             plots.accuracy_curves(curves, file, "interrupted", metric=metric.name, unit=metric.unit)
-            print(f"{metric.name} against steps: {file}")
+            _, axis = plots.horizontal_axis(curves.values())
+            print(f"{metric.name} against {axis}: {file}")
