@@ -1,32 +1,59 @@
 """Draws the README's figure: `python -m experiments._tables.figure`."""
 
-from typing import Any
+import statistics
+from typing import TYPE_CHECKING, Any
 
 from ccl_jax import plots
 from experiments._tables import sources
 from experiments.study import records
 
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
-def main() -> None:
+# The consensus model comes first, because the CCL paper reports its accuracy.
+_PANELS = {
+    "consensus_accuracy": "consensus model, which the CCL paper reports",
+    "local_accuracy_mean": "agents' own models",
+}
+
+
+def draw() -> "Figure":
     """Plots the accuracy of every full-size CIFAR-10 run against its communication rounds."""
-    figure = plots.new_figure(figsize=(8, 3.8), layout="constrained")
-    axes = figure.add_subplot()
-    for index, (method, runs) in enumerate(sources.full_size_runs().items()):
-        style: dict[str, Any] = {"color": plots.COLORS[index], "zorder": 10 - index}
-        for run in runs:
-            if "rows" in run:
-                curve = [100 * accuracy for accuracy in run["rows"]["local_accuracy_mean"]]
-                axes.plot(records.communication_rounds(run), curve, linewidth=1.2, **style)
-        final = [100 * run["summary"]["local_accuracy_mean"] for run in runs]
-        rounds = [records.communication_rounds(runs[0])[-1]] * len(runs)
-        label = f"{method}: {', '.join(f'{accuracy:.1f}%' for accuracy in final)}"
-        axes.plot(rounds, final, plots.marker(index), markersize=5, label=label, **style)
-    axes.set_title("CIFAR-10 with ResNet-20 on a ring of 16 agents, alpha 0.01")
-    axes.set(xlabel="communication rounds", ylabel="test accuracy of the own models (%)")
-    axes.set(xlim=(0, None), ylim=(10, 100))
-    axes.grid(alpha=0.3)
-    axes.legend(title="final accuracy of each seed", loc="lower right")
-    plots.save(figure, sources.ROOT / "docs/best_result.png", dpi=130)
+    figure = plots.new_figure(figsize=(10, 4.2), layout="constrained")
+    panels = figure.subplots(1, 2, sharex=True, sharey=True)
+    methods = sources.full_size_runs()
+    for axes, (metric, title) in zip(panels, _PANELS.items(), strict=True):
+        for index, (method, runs) in enumerate(methods.items()):
+            _draw_method(axes, index, method, runs, metric)
+        axes.set(title=title, xlabel="communication rounds", xticks=range(0, 40_001, 10_000))
+        axes.xaxis.set_major_formatter("{x:,.0f}")
+        axes.grid()
+        axes.legend(title="final mean over seeds", title_fontsize=8, fontsize=8, loc="lower right")
+    panels[0].set(ylabel="test accuracy (%)", xlim=(0, 41_000), ylim=(0, 100))
+    figure.suptitle("CIFAR-10, ResNet-20, a ring of 16 agents, alpha 0.01 (one line per seed)")
+    return figure
+
+
+def _draw_method(
+    axes: "Axes", index: int, method: str, runs: list[records.Record], metric: str
+) -> None:
+    style: dict[str, Any] = {"color": plots.COLORS[index], "zorder": 10 - index}
+    for run in runs:
+        if "rows" in run:
+            curve = [100 * accuracy for accuracy in run["rows"][metric]]
+            axes.plot(records.communication_rounds(run), curve, linewidth=1.2, **style)
+    final = [100 * run["summary"][metric] for run in runs]
+    rounds = [records.communication_rounds(runs[0])[-1]] * len(runs)
+    name = method.replace("tree-all-reduce", "exact averages")  # The README's term.
+    label = f"{name}: {statistics.mean(final):.1f}%"
+    axes.plot(rounds, final, plots.marker(index), markersize=5, label=label, **style)
+
+
+@plots.plain_text()
+def main() -> None:
+    """Writes the figure to docs/best_result.png."""
+    plots.save(draw(), sources.ROOT / "docs/best_result.png", dpi=130)
 
 
 if __name__ == "__main__":

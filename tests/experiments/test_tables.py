@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from experiments._tables import accuracy, sources, speed, update
+from experiments._tables import accuracy, figure, sources, speed, update
 from experiments.paper import command as paper
 from experiments.study import catalogue
 from experiments.study.outcome import Outcome
@@ -95,6 +95,15 @@ def test_the_readme_gives_every_seed_of_the_best_result():
     runs = sources.full_size_runs()["tree-all-reduce (SOAP)"]
     accuracies = {f"{run['summary']['local_accuracy_mean']:.1%}" for run in runs}
     assert accuracies <= set(re.findall(r"[\d.]+%", MANUAL[0].read_text()))
+
+
+def test_the_readme_figure_shows_the_consensus_model_and_the_own_models():
+    consensus, own = figure.draw().axes
+    # The accuracies of CCL's two seeds in the study main_table.
+    for axes, final in ((consensus, [76.82, 75.50]), (own, [62.80, 62.97])):
+        ends = [line.get_xydata()[-1] for line in axes.lines if len(line.get_xdata()) > 3]
+        np.testing.assert_allclose(ends[-2:], [[39_200, value] for value in final], atol=0.005)
+    assert "consensus" in consensus.get_title() and "own" in own.get_title()
 
 
 def test_the_situations_have_the_stated_rounds_and_seeds():
