@@ -27,7 +27,7 @@ For the agents' own models ("local mean"), with each of five seeds and two CPU i
   - Training alone is far worse than any communication, because an agent sees only a few classes.
   - QG-DSGDm-N is more accurate than DSGDm-N, and than exact averages, which take only 15 steps here.
   - CCL is within half a point of QG-DSGDm-N, and needs twice the rounds.
-On CIFAR-10, exact averages are the most accurate: python -m experiments.which_method"""
+On skewed CIFAR-10, exact averages with SOAP are the most accurate: python -m experiments.which_method"""
 
 
 def main(config: Config, given: frozenset[str] = frozenset()) -> None:
