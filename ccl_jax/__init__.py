@@ -16,7 +16,7 @@ import sys
 from typing import TYPE_CHECKING
 
 if sys.platform == "win32":  # Runs are locked, ended and forked as on POSIX systems.
-    raise ImportError("ccl_jax runs on Linux and macOS; on Windows use it in WSL")
+    raise ImportError("ccl_jax needs a POSIX system such as Linux; on Windows use it in WSL")
 
 try:
     import jax  # noqa: F401 (reads its settings from the environment)

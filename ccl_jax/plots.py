@@ -144,8 +144,6 @@ _DASHES = ("-", "--", ":", "-.")
 _MARKERS = "os^Dv*PX<>p+x"
 # Evaluations that are shown as dots: between so few of them nothing is known of a curve.
 _FEW = 12
-# Up to this many curves get different line widths.
-_MOST_WIDTHS = 4
 
 
 def text(name: object, most: int = 48) -> str:
@@ -220,14 +218,12 @@ def curve(
 
     If there are few evaluations, each has a marker, as nothing is known between them.
     """
-    # Earlier curves are wider, so that a later one with the same values does not hide them.
-    width = 1.5 if among > _MOST_WIDTHS else 1.2 + 1.1 * max(0, among - 1 - index)
-    dots: dict[str, Any] = {"marker": marker(index), "markersize": 3 + width}
+    dots: dict[str, Any] = {"marker": marker(index), "markersize": 5}
     if len(at) > _FEW:
         # The offset keeps the markers of similar curves from covering each other.
         stride = len(at) // 5
         dots["markevery"] = (index % stride, stride)
-    axes.plot(at, values, label=label, linewidth=width, **look(index), **dots)
+    axes.plot(at, values, label=label, linewidth=1.5, **look(index), **dots)
     if band is not None:
         faint = 0.6 / max(4, among)  # So that many bands do not hide the curves.
         axes.fill_between(at, *band, color=look(index)["color"], alpha=faint, linewidth=0)

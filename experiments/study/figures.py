@@ -447,8 +447,6 @@ def _draw_curves(outcome: Outcome, cell: Cell, axis: str, axes: "Axes") -> None:
             draw_level(axes, mean[-1], _style(index))
             continue
         plots.curve(axes, at, mean, index, (low, high), len(methods))
-        # `plots.curve` draws earlier curves wider, which would single out the first method.
-        axes.lines[-1].set(linewidth=_LINE_WIDTH, markersize=_MARKER_SIZE)
     axes.set_xlabel(AXES[axis])
     _name_axis(axes, "y", outcome, outcome.metric, 30)
     axes.locator_params(axis="x", nbins=4)
