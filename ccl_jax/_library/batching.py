@@ -104,7 +104,9 @@ def batches(
         the epoch's index here, so that every epoch is shuffled differently.
       seed: The seed of the shuffling.
       weights: The nonnegative weights of the losses, `[samples]` or `[samples, tokens]`. They become the
-        `mask` of each batch, with 0 for padding.
+        `mask` of each batch, with 0 for padding. "tree-all-reduce" then minimizes the weighted mean over
+        the examples or tokens of all agents. With gossip, the weights apply within each agent's batch.
+        Feature losses skip entries of weight 0, and weight all others equally.
       site_batch_sizes: The `site_batch_size` of `train_at_site` for each agent; None means
         whole batches. An agent uses a random subset of each batch, with larger weights in the `mask`, so
         that the expected gradient is unchanged. The subsets are repeated as padding up to the largest

@@ -125,9 +125,12 @@ class Scoring:
 def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
     """Returns the parameters with which each agent's model should be evaluated or saved.
 
-    They differ from `state.params` for push-sum algorithms and for schedule-free optimizers. With gossip
-    or "diloco", each agent has its own schedule-free state, which drifts if the agents' data differ.
-    Only the `consensus` of the result is then a good model.
+    They differ from `state.params` for push-sum algorithms and for schedule-free optimizers. The trainer
+    and real sites evaluate and return the same weights.
+
+    With gossip or "diloco", the agents do not share the state of a schedule-free optimizer. If their
+    data differ, each agent's averaged weights can be close to chance, although their mean is a good
+    model. Use the `consensus` of the result in that case, or train with "tree-all-reduce".
 
     Args:
       step: The step from `make_train_step`, which may have been passed to `jax.jit` or `shard_step`.

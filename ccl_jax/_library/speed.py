@@ -41,7 +41,8 @@ def with_fast_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
 
     The results are equal up to rounding. On other platforms, and for functions without convolutions,
     nothing changes. `make_train_step` and `compute_cross_features` apply this transformation
-    themselves; apply it to the forward pass that you differentiate in a custom step.
+    themselves; apply it to the forward pass that you differentiate in a custom step. The kernels
+    support only first-order reverse-mode derivatives; see `models.plain_layers` for others.
 
     Args:
       fn: A function whose positional arguments are pytrees of arrays, such as an `apply_fn`.

@@ -95,6 +95,17 @@ def make_train_step(
     Most registered algorithms apply a weight decay of 1e-4 by default. Parameters in bfloat16 or float16
     keep their dtype, but are updated and sent in float32.
 
+    Batch norm uses the statistics of each agent's own batch. `init` cannot see the partition, so it
+    warns about batch norm even if the agents' data are similar. These rules apply:
+
+    - In a module from `from_linen`, `from_nnx` or `from_equinox`, a batch norm layer whose parameters
+      are all frozen runs in evaluation mode, and keeps its statistics. A layer without parameters is
+      frozen if its parent is.
+    - A layer that you have put into evaluation mode, such as
+      `nnx.BatchNorm(..., use_running_average=True)`, stays in that mode.
+    - "tree-all-reduce", "diloco" and "all-reduce" average the running statistics without further rounds.
+      With gossip, the statistics stay local unless you pass `gossip_batch_stats=True`.
+
     Args:
       model: `apply_fn(params, inputs) -> (features [batch, F], logits [batch, classes])` for one
         agent, or a `FunctionalModel` if the model has dropout or batch statistics. With a `loss_fn`,
@@ -102,7 +113,9 @@ def make_train_step(
       topology: A `Topology`, a mixing matrix or a networkx graph.
       algorithm: The name of a registered algorithm; or an Optax optimizer, which every agent applies
         locally after gossip; or an `Algorithm`. A graph or network that the algorithm does not support
-        is an error for a name, and a warning for the result of `algorithms.create`.
+        is an error for a name, and a warning for the result of `algorithms.create`. An Optax optimizer
+        may be an `optax.MultiSteps`, or may need the value of the loss, like
+        `optax.contrib.reduce_on_plateau`. Line searches are not supported.
       learning_rate: A number or an Optax schedule. It is required, except with an Optax optimizer,
         which has its own.
       gossip_rate: γ in (0, 1], or a schedule. The default is the algorithm's, usually 1.
@@ -151,11 +164,12 @@ def make_train_step(
       num_classes: The number of classes for the data-variant loss with a `loss_fn`. The default is the
         size of the last axis of the predictions, or of the output "logits".
       trainable: A pytree of booleans that is a prefix of the parameters, or a function that maps the
-        parameters to one, like a mask in Optax. Parameters with False are shared by all agents, and are
-        never changed or sent. Frozen batch norm layers keep their statistics. By default all parameters
-        are trained.
+        parameters to one, like a mask in Optax. Parameters with False are equal at all agents, and are
+        never changed or sent, but the state holds a copy for each agent. By default all parameters are
+        trained.
       microbatch_size: Saves memory by passing at most this many examples at a time to the model and to
-        `loss_fn`. By default, a `loss_fn` gets the whole batch.
+        `loss_fn`. Use it only if the loss treats examples independently. By default, a `loss_fn` gets
+        the whole batch.
       agents_at_once: Saves memory on a GPU or TPU by computing gradients and cross-features in equal
         groups of at most this many agents. Results agree up to rounding. By default, all agents of a
         device form one group. A CPU always computes one agent at a time.

@@ -200,8 +200,9 @@ def register(
     `[agents, agents]` or `[rounds, agents, agents]` whose entry (i, j) counts the edges from j to i.
     The diagonal is ignored. If the function has an argument `seed`, it gets the seed.
 
-    A large time-varying graph needs less memory if the function yields the matrix of each round, or
-    returns a list of SciPy sparse matrices.
+    A time-varying graph repeats after its last round. Only its edges are stored, and training expands
+    only the current round. With many agents, the function needs less memory if it yields the matrix of
+    each round, or returns a list of SciPy sparse matrices, which `graphs.from_matrix` also accepts.
 
     Args:
       usage: The name, followed by its options in capitals, such as "blocks:SIZE".

@@ -190,10 +190,12 @@ def register(
       reference: Its citation.
       apart: Its needs if there are local steps between exchanges; None for the same needs.
       memory: `memory(own) -> pytree` returns the initial state of a stateful loss. The loss then reads
-        `received["memory"]` and returns `(scalar, new state)`.
+        `received["memory"]` and returns `(scalar, new state)`. The state is kept between steps and in
+        checkpoints. Its shapes must not depend on the batch, and no gradient flows through it.
       over_neighbors: "sum" or "mean", how the loss combines the terms of the neighbours' models. It is
-        required only with `cross_neighbors`, which masks some neighbours in each step. A "sum" is then
-        multiplied by the number of neighbours over the number of selected ones.
+        required only with `cross_neighbors`, which skips some neighbours in each step; their entries of
+        `mask` in `received` are False. A "sum" is then multiplied by the number of neighbours over the
+        number of selected ones.
 
     Returns:
       A decorator that returns the function unchanged.

@@ -154,8 +154,15 @@ def register(name: str, *, summary: str, reference: str = "") -> Callable[..., A
 
     - `compress(x, key)` maps a vector `[size]` to the vector that the receiver reconstructs. `x` is one
       array of one agent's message, or one layer of a stacked array. The random key follows the seed,
-      and differs between steps, agents, messages and arrays. If `x` is zero, NaN counts as zero.
+      and differs between steps, agents, messages and arrays. It does not depend on the number of
+      devices.
     - `wire_bytes(size)` returns the number of bytes that are sent for such a vector. It is rounded up.
+
+    Agents compress the difference between a value and their neighbours' copy of it, so the next message
+    corrects the error of this one. The error must therefore be smaller than `x` on average. Do not scale
+    rand-k by `1 / fraction`, and divide the result of any other unbiased compressor, such as QSGD, by
+    one plus its relative variance. The first difference is zero. If `compress` returns NaN for a zero
+    vector, for example because it divides by a norm, the message is zero.
 
     The arguments of the decorated function are the compressor's options. They follow the name in their
     order, separated by colons, as in "rand-k:0.1". Each is converted to the type of its annotation or

@@ -33,7 +33,9 @@ class Faults:
     """The rates at which links and agents fail.
 
     The weight of a dropped message goes to the receiver's own model, or stays with the sender in
-    push-sum. The faults of a step depend only on the seed, the step and the faults of the step before.
+    push-sum. With a symmetric mixing matrix, gossip therefore still preserves the mean of all models,
+    unless links fail in only one direction. Agents can be offline from the first step. The faults of a
+    step depend only on the seed, the step and the faults of the step before.
 
     Attributes:
       drop: The probability that a link drops its messages in a step, in [0, 1).

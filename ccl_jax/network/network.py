@@ -20,6 +20,33 @@ class Network(Setup):
     `make_train_step` and the trainer build the network themselves. Build one to run an algorithm with
     `algorithms.advance`, or to test it.
 
+    **Noise** is added before compression, and all receivers of a message see the same noisy values. No
+    noise is added to an agent's own model or to batch normalization statistics.
+
+    **Stacked and fused weights.** Compression traces the model once to find the matrices in each array,
+    and compresses them separately. The pieces depend on how the model uses the array:
+
+    - If it scans over the array or selects layers by index, each layer is a piece, also for biases.
+    - If it uses the array in a product with further axes, for example over heads, experts or a `vmap`
+      axis, each matrix is a piece.
+    - If it splits the array or the layer's result, as for fused queries, keys and values, each part is a
+      piece.
+    - If it looks up rows, each table is a piece. "int4" and "int2" give every row a scale, and rows
+      without a gradient stay zero.
+    - The kernel of a convolution stays whole. "int4" and "int2" decorrelate the positions of its window.
+    - Any other array is divided into matrices along its last two axes of at least 16 entries, or else
+      along its longest axes. Empty arrays are allowed.
+
+    Heads and fused parts stay together if separating them would enlarge their message by more than half.
+    With "int4" and "int2", this is the case for parts of at most 1,024 entries; each of their rows and
+    columns still has its own scale. Heads that are created only by reshaping a layer's output also stay
+    together, as do fused parts that are interleaved head by head.
+
+    In your own algorithm, an array of a message is divided in the same way if it has the shape of a
+    parameter and its path ends with that parameter's path. Other arrays are compressed whole, or as
+    stacks of matrices with "int4" and "int2". "comp-ngc" and "comp-cga" compress their cross-gradients
+    themselves, with one scale per array.
+
     Args:
       topology: The graph and its mixing weights.
       compressor: The result of `ccl_jax.network.compression.make`, or None. Neighbours keep a copy of

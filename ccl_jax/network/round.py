@@ -144,12 +144,16 @@ class Round:
 
     @property
     def neighbor_weights(self) -> jax.Array:
-        """`[agents, degree]` float: w_ij for each table entry (shared by entries that repeat)."""
+        """`[agents, degree]` float, the mixing weight of each entry of `gather`.
+
+        The weight is 0 for padding and for a dropped message. Entries that repeat a neighbour share
+        that neighbour's weight.
+        """
         return self._links.tables.neighbor_weights
 
     @property
     def own_weights(self) -> jax.Array:
-        """`[agents]` float: w_ii, with the weights of neighbours whose messages are lost."""
+        """`[agents]` float, the weight of an agent's own value, plus those of dropped messages."""
         return self._links.tables.own_weights
 
     @property

@@ -28,6 +28,9 @@ _BUILT_IN_MODULES = ("ccl_jax.tasks.heart", "ccl_jax.tasks.shakespeare")
 class TaskData(NamedTuple):
     """The examples of a task, which its registered function returns.
 
+    Arrays of 64 bits are converted to float32 and int32. Before training, the run checks that all
+    numbers are finite, and evaluates the untrained model.
+
     Attributes:
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
         random-access source of such tuples, as for `evaluate`.
@@ -132,7 +135,10 @@ def register(
       params: One agent's initial parameters, or a function that maps a random key to them.
       model_state: The other variables of a `FunctionalModel`.
       loss_fn: As for `make_train_step`. By default, the loss is the cross-entropy, and the model must
-        return `(features, logits)`.
+        return `(features, logits)`. The batches of small agents are padded. If the loss compares the
+        examples of a batch, as a Cox or contrastive loss does, define it as
+        `loss_fn(outputs, targets, mask)`, and exclude the examples whose `mask` is False. The test loss
+        is then a mean over batches of `eval_batch_size` examples.
       metrics: `Metric` objects, or the names "loss", "accuracy", "balanced_accuracy", "macro_f1" and
         "auc". The first one decides which checkpoint or hyperparameter is the best. The loss is always
         added. Without a `loss_fn`, the default is the accuracy.

@@ -27,15 +27,23 @@ MetricFn = Callable[[np.ndarray, np.ndarray], float]
 class Metric:
     """A metric with its direction and unit, for `evaluate` and `tasks.register`.
 
+    In a task, a metric can be undefined on a client, for example because the client has only one class.
+    The function signals this by returning NaN, or by raising `ValueError` or `ZeroDivisionError`. The
+    mean and the worst value over clients omit such a client, and any client without test examples.
+    However, if the metric was defined on the client for the untrained model, the model is the cause, and
+    the mean and the worst value are also undefined.
+
     Attributes:
       name: A name of letters, digits and underscores.
       function: `function(outputs, targets)`, which returns a number. It receives one model's outputs
         on a whole test set and the targets, as NumPy arrays `[examples, ...]`, without the examples of
         weight 0. If the metric is undefined on these examples, it returns NaN. Without a function, the
         metric is the mean of the one with this name that the `loss_fn` returns.
-      higher_is_better: The direction, which tuning, rankings and the best checkpoint follow.
+      higher_is_better: The direction, which tuning, targets, rankings, verdicts and the best checkpoint
+        follow.
       unit: The unit in tables and figures. With "%", a fraction is shown as a percentage.
-      chance: The value with which a diverged run counts. A task's default is its untrained model's.
+      chance: The value with which a diverged run counts. For a task, the default is the value of the
+        untrained model. In tables, the run counts as the worst finished run if that is worse.
 
     Example:
       >>> def median_error(outputs, targets):

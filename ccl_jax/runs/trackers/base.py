@@ -48,7 +48,11 @@ class Tracker:
     """The base class of experiment trackers.
 
     A subclass overrides the methods that it needs. An exception in one of them becomes a warning, and
-    training continues without the tracker.
+    training continues without the tracker. The built-in trackers first retry an unreachable server:
+    Weights & Biases for 90 seconds, and MLflow for four minutes (see `MLFLOW_HTTP_REQUEST_MAX_RETRIES`).
+
+    A resumed run continues in the same tracker run. After a rollback, or if the run directory was
+    copied, a new tracker run receives all valid metrics.
 
     Args:
       run: The run, with the attributes `directory`, `settings`, `name` and `group`.
