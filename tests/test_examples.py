@@ -24,6 +24,7 @@ from experiments.study import catalogue
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").glob("*.md"))
+INDEX = ROOT / "examples/README.md"
 EXAMPLES = ("extending", "library", "losses", "tasks", "time")
 
 # A block of Python and, if the next block is one of text, what it prints.
@@ -192,7 +193,26 @@ def test_all_examples_are_run():
         assert len(BLOCK.findall(text)) == text.count("```python")
 
 
-@pytest.mark.parametrize("page", [*sorted(ROOT.glob("*.md")), *PAGES], ids=lambda page: page.name)
+def test_the_index_lists_every_example_with_its_command():
+    listed = {}
+    for first, *cells in rows(INDEX.read_text()):
+        if link := re.fullmatch(r"\[(.+)\]\(\1\)", first):
+            listed[link[1]] = cells
+    files = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*.sh")]
+    assert sorted(listed) == sorted(path.name for path in files)
+    sources = "".join(path.read_text() for path in files)
+    for name, cells in listed.items():
+        assert all(cells), name
+        if len(cells) == 1:  # Only a module that other examples import may lack a command.
+            assert re.search(rf"^(import|from) {Path(name).stem}\b", sources, re.MULTILINE), name
+        else:
+            _, command, _ = cells
+            assert re.match(rf"`(python|sh) examples/{name}[ `]", command), name
+
+
+@pytest.mark.parametrize(
+    "page", [*sorted(ROOT.glob("*.md")), *PAGES, INDEX], ids=lambda page: page.name
+)
 def test_links_lead_somewhere(page):
     for target in re.findall(r"\]\(([^)]+)\)", page.read_text()):
         if re.match(r"[a-z]+://", target):
