@@ -112,6 +112,8 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
             f"--{fixed[0]} cannot be set, because each method uses its own value. To change it, "
             "train one method: python -m experiments.cifar10 --preset=small/METHOD."
         )
+    if (speeds := config.speeds()) is not None:
+        speeds.for_agents(config.agents)  # Reports a wrong list or table before the data are read.
     dataset = run_data.first_set(config)
     data = run_data.load(config, dataset)
     methods = contestants(config, data.steps_per_epoch, int(data.partition.sizes.max()), given)

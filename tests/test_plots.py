@@ -40,7 +40,9 @@ def test_equal_curves_do_not_hide_each_other(tmp_path, drawn):
     plots.accuracy_curves({"first": rows, "second": rows}, tmp_path / "a.png")
     below, above = drawn[-1].axes[1].get_lines()
     assert below.get_linewidth() == above.get_linewidth()
-    assert below.get_linestyle() != above.get_linestyle() and below.get_marker() != above.get_marker()
+    assert (
+        below.get_linestyle() != above.get_linestyle() and below.get_marker() != above.get_marker()
+    )
 
 
 @pytest.mark.parametrize(

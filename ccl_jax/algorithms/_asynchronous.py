@@ -51,7 +51,7 @@ class AsynchronousState(NamedTuple):
     Attributes:
       rule: The state of each agent's rule.
       eval_params: The parameters at which each agent is computing its gradient.
-      outbox: The message that each agent has under way; () if the exchanges are mutual.
+      outbox: `[agents, slots, ...]`, the messages that are under way; () if the exchanges are mutual.
       agenda: The events that are under way.
     """
 
@@ -98,8 +98,8 @@ def asynchronous(
     argument is an `Event`.
 
     A step of the result uses at most one gradient of each agent, and the metrics count only these. The
-    batches of the other agents are skipped. An agent has at most one contact of its own under way, and
-    receives one message at a time. The mixing weights of the graph are not used.
+    batches of the other agents are skipped. An agent has up to eight one-way messages under way, or one
+    mutual exchange of its own. The mixing weights of the graph are not used.
 
     Args:
       update: `update(grads, eval_params, params, state, event) -> (params, state)` applies a gradient.
@@ -193,10 +193,11 @@ class _Rule:
         keys = comm.agent_keys("first gradient")
         eval_params, state = trees.copy(jax.vmap(start_agent)(params, comm.ids, keys))
         messages = self._message_shapes(params, state)
-        agenda = comm.scheduler(self.pattern, message_bytes(messages, lead=0)).start()
-        empty = jax.tree.map(lambda x: jnp.zeros((len(comm.ids), *x.shape), x.dtype), messages)
+        scheduler = comm.scheduler(self.pattern, message_bytes(messages, lead=0))
+        slots = (len(comm.ids), scheduler.slots)
+        empty = jax.tree.map(lambda x: jnp.zeros((*slots, *x.shape), x.dtype), messages)
         outbox = () if self.pattern.mutual else empty
-        return AsynchronousState(state, eval_params, outbox, trees.Shared(agenda))
+        return AsynchronousState(state, eval_params, outbox, trees.Shared(scheduler.start()))
 
     def step(
         self,
@@ -230,7 +231,7 @@ class _Rule:
         self, agents: _Agents, grads: PyTree, event: events.Event, lr: jax.Array, key: jax.Array
     ) -> _Agents:
         """Applies one event. An agent that sends with its update begins its next gradient first."""
-        kind, agent, peer, begins = event
+        kind, agent, peer, slot, begins = event
 
         def at(one: jax.Array, other: jax.Array, call: int) -> Event:
             return Event(one, other, lr, jax.random.fold_in(key, call))
@@ -258,14 +259,15 @@ class _Rule:
             eval_params, state = self._call("begin", own.params, own.rule, at(number, number, call))
             return [own._replace(eval_params=eval_params, rule=state)]
 
+        change_if = functools.partial(_change_if, slot)
         arrive = exchange if self.pattern.mutual else deliver
-        agents = _change_if(self.pattern.uses_gradient(kind), update, agents, agent)
-        agents = _change_if(kind == events.ARRIVE, arrive, agents, agent, peer)
-        agents = _change_if(begins[0], functools.partial(begin, agent, 5), agents, agent)
+        agents = change_if(self.pattern.uses_gradient(kind), update, agents, agent)
+        agents = change_if(kind == events.ARRIVE, arrive, agents, agent, peer)
+        agents = change_if(begins[0], functools.partial(begin, agent, 5), agents, agent)
         if self.pattern.waits_for_message:
-            agents = _change_if(begins[1], functools.partial(begin, peer, 6), agents, peer)
+            agents = change_if(begins[1], functools.partial(begin, peer, 6), agents, peer)
         if not self.pattern.mutual:
-            agents = _change_if(kind == events.SEND, post, agents, agent)
+            agents = change_if(kind == events.SEND, post, agents, agent)
         return agents
 
     def _change(
@@ -301,6 +303,7 @@ class _Rule:
 
 
 def _change_if(
+    slot: jax.Array,
     condition: jax.Array,
     change: Callable[..., list[_Agents]],
     agents: _Agents,
@@ -308,19 +311,25 @@ def _change_if(
 ) -> _Agents:
     """If the condition holds, replaces the rows of some agents by the result of `change(*rows)`.
 
+    Of an outbox, the row is the message in `slot`.
+
     An event must cost only its own rows. XLA would copy those of all agents for a `jax.lax.cond`, and
     also if it could fuse a read into a later write.
     """
 
     def changed_leaves(agents: _Agents) -> list[dict[int, jax.Array]]:
         rows = [_row(agents, number) for number in numbers]
+        rows = [row._replace(outbox=_row(row.outbox, slot)) for row in rows]
         return list(map(_differing_leaves, change(*rows), rows))
 
     def write(_: jax.Array, agents: _Agents) -> _Agents:
         leaves, structure = jax.tree.flatten(agents)
+        first_of_outbox = len(leaves) - len(jax.tree.leaves(agents.outbox))
         for number, row in zip(numbers, lowering.in_one_call(changed_leaves, agents), strict=True):
             for k, x in row.items():
-                leaves[k] = jax.lax.dynamic_update_index_in_dim(leaves[k], x, number, 0)
+                place = (number,) if k < first_of_outbox else (number, slot)
+                start = (*place, *[jnp.int32(0)] * x.ndim)
+                leaves[k] = jax.lax.dynamic_update_slice(leaves[k], x[(None,) * len(place)], start)
         return jax.tree.unflatten(structure, leaves)
 
     return jax.lax.fori_loop(jnp.int32(0), condition.astype(jnp.int32), write, agents)

@@ -64,7 +64,7 @@ def gossip_learning(
       merge: The model with which m is averaged: the "previous" message, as in the paper; the agent's
         "own" model; or its own model with weights by "age" (Hegedűs et al., DAIS 2019).
       period: The time between an agent's messages, as a multiple of the median `seconds_per_step`. An
-        agent waits longer if its previous message has not arrived.
+        agent waits longer if it or its peer lacks the bandwidth.
       momentum: beta of each agent's local momentum.
       nesterov: Whether to use Nesterov's form of the momentum.
       weight_decay: lam, added to the gradient.

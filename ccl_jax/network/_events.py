@@ -1,8 +1,9 @@
 """The order of events in an asynchronous run, which follows from the speeds and the seed alone.
 
 Every agent computes gradients at its own pace, and contacts neighbours that it draws at random. A
-contact starts when the agent's previous one has ended, and the links that it needs are free. Contacts
-that wait for the same link start in the order in which they were requested.
+contact starts when both ends have the bandwidth for it, and those that wait start in the order in which
+they were requested. An agent waits for the end of a mutual exchange before it starts the next, but it
+can have several one-way messages under way, each in its own slot.
 
 A compiled step computes one gradient for every agent. It then takes the events in the order of their
 times, up to the first one that needs a gradient that was begun during this step.
@@ -39,6 +40,9 @@ _HORIZON = 2**30
 # A step may end early without changing the order of events. This limit is seldom reached.
 _MAX_EVENTS_PER_AGENT = 8
 
+# Each slot holds a message, which is usually a copy of the model.
+_MAX_SLOTS = 8
+
 
 class Pattern(NamedTuple):
     """When agents communicate and compute; `algorithms.asynchronous` documents the fields."""
@@ -53,24 +57,26 @@ class Pattern(NamedTuple):
 
 
 class Agenda(NamedTuple):
-    """The events that are under way. All arrays are `[N]`, and int32 unless stated otherwise.
+    """The events that are under way. Arrays are `[N]` and int32, unless stated otherwise.
 
     Attributes:
       gradient_at: When the agent's gradient is complete, or `_NEVER` if the agent is idle.
       timer_at: When its timer requests the next contact. It is not used without a period.
-      arrival_at: When its current contact ends, or `_NEVER` if there is none.
-      free_at: When its link is available to another contact.
-      peer: The other end of its current contact.
+      arrival_at: `[N, slots]`, when each of its contacts ends, or `_NEVER` if the slot is empty.
+      sends_until: When it has sent its last message.
+      free_at: When it can receive another message.
+      peer: `[N, slots]`, the other end of each contact.
       contacts: The number of contacts that it has started.
       next_edge: The position of its next peer among its neighbours.
       has_message: Bool, whether a message has arrived since its last gradient began.
       depth: The longest chain of messages that has reached it, minus the longest of all agents.
-      sent_depth: Its `depth` when its current contact started.
+      sent_depth: `[N, slots]`, its `depth` when each contact started.
     """
 
     gradient_at: jax.Array
     timer_at: jax.Array
     arrival_at: jax.Array
+    sends_until: jax.Array
     free_at: jax.Array
     peer: jax.Array
     contacts: jax.Array
@@ -87,12 +93,14 @@ class Event(NamedTuple):
       kind: `ARRIVE`, `UPDATE` or `SEND`. Without a period, `SEND` includes the agent's update.
       agent: The agent that updates its model, or that starts or has started the contact.
       peer: The other end of the contact.
+      slot: The contact's slot at the agent.
       begins: `[2]` bool, whether the agent and the peer begin a gradient after the event.
     """
 
     kind: jax.Array
     agent: jax.Array
     peer: jax.Array
+    slot: jax.Array
     begins: jax.Array
 
 
@@ -136,9 +144,11 @@ class Scheduler:
       degrees: `[N]`, their number.
       seconds_per_tick: The unit of all durations.
       compute: `[N]`, the duration of a gradient.
-      transfer: `[N, degree]`, how long a contact occupies the links.
+      transfer: `[N, degree]`, the time to send a message, at the rate of the slower end.
+      receiving: `[N]`, the time for which a message takes up an agent's bandwidth.
       contact: `[N, degree]`, the duration of a contact, including its latency.
       period: The interval of the timers.
+      slots: The number of contacts that an agent can have under way.
     """
 
     pattern: Pattern
@@ -148,8 +158,10 @@ class Scheduler:
     seconds_per_tick: float
     compute: jax.Array
     transfer: jax.Array
+    receiving: jax.Array
     contact: jax.Array
     period: int
+    slots: int
 
     @classmethod
     def create(cls, network: Setup, pattern: Pattern, size: int) -> "Scheduler":
@@ -172,6 +184,8 @@ class Scheduler:
             latency[agent, edge] = sum(rates.latency_seconds(*link) for link in links)
         compute, contact = rates.seconds_per_step, transfer + latency
         period = (pattern.period or 0) * float(np.median(compute))
+        shortest_interval = max(period or compute.min(), transfer[is_edge].min())
+        slots = min(1 + math.ceil(latency.max() / shortest_interval), _MAX_SLOTS)
         longest = max(compute.max(), contact.max(), period)
         tick = 10.0 ** (math.ceil(math.log10(longest)) - _DIGITS)
 
@@ -186,27 +200,30 @@ class Scheduler:
             tick,
             in_ticks(compute, at_least=1),
             in_ticks(transfer),
+            in_ticks(size / rates.bytes_per_second),
             in_ticks(contact),
             max(round(period / tick), 1),
+            1 if pattern.mutual else slots,
         )
 
     def start(self) -> Agenda:
         """Returns the agenda at time 0, when every agent begins its first gradient."""
         agents = jnp.arange(len(self.compute), dtype=jnp.int32)
-        zeros = jnp.zeros_like(agents)
+        zeros, by_slot = jnp.zeros_like(agents), jnp.zeros((len(agents), self.slots), jnp.int32)
         phase_key = jax.random.fold_in(self.key, len(agents))
         phases = jax.random.randint(phase_key, agents.shape, 0, self.period, jnp.int32)
         return Agenda(
             gradient_at=self.compute,
             timer_at=self.period + phases,
-            arrival_at=jnp.full_like(agents, _NEVER),
+            arrival_at=jnp.full_like(by_slot, _NEVER),
+            sends_until=zeros,
             free_at=zeros,
-            peer=agents,
+            peer=by_slot + agents[:, None],
             contacts=zeros,
             next_edge=jax.vmap(self.draw_edge)(agents, zeros),
             has_message=zeros.astype(bool),
             depth=zeros,
-            sent_depth=zeros,
+            sent_depth=by_slot,
         )
 
     def draw_edge(self, agent: jax.Array, contact: jax.Array) -> jax.Array:
@@ -219,7 +236,7 @@ class Scheduler:
         agents, zero = len(self.compute), jnp.int32(0)
         capacity, nobody = _MAX_EVENTS_PER_AGENT * agents, jnp.zeros(agents, bool)
         numbers = jnp.zeros(capacity, jnp.int32)
-        unused = Event(numbers, numbers, numbers, jnp.zeros((capacity, 2), bool))
+        unused = Event(numbers, numbers, numbers, numbers, jnp.zeros((capacity, 2), bool))
         empty = Events(unused, zero, nobody, jnp.zeros(agents, jnp.int32), zero, jnp.float32(0))
 
         def continues(carry: tuple[_Progress, tuple[jax.Array, ...]]) -> jax.Array:
@@ -246,11 +263,12 @@ class Scheduler:
         requested = agenda.timer_at if has_timers else agenda.gradient_at
         peers = jnp.take_along_axis(self.neighbors, agenda.next_edge[:, None], axis=1)[:, 0]
         send_at = jnp.maximum(jnp.maximum(requested, now), agenda.free_at[peers])
-        if self.pattern.mutual:
-            send_at = jnp.maximum(send_at, agenda.free_at)
-        send_at = jnp.where(agenda.arrival_at == _NEVER, send_at, _NEVER)
+        send_at = jnp.maximum(
+            send_at, agenda.free_at if self.pattern.mutual else agenda.sends_until
+        )
+        send_at = jnp.where(agenda.arrival_at.max(axis=1) == _NEVER, send_at, _NEVER)
         update_at = agenda.gradient_at if has_timers else jnp.full_like(send_at, _NEVER)
-        times = jnp.stack([agenda.arrival_at, update_at, send_at])
+        times = jnp.stack([agenda.arrival_at.min(axis=1), update_at, send_at])
         kind = times.min(axis=1).argmin().astype(jnp.int32)
         time = times.min()
         priorities = jnp.where(kind == SEND, requested, 0)
@@ -266,8 +284,10 @@ class Scheduler:
         updates = (everyone == agent) & self.pattern.uses_gradient(kind)
         agenda = agenda._replace(gradient_at=jnp.where(updates, _NEVER, agenda.gradient_at))
         branches = [self._arrive, lambda agenda, *_: agenda, self._send]
-        agenda = jax.lax.switch(kind, branches, agenda, now, agent)
-        peer = agenda.peer[agent]
+        arrivals = agenda.arrival_at[agent]
+        slot = jnp.where(kind == ARRIVE, arrivals.argmin(), arrivals.argmax()).astype(jnp.int32)
+        agenda = jax.lax.switch(kind, branches, agenda, now, agent, slot)
+        peer = agenda.peer[agent, slot]
 
         begins = agenda.gradient_at == _NEVER
         if self.pattern.waits_for_message:
@@ -277,7 +297,9 @@ class Scheduler:
             has_message=agenda.has_message & ~begins,
         )
 
-        event = Event(kind, agent, peer, jnp.stack([begins[agent], begins[peer] & (peer != agent)]))
+        event = Event(
+            kind, agent, peer, slot, jnp.stack([begins[agent], begins[peer] & (peer != agent)])
+        )
         senders = (everyone == agent) | ((everyone == peer) & self.pattern.mutual)
         result = result._replace(
             events=jax.tree.map(lambda xs, x: xs.at[result.length].set(x), result.events, event),
@@ -287,26 +309,26 @@ class Scheduler:
         )
         return _Progress(agenda, now, progress.has_begun | begins, result)
 
-    def _send(self, agenda: Agenda, now: jax.Array, agent: jax.Array) -> Agenda:
+    def _send(self, agenda: Agenda, now: jax.Array, agent: jax.Array, slot: jax.Array) -> Agenda:
         edge, contacts = agenda.next_edge[agent], agenda.contacts[agent] + 1
         peer = self.neighbors[agent, edge]
+        receivers = self._receivers(agent, peer)
         return agenda._replace(
             timer_at=agenda.timer_at.at[agent].set(now + self.period),
-            arrival_at=agenda.arrival_at.at[agent].set(now + self.contact[agent, edge]),
-            free_at=agenda.free_at.at[self._receivers(agent, peer)].set(
-                now + self.transfer[agent, edge]
-            ),
-            peer=agenda.peer.at[agent].set(peer),
+            arrival_at=agenda.arrival_at.at[agent, slot].set(now + self.contact[agent, edge]),
+            sends_until=agenda.sends_until.at[agent].set(now + self.transfer[agent, edge]),
+            free_at=agenda.free_at.at[receivers].set(now + self.receiving[receivers]),
+            peer=agenda.peer.at[agent, slot].set(peer),
             contacts=agenda.contacts.at[agent].set(contacts),
             next_edge=agenda.next_edge.at[agent].set(self.draw_edge(agent, contacts)),
-            sent_depth=agenda.sent_depth.at[agent].set(agenda.depth[agent]),
+            sent_depth=agenda.sent_depth.at[agent, slot].set(agenda.depth[agent]),
         )
 
-    def _arrive(self, agenda: Agenda, now: jax.Array, agent: jax.Array) -> Agenda:
-        receivers = self._receivers(agent, agenda.peer[agent])
-        depth = agenda.sent_depth[agent] + len(receivers)
+    def _arrive(self, agenda: Agenda, now: jax.Array, agent: jax.Array, slot: jax.Array) -> Agenda:
+        receivers = self._receivers(agent, agenda.peer[agent, slot])
+        depth = agenda.sent_depth[agent, slot] + len(receivers)
         return agenda._replace(
-            arrival_at=agenda.arrival_at.at[agent].set(_NEVER),
+            arrival_at=agenda.arrival_at.at[agent, slot].set(_NEVER),
             has_message=agenda.has_message.at[receivers].set(True),
             depth=agenda.depth.at[receivers].max(depth),
         )
@@ -360,6 +382,7 @@ def _move_origin(agenda: Agenda, now: jax.Array, rounds: jax.Array) -> Agenda:
         gradient_at=from_now(agenda.gradient_at),
         timer_at=from_now(agenda.timer_at),
         arrival_at=from_now(agenda.arrival_at),
+        sends_until=from_now(agenda.sends_until),
         free_at=from_now(agenda.free_at),
         depth=agenda.depth - rounds,
         sent_depth=agenda.sent_depth - rounds,

@@ -31,18 +31,22 @@ class LinkTable(NamedTuple):
       bandwidth_mbps: `[sender, receiver]`, the bandwidth; infinite if only the agents limit it.
       source: The name of the table in messages.
       names: The name of each agent, if the table uses names.
+      is_ambiguous: Whether the column's name leaves open if it holds round trips.
     """
 
     latency_ms: np.ndarray
     bandwidth_mbps: np.ndarray
     source: str = "latency_ms"
     names: tuple[str, ...] = ()
+    is_ambiguous: bool = False
 
     def describe(self) -> str:
         """Returns how the table was interpreted, as the end of a sentence; it may be empty."""
         facts = []
         if np.isfinite(self.bandwidth_mbps).any():
             facts.append(f"{self.source} also limits the bandwidth of each link")
+        if self.is_ambiguous:
+            facts.append("if the column delay_ms holds round trips, rename it to round_trip_ms")
         if self.names:
             facts.append(f"agents 0 to {len(self.names) - 1} are {', '.join(self.names)}")
         return "".join(f"; {fact}" for fact in facts)
@@ -68,7 +72,7 @@ def read(path: str, agents: int) -> LinkTable:
         latency_ms = _number(where, latency_column, cells, ranges.NOT_NEGATIVE)
         latency_ms *= _LATENCY_COLUMNS[latency_column]
         bandwidth_mbps = math.inf
-        if bandwidth_column is not None:
+        if bandwidth_column is not None and cells[bandwidth_column]:
             bandwidth_mbps = _number(where, bandwidth_column, cells, ranges.POSITIVE)
             bandwidth_mbps *= _BANDWIDTH_COLUMNS[bandwidth_column]
         values = (latency_ms, bandwidth_mbps)
@@ -79,7 +83,8 @@ def read(path: str, agents: int) -> LinkTable:
             )
 
     shape = (agents, agents)
-    table = LinkTable(np.full(shape, math.nan), np.full(shape, math.inf), path, names)
+    empty = np.full(shape, math.nan), np.full(shape, math.inf)
+    table = LinkTable(*empty, path, names, is_ambiguous=latency_column == "delay_ms")
     reversed_links = {link[::-1]: values for link, values in links.items()}
     for link, values in (reversed_links | links).items():
         table.latency_ms[link], table.bandwidth_mbps[link] = values
@@ -93,10 +98,11 @@ def _read_rows(path: str) -> tuple[list[str], dict[int, list[str]]]:
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
         raise ValueError(
-            f"The table of links {path} cannot be read: {reason}. For latency_ms, pass one number or "
-            "the path of a CSV file with the columns a, b and latency_ms."
+            f"latency_ms is {path!r}, which is neither a number nor a readable file ({reason}). Pass "
+            "one number, or for different latencies a CSV file with the columns a, b and latency_ms."
         ) from None
-    delimiter = max(",;\t", key="".join(lines[:1]).count)
+    lines = ["" if line.lstrip().startswith("#") else line for line in lines]
+    delimiter = max(",;\t", key=next(filter(str.strip, lines), "").count)
     rows = {
         line: [cell.strip() for cell in row]
         for line, row in enumerate(csv.reader(lines, delimiter=delimiter), 1)
@@ -131,19 +137,28 @@ def _number_agents(
 ) -> tuple[dict[str, int], tuple[str, ...]]:
     """Returns the agent at each end of a link, and the agents' names if the ends are not numbers."""
     names = tuple(dict.fromkeys(ends))
-    if all(name.isdecimal() for name in names):
-        if (largest := max(map(int, names))) >= agents:
+    if all(map(_is_agent_number, names)):
+        numbers = {name: int(float(name)) for name in names}
+        if (largest := max(numbers.values())) >= agents:
             raise ValueError(
                 f"{path} lists agent {largest}, but there are {agents} agents. Number them from 0 to "
                 f"{agents - 1}, or change the number of agents."
             )
-        return {name: int(name) for name in names}, ()
+        return numbers, ()
     if len(names) != agents:
         raise ValueError(
             f"{path} names {len(names)} agents ({', '.join(names)}), but the run has {agents}. Use "
             f"{len(names)} agents, or list the links of exactly {agents}."
         )
     return {name: number for number, name in enumerate(names)}, names
+
+
+def _is_agent_number(text: str) -> bool:
+    """NumPy and pandas often write whole numbers as 2.0 or 2.000e+00."""
+    try:
+        return float(text).is_integer() and float(text) >= 0
+    except ValueError:
+        return False
 
 
 def _number(where: str, column: str, cells: Mapping[str, str], allowed: ranges.Range) -> float:

@@ -70,7 +70,7 @@ class NetworkSettings:
     )
     budget_seconds: float | None = setting(
         None,
-        "train for this many modelled seconds. --epochs then counts equal periods of that time, and "
+        "train for this many modelled seconds. --epochs then counts equal periods of the run, and "
         "the data repeat as often as they fit",
         ranges.POSITIVE,
         keyword_only=True,

@@ -94,7 +94,9 @@ class Rates:
     def describe(self) -> str:
         """Returns the speeds in words, so that a user can see what was assumed."""
         megabits = self.bytes_per_second / _BYTES_PER_MEGABIT
-        bandwidth = f"{_span(megabits)} Mbit/s" if np.isfinite(megabits).any() else "any bandwidth"
+        bandwidth = (
+            f"{_span(megabits)} Mbit/s" if np.isfinite(megabits).any() else "unlimited bandwidth"
+        )
         return (
             f"{_span(self.seconds_per_step)} s of computation per step, {bandwidth} per agent, and "
             f"{_span(self.links.latency_ms)} ms of one-way latency{self.links.describe()}"

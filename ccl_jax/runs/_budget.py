@@ -3,13 +3,14 @@
 The learning-rate schedule needs the number of steps in advance. It is found by a dry run of the real
 step, from which the compiler removes everything that the messages do not depend on.
 
-The steps are divided into `epochs` equal periods, and the batches continue from one period to the next.
-Methods with the same budget therefore warm up and are evaluated at about the same modelled times.
+The steps are divided into `epochs` nearly equal periods, and the batches continue from one period to the
+next. Methods with the same budget therefore warm up and are evaluated at about the same modelled times.
 """
 
 import itertools
 import math
 from collections.abc import Callable, Iterator
+from fractions import Fraction
 from typing import Any
 
 import jax
@@ -34,14 +35,14 @@ def fit(fitter: Fitter) -> Run:
     assert config.budget_seconds is not None
     steps = _steps_within(fitter, config.budget_seconds)
     # A run ends with an exchange, so that no local steps remain unshared.
-    unit = math.lcm(config.epochs, config.local_steps)
-    if steps < unit:
+    usable = steps // config.local_steps * config.local_steps
+    if usable < config.epochs:
         raise ValueError(
             f"budget_seconds is {config.budget_seconds:g}, which allows {steps} steps of "
-            f"{config.label}, but {config.epochs} epochs need at least {unit}. Raise --budget_seconds, "
-            "or lower --epochs, which is the number of equal periods of the budget."
+            f"{config.label}, but a run needs one whole exchange, and one step in each of its "
+            f"{config.epochs} epochs. Raise --budget_seconds, or lower --epochs."
         )
-    return building.with_epoch_steps(fitter.run, steps // unit * unit // config.epochs)
+    return building.with_epoch_steps(fitter.run, Fraction(usable, config.epochs))
 
 
 def seconds_after_each_step(fitter: Fitter, steps: int) -> list[float]:

@@ -152,6 +152,11 @@ def write_results(
             f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
             "been at chance level; try a lower --lr"
         )
+    if rows[-1].get("samples_seen_per_agent_min") == 0:
+        hosts.note(
+            f"warning: {config.label}, seed {config.seed}: At least one agent has not trained on any "
+            "sample, because it is too slow for the length of the run."
+        )
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
     _draw(run, f"{metric.name}.png", lambda: plot)

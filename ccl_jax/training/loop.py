@@ -148,7 +148,9 @@ def fit(
     if how.skip_divergence:
         data_step = skip_non_finite(data_step)
     size = min(how.chunk_steps, feed.steps)
-    lengths = {size, feed.steps % size, (feed.steps - start.position) % size} - {0}
+    epoch_lengths = getattr(feed, "epoch_lengths", {feed.steps})  # They differ under a time budget.
+    rests = {(steps - first) % size for steps in epoch_lengths for first in (0, start.position)}
+    lengths = {size, *rests} - {0}
     begin_chunk = how.begin_chunk
     if begin_chunk is None:
         with compiling(describe_programs(lengths)):

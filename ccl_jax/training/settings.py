@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Iterable
+from fractions import Fraction
 from typing import Any
 
 from ccl_jax import algorithms, losses, models, ranges
@@ -138,26 +139,26 @@ class TrainingSettings:
         "such as defective:3,cracked:2; default: equal weights",
     )
 
-    def hyperparameters(self, epoch_steps: int = 1) -> dict[str, Any]:
+    def hyperparameters(self, epoch_steps: int | Fraction = 1) -> dict[str, Any]:
         """Those of the method that were given, and the steps of the run, where its schedules need them.
 
         Args:
-          epoch_steps: Steps of an epoch.
+          epoch_steps: Steps of an epoch; under a time budget, their mean.
 
         Raises:
           ValueError: An `hparam` is not NAME=VALUE, or is given twice.
         """
         given = {name: getattr(self, name) for name in _FLAGS if getattr(self, name) is not None}
         if isinstance(self.gossip_rate, str):
-            given["gossip_rate"] = schedules.gossip_rate(self.gossip_rate, epoch_steps)
+            given["gossip_rate"] = schedules.gossip_rate(self.gossip_rate, round(epoch_steps))
         given |= _hparams(self.hparam)
         peak = given.get("adam_learning_rate")
         if isinstance(peak, (int, float)) and peak > 0 and self.schedule in schedules.SCHEDULES:
-            steps = epoch_steps * self.epochs, epoch_steps * self.warmup_epochs
+            steps = int(epoch_steps * self.epochs), int(epoch_steps * self.warmup_epochs)
             given["adam_learning_rate"] = schedules.make(self.schedule, peak, *steps)
         method = algorithms.REGISTRY.get(self.algorithm)
         if method and "schedule_steps" in method.hyperparameters:
-            given.setdefault("schedule_steps", epoch_steps * self.epochs)
+            given.setdefault("schedule_steps", int(epoch_steps * self.epochs))
         return given
 
     def feature_losses(self) -> tuple[tuple[str, float], ...]:

@@ -57,27 +57,29 @@ def gossip_learning(setting, gradients, merge, first_timers, period):
     model, merged = [initial] * len(agents), [initial] * len(agents)
     inbox, is_unread = [[initial, initial] for _ in agents], [False] * len(agents)
     complete_at, timer_at = dict(enumerate(setting.compute)), list(first_timers)
-    link_free_at, under_way = [0] * len(agents), {}
+    link_free_at, sends_until, under_way = [0] * len(agents), [0] * len(agents), {}
     done, sent, now = [0] * len(agents), [0] * len(agents), 0
     while True:
-        events = [(end, ARRIVE, 0, i, j) for i, (end, j, _) in under_way.items()]
+        events = [(end, ARRIVE, 0, i, j) for end, i, j in under_way]
         events += [(time, UPDATE, 0, i, i) for i, time in complete_at.items()]
-        for i in set(agents) - set(under_way):
+        for i in agents:
             j = setting.peer(i, sent[i])
-            events.append((max(now, timer_at[i], link_free_at[j]), SEND, timer_at[i], i, j))
+            start = max(now, timer_at[i], sends_until[i], link_free_at[j])
+            events.append((start, SEND, timer_at[i], i, j))
         time, kind, _, i, j = min(events)
         if kind == UPDATE and sum(done) == gradients:
             return np.stack([weights for weights, _ in model]), done, sent, now
         now = time
         if kind == SEND:
-            under_way[i] = (now + setting.transfer + setting.latency, j, model[i])
+            under_way[now + setting.transfer + setting.latency, i, j] = model[i]
+            sends_until[i] = now + setting.transfer
             link_free_at[j], timer_at[i], sent[i] = (
                 now + setting.transfer,
                 now + period,
                 sent[i] + 1,
             )
         elif kind == ARRIVE:
-            inbox[j].append(under_way.pop(i)[2])
+            inbox[j].append(under_way.pop((now, i, j)))
             is_unread[j] = True
         else:
             weights, age = merged[i]

@@ -26,6 +26,7 @@ NETWORKS = {
     "instant messages": (["1", "1", "1", "10", "1", "1"], "0", "0"),
     "unequal agents": (["0.3", "0.1", "0.25", "1.7", "0.1", "0.45"], "0.02", "0.035"),
     "slow links": (["0.1"] * AGENTS, "0.25", "0.04"),
+    "long links": (["0.1"] * AGENTS, "0.01", "0.73"),
 }
 
 
@@ -92,7 +93,12 @@ def test_ad_psgd_equals_the_event_loop(network, graph):
 
 @pytest.mark.parametrize(
     "network, merge",
-    [("unequal agents", "previous"), ("instant messages", "age"), ("slow links", "own")],
+    [
+        ("unequal agents", "previous"),
+        ("instant messages", "age"),
+        ("slow links", "own"),
+        ("long links", "own"),
+    ],
 )
 def test_gossip_learning_equals_the_event_loop(network, merge):
     def reference(setting, gradients, scheduler):
@@ -112,6 +118,17 @@ def test_a_slow_agent_is_counted_only_for_what_it_does():
     assert metrics.traffic.bytes_sent().sum() == (5 * 40 + 4) * 2 * 20
     assert Clock().after(metrics.traffic).seconds == 40
     assert np.isnan(metrics.loss[0, 3]) and np.isfinite(metrics.mean_loss).all()
+
+
+def test_one_way_messages_do_not_wait_for_the_latency():
+    method = algorithms.asynchronous(
+        update=lambda grads, at, params, state, event: (params - event.lr * grads, state),
+        receive=lambda message, params, state, event: ((params + message) / 2, state),
+    )
+    init, step = build(method, Speeds(seconds_per_step=0.1, latency_ms=550))
+    _, metrics = run(step, init(START, X[0]))
+    assert (metrics.samples == 4).all()
+    assert Clock().after(metrics.traffic).seconds < 0.1 * (STEPS + 1)
 
 
 def test_the_peers_follow_the_seed_and_not_the_devices():

@@ -27,6 +27,13 @@ def test_a_spreadsheet_with_names_round_trips_and_bandwidths_is_read(tmp_path):
         rates.latency_seconds(0, 2)
 
 
+def test_floats_are_agent_numbers_and_comments_and_blank_bandwidths_are_allowed(tmp_path):
+    text = "# measured; by ping\na,b,delay_ms,bandwidth_mbps\n2.0,0.0,30,8\n0.0,1.000e+00,10,\n"
+    rates = rates_of(tmp_path, text)
+    assert rates.latency_seconds(0, 1) == 0.01 and rates.transfer_seconds(0, 1, 10**6) == 0
+    assert "rename it to round_trip_ms" in rates.describe()
+
+
 def test_a_link_of_the_graph_must_be_listed_before_training(tmp_path):
     (file := tmp_path / "links.csv").write_text("a,b,latency_ms\n0,1,10\n1,2,20\n")
     Network(graphs.make("chain", 3), speeds=Speeds(latency_ms=file))
@@ -62,7 +69,7 @@ def test_a_malformed_table_is_explained(tmp_path, text, message):
         (Speeds(bandwidth_mbps=[1, 0, 1]), "bandwidth_mbps is 0.0; it must be a number > 0"),
         (Speeds(latency_ms=-1), "it must be a number >= 0"),
         (Speeds(latency_ms=[1, 2, 3]), r"has the shape \(3,\)"),
-        (Speeds(latency_ms="1,2,3"), "pass one number or the path of a CSV file"),
+        (Speeds(latency_ms="1,2,3"), "neither a number nor a readable file"),
     ],
 )
 def test_invalid_speeds_are_explained(speeds, message):

@@ -1,6 +1,7 @@
 """The modelled time and the asynchronous methods in the trainer."""
 
 import signal
+from fractions import Fraction
 
 import jax
 import numpy as np
@@ -25,12 +26,19 @@ def test_a_budget_sets_the_steps_and_the_schedule():
     result = ccl_jax.train(config, save=False)
     assert result["parameters"] * 4 == 41_000
     # The slow agent and its neighbours wait for each other in turn, so two steps take 0.13 + 0.1 +
-    # 0.05 + 0.1 s. Each period gets 10 steps, although a pass over the data has only 4.
+    # 0.05 + 0.1 s. So 20 steps fit, although a pass over the data has only 4.
     assert [row["step"] for row in result.history] == [10, 20]
     assert [row["modelled_seconds"] for row in result.history] == [1.9, 3.8]
     assert result["samples_seen_per_agent"] == 20 * 16
     assert result["lr"] == pytest.approx(0.1 / 10)
     assert 0 < result["local_accuracy_slow_classes"] < 1
+
+
+def test_no_step_of_the_budget_is_lost_to_the_epochs():
+    config = CONFIG.replace(seconds_per_step=0.5, budget_seconds=9.9, epochs=10, eval_every=10)
+    result = ccl_jax.train(config, save=False)
+    assert [row["step"] for row in result.history] == list(range(1, 20, 2))
+    assert result["modelled_seconds"] == 9.5
 
 
 def test_periods_continue_through_the_epochs_of_the_data():
@@ -40,9 +48,9 @@ def test_periods_continue_through_the_epochs_of_the_data():
         def epoch(self, epoch, start=0):
             return iter(range(10 * epoch + start, 10 * epoch + 3))
 
-    periods = _periods.Periods(Feed(), steps=4)
-    assert [list(periods.epoch(k)) for k in (1, 2)] == [[10, 11, 12, 20], [21, 22, 30, 31]]
-    assert list(periods.epoch(2, start=3)) == [31]
+    periods = _periods.Periods(Feed(), Fraction(9, 2))
+    assert [list(periods.epoch(k)) for k in (1, 2)] == [[10, 11, 12, 20], [21, 22, 30, 31, 32]]
+    assert list(periods.epoch(2, start=3)) == [31, 32]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +93,7 @@ def test_the_final_merge_is_timed_and_needs_its_links(tmp_path):
     [
         ({"budget_seconds": 5}, "requires .?.?seconds_per_step"),
         ({"bandwidth_mbps": "10,20"}, "bandwidth_mbps has 2 values, but there are 4 agents"),
-        ({"budget_seconds": 1.5, "seconds_per_step": 1}, "allows 1 steps of dsgd, but 2 epochs"),
+        ({"budget_seconds": 1.5, "seconds_per_step": 1}, "allows 1 steps of dsgd, but a run needs"),
         ({"budget_seconds": 1e9, "seconds_per_step": 1}, "more than 10,000,000 steps"),
     ],
 )

@@ -1,6 +1,7 @@
 """Builds the network, the objective and the learning-rate schedule of a run."""
 
 import dataclasses
+from fractions import Fraction
 
 import optax
 
@@ -42,7 +43,7 @@ def make_parts(
     config: Config,
     objects: Objects,
     num_classes: int = 2,
-    steps: int = 1,
+    steps: int | Fraction = 1,
     blocks: int = 1,
     sites: bool = False,
 ) -> tuple[Network, training.Objective, optax.Schedule]:
@@ -66,7 +67,7 @@ def make_parts(
         feature_losses=config.feature_losses(),
         loss_options=config.loss_options(),
         measure=config.measure_heterogeneity,
-        lambda_warmup_steps=steps * config.lambda_warmup_epochs,
+        lambda_warmup_steps=int(steps * config.lambda_warmup_epochs),
         loss_fn=None if config.task is None else tasks.get(config.task).loss_fn,
     )
     network, objective = assemble(
@@ -79,14 +80,14 @@ def make_parts(
         seed=config.seed,
         gossip_batch_stats=config.gossip_batch_stats,
         devices=blocks,
-        average_from=None if config.merge_at is None else steps * (config.merge_at - 1),
+        average_from=None if config.merge_at is None else int(steps * (config.merge_at - 1)),
         sites=sites,
         speeds=config.speeds(),
         compresses_pieces=compresses_pieces(config),
         **settings.values(config, TalkSettings),
     )
     schedule = objects.schedule or schedules.make(
-        config.schedule, config.lr, steps * config.epochs, steps * config.warmup_epochs
+        config.schedule, config.lr, int(steps * config.epochs), int(steps * config.warmup_epochs)
     )
     return network, objective, schedule
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+from fractions import Fraction
 from typing import Any
 
 import jax
@@ -250,8 +251,8 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
     )
 
 
-def with_epoch_steps(run: Run, steps: int) -> Run:
-    """Returns the same run with epochs of so many steps, and with schedules of that length."""
+def with_epoch_steps(run: Run, steps: Fraction) -> Run:
+    """Returns the same run with epochs of so many steps on average, and with schedules to match."""
     config, objects = run.config, run.objects
     network, objective, schedule = _parts.make_parts(
         config, objects, run.objective.num_classes, steps, run.plan.blocks
@@ -269,7 +270,7 @@ def with_epoch_steps(run: Run, steps: int) -> Run:
     return dataclasses.replace(
         run,
         data=dataclasses.replace(run.data, period_steps=steps),
-        steps=steps * config.epochs,
+        steps=int(steps * config.epochs),
         task=task,
         shared_seen=vars(run).get("seen", run.shared_seen),
         **changes,

@@ -6,6 +6,7 @@ run needs the objects again.
 
 import dataclasses
 from collections.abc import Sequence
+from fractions import Fraction
 from typing import Any
 
 import jax
@@ -47,7 +48,7 @@ class Objects:
             )
 
     def make_algorithm(
-        self, config: Config, epoch_steps: int = 1, sizes: Sequence[int] | None = None
+        self, config: Config, epoch_steps: int | Fraction = 1, sizes: Sequence[int] | None = None
     ) -> algorithms.Algorithm:
         """Builds the algorithm of a run, whose agents have these numbers of training examples."""
         options = config.hyperparameters(epoch_steps)

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Sequence
+from fractions import Fraction
 from typing import Any, cast
 
 import numpy as np
@@ -77,7 +78,7 @@ class Data:
       is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
         the final model, which is trained on all images, may have a weaker one.
       fixed_steps: The setting `steps_per_epoch`.
-      period_steps: The steps of an epoch in a run with `budget_seconds`, once they are known.
+      period_steps: The mean steps of an epoch in a run with `budget_seconds`, once they are known.
     """
 
     dataset: AnyDataset
@@ -94,7 +95,7 @@ class Data:
     has_earlier_model: bool = False
     is_fold: bool = False
     fixed_steps: int | None = None
-    period_steps: int | None = None
+    period_steps: Fraction | None = None
 
     @functools.cached_property
     def guarantee(self) -> Guarantee | None:
@@ -150,7 +151,7 @@ class Data:
         """The number of steps of an epoch."""
         if self.privacy is not None:
             return self.privacy.steps_per_epoch
-        given = self.period_steps or self.fixed_steps
+        given = int(self.period_steps or 0) or self.fixed_steps
         return given or feeds.steps_per_epoch(self.partition, self.batch_size)
 
     @property
