@@ -192,7 +192,13 @@ class Outcome:
     def table_of_other_metrics(self) -> Table:
         """Each method's difference from its baseline in every metric but the first."""
         rows = []
-        for method, cells, _ in self.comparisons(average=True):
+        # A mean over grid points would hide a metric that only some of them have.
+        is_partial = any(
+            len({bool(self.values(cell, method, name)) for cell in self.cells_of(method)}) > 1
+            for method in self.study.methods
+            for name in self.metrics[1:]
+        )
+        for method, cells, _ in self.comparisons(average=not is_partial):
             row = {"grid point": describe_cells(cells), "method": method}
             row["baseline"] = self.study.reference_of(method) or ""
             for quantity in map(self.study.quantity, self.metrics[1:]):

@@ -126,6 +126,8 @@ def test_a_diverged_run_has_chance_on_slow_classes_only_if_its_agents_differ(wri
     found = outcome.Outcome(study, [(x, made_up(x) | {"status": "diverged"}) for x in study.jobs()])
     values = [found.values(cell, "gossip", "local_accuracy_slow_classes") for cell in study.cells]
     assert values == [{}, {0: 0.1}]
+    # A mean over both grid points would have no difference in that metric.
+    assert [row[0] for row in found.table_of_other_metrics()[1]] == ["equal", "unequal"]
 
 
 def test_the_remaining_time_follows_the_length_of_similar_runs(write):
