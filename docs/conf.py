@@ -6,6 +6,7 @@ The repository's root is the source directory, so the relative links of the Mark
 on the site and in a checkout. A broken link is a warning, which -W turns into an error.
 """
 
+import json
 import operator
 import re
 import shutil
@@ -25,13 +26,16 @@ sys.meta_path.remove(ccl_jax.launcher.Finder)
 
 project = "ccl_jax"
 release = ccl_jax.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "experiments/results/**.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/tutorials/*.ipynb", "experiments/results/**.md"]
 html_theme = "furo"
 html_show_copyright = False
 html_copy_source = False
 myst_heading_anchors = 4
+# The site shows the stored output of the tutorials. The tests execute them.
+nb_execution_mode = "off"
+nb_render_markdown_format = "myst"
 default_role = "code"
 autodoc_typehints = "none"
 autodoc_member_order = "bysource"
@@ -39,6 +43,7 @@ autodoc_inherit_docstrings = False
 napoleon_use_ivar = True
 
 SECTIONS = {
+    "Tutorials": ("tutorials/paper", "tutorials/own_method", "tutorials/sites"),
     "Guides": (
         *(
             "library",
@@ -95,6 +100,14 @@ def without_directory_links(page: str, text: str) -> str:
     return LINK.sub(lambda link: link[1] if (parent / link[2]).is_dir() else link[0], text)
 
 
+def with_download_link(page: str, text: str) -> str:
+    """Adds a link to a tutorial's notebook below its introduction."""
+    notebook = json.loads(text)
+    link = f"\n\n**{{download}}`Download this notebook <{Path(page).name}.ipynb>`**"
+    notebook["cells"][0]["source"].append(link)
+    return json.dumps(notebook)
+
+
 def skip_old_names(app: Sphinx, what: str, name: str, member: Any, *_: Any) -> bool | None:
     """Hides the properties that `compat` adds to classes for programs of earlier releases."""
     if not isinstance(member, property):
@@ -110,6 +123,8 @@ def extend_page(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += navigation()
     elif page == "docs/api":
         source[0] = "".join(map(with_reference, re.split(r"(?m)^(?=## )", source[0])))
+    elif page.startswith("docs/tutorials/"):
+        source[0] = with_download_link(page, source[0])
     elif page.startswith("experiments/"):
         # The results of studies are reached by links, not from the sidebar.
         title = "" if source[0].startswith("# ") else f"# {Path(page).parent.name}\n\n"

@@ -1,4 +1,4 @@
-"""The notebooks run from top to bottom in a kernel of their own, on small settings."""
+"""The notebooks for Colab run from top to bottom in a kernel of their own, on small settings."""
 
 import base64
 import contextlib
@@ -41,25 +41,6 @@ class Small(NamedTuple):
 
 
 NOTEBOOKS = {
-    "ccl_in_ten_minutes": Small(
-        """
-AGENTS, ALPHA, EPOCHS, EPOCHS_ALONE = 4, 1.0, 3, 1
-METHODS = {name: METHODS[name] for name in ["CCL + QG-DSGDm-N"]}
-""",
-        """
-np.testing.assert_allclose((l_mv[0], l_dv[0]), by_hand, rtol=1e-5)
-# A model of 10,250 parameters, class sums of 10 x 64 numbers, 10 counts.
-assert sizes == [41_000, 2_560, 40]
-last = curves["CCL + QG-DSGDm-N"][-1]
-assert last["local_accuracy_mean"] > 0.2 and np.isfinite(last["l_mv"])
-assert last["bytes_sent"] == last["step"] * 2 * 43_600
-assert len(predicted) - len(wrong) == round(360 * last["consensus_accuracy"])
-assert confusion.sum(axis=1).tolist() == np.bincount(digits.test_labels).tolist()
-assert confusion.trace() == len(predicted) - len(wrong)
-assert all(found[0].probability >= mistake.probability for mistake in found) and len(found) == 8
-""",
-        7,
-    ),
     "cifar10_tpu": Small(
         """
 MODEL, AGENTS, ALPHA, BATCH_SIZE, LR, EPOCHS = "lenet5", 4, 10.0, 10, 0.01, 1
@@ -79,25 +60,6 @@ assert ccl_jax.execute(ccl_jax.prepare(config.replace(resume=True), cifar)) == s
 assert len(list(small_dir.glob("*/summary.json"))) == 3
 """,
         5,
-    ),
-    "your_own_algorithm": Small(
-        """
-AGENTS, ALPHA, EPOCHS = 4, 1.0, 1
-METHODS = {name: METHODS[name] for name in ["CCL + mixed-momentum"]}
-""",
-        """
-assert one_agent_error < 1e-5 and mean_error < 1e-6
-assert informed == [0, 1, 4]
-assert max(rest_error.values()) < 1e-3
-# Not for want of a difference: the fixed points are far apart.
-assert np.abs(limits["dsgdm"] - limits["mixed-momentum"]).max() > 0.01
-assert sent.tolist() == [2 * 2 * 4 * SIZE] * N
-(last,) = curves["CCL + mixed-momentum"]
-assert last["local_accuracy_mean"] > 0.15
-# Models of 10,250 parameters and as much momentum, class sums and counts, to two neighbours.
-assert last["bytes_sent"] == last["step"] * 2 * (2 * 41_000 + 2_600)
-""",
-        2,
     ),
 }
 
@@ -129,15 +91,14 @@ def settings_of(notebook: nbformat.NotebookNode) -> nbformat.NotebookNode:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
-def test_runs_from_top_to_bottom_and_every_cell_can_run_again(name, cifar, tmp_path, monkeypatch):
+def test_runs_from_top_to_bottom_and_every_cell_can_run_again(name, cifar, monkeypatch):
     monkeypatch.delenv("MPLBACKEND")  # pictures go into the notebook, as a reader has it
     small, notebook = NOTEBOOKS[name], read(name)
     settings_of(notebook).source += small.settings
     code = [cell.source for cell in notebook.cells if cell.cell_type == "code"]
     # In reverse order, each cell sees the variables that all later cells have left.
     notebook.cells += map(nbformat.v4.new_code_cell, [small.checks, *reversed(code)])
-    where = cifar if name == "cifar10_tpu" else tmp_path
-    resources = {"metadata": {"path": str(where)}}
+    resources = {"metadata": {"path": str(cifar)}}
     NotebookClient(notebook, timeout=300, kernel_name="python3", resources=resources).execute()
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
     assert sum("image/png" in output.get("data", {}) for output in outputs) == 2 * small.figures
@@ -218,15 +179,8 @@ def test_opens_with_a_picture_that_it_holds_and_ends_with_exercises(name):
     assert tasks.count("*Hint:*") >= 1 and tasks.count("*You should see:*") >= 2
 
 
-def test_all_notebooks_are_run_and_come_from_one_place():
+def test_all_notebooks_are_run():
     assert sorted(NOTEBOOKS) == sorted(path.stem for path in FOLDER.glob("*.ipynb"))
-    sources = [
-        re.findall(r"^SOURCE = (.*)$", cell.source, re.MULTILINE)
-        for name in NOTEBOOKS
-        for cell in read(name).cells
-    ]
-    assert len([found for found in sources if found]) == 3
-    assert len({found[0] for found in sources if found}) == 1
 
 
 def installation_cell(name):
@@ -274,8 +228,8 @@ def test_the_first_cell_keeps_imported_packages_or_demands_a_restart(needs_upgra
 
 @pytest.mark.slow
 @pytest.mark.skipif(not os.environ.get("CCL_TEST_INSTALLS"), reason="CCL_TEST_INSTALLS is not set")
-@pytest.mark.parametrize("source, name", [("git", "your_own_algorithm"), ("wheel", "cifar10_tpu")])
-def test_a_notebook_installs_the_package_into_a_fresh_environment(source, name, cifar, tmp_path):
+@pytest.mark.parametrize("source", ["git", "wheel"])
+def test_a_notebook_installs_the_package_into_a_fresh_environment(source, cifar, tmp_path):
     """Downloads all dependencies, and installs the last commit."""
     folder, programs, url = (
         tmp_path / "my notebooks",
@@ -292,9 +246,9 @@ def test_a_notebook_installs_the_package_into_a_fresh_environment(source, name, 
     if source == "wheel":
         run([programs / "pip", "wheel", "--quiet", "--no-deps", f"git+{url}"])
     entered = url if source == "git" else next(folder.glob("*.whl")).name
-    notebook = read(name)
-    settings_of(notebook).source += NOTEBOOKS[name].settings
-    notebook.cells.append(nbformat.v4.new_code_cell(NOTEBOOKS[name].checks))
+    small, notebook = NOTEBOOKS["cifar10_tpu"], read("cifar10_tpu")
+    settings_of(notebook).source += small.settings
+    notebook.cells.append(nbformat.v4.new_code_cell(small.checks))
     for cell in notebook.cells:
         cell.source = cell.source.replace('SOURCE = ""', f"SOURCE = {entered!r}")
     nbformat.write(notebook, folder / "notebook.ipynb")

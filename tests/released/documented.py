@@ -35,7 +35,8 @@ def taught_names(root):
     pages = [root / "README.md", *(x for x in root.glob("docs/*.md") if x.name != NOT_A_GUIDE)]
     texts = [page.read_text() for page in pages]
     programs = [*map(code_of_page, texts), *map(Path.read_text, root.glob("examples/*.py"))]
-    programs += map(code_of_notebook, root.glob("experiments/notebooks/*.ipynb"))
+    for folder in ("experiments/notebooks", "docs/tutorials"):
+        programs += map(code_of_notebook, root.glob(f"{folder}/*.ipynb"))
     names = {name for program in programs for name in names_in_program(program)}
     for text in texts:
         for name in re.findall(
@@ -56,7 +57,9 @@ def code_of_page(text):
 
 def code_of_notebook(path):
     cells = json.loads(path.read_text())["cells"]
-    code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    sources = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+    # Shell commands and the plans of studies are not Python.
+    code = "\n".join(x for x in sources if not re.match(r"%%bash|%%writefile \S+\.toml", x))
     return re.sub(r"^( *)%.*$", r"\1pass", code, flags=re.MULTILINE)
 
 

@@ -154,9 +154,8 @@ def test_examples_of_a_page_run_and_print_what_it_shows(
             test_examples.assert_same_output(said, shown)
 
 
-# In later releases, the notebooks have the same variables as today's, and use their checks.
 FIRST_RELEASES = ("2e3e69d", "66217f7", "26427b1", "a927f09")
-# What makes a notebook small, written below its settings, and what holds at its end.
+# For these releases: the settings that make a notebook small, and the checks at its end.
 NOTEBOOKS = {
     "ccl_in_ten_minutes": (
         """
@@ -198,6 +197,46 @@ assert summary["bytes_sent_per_agent"] == summary["steps"] * 2 * (2 * 41_000 + 2
 """,
     ),
 }
+# The same for later releases. The tutorials have replaced the first two notebooks.
+LATER_NOTEBOOKS = {
+    "ccl_in_ten_minutes": (
+        """
+AGENTS, ALPHA, EPOCHS, EPOCHS_ALONE = 4, 1.0, 3, 1
+METHODS = {name: METHODS[name] for name in ["CCL + QG-DSGDm-N"]}
+""",
+        """
+np.testing.assert_allclose((l_mv[0], l_dv[0]), by_hand, rtol=1e-5)
+# A model of 10,250 parameters, class sums of 10 x 64 numbers, 10 counts.
+assert sizes == [41_000, 2_560, 40]
+last = curves["CCL + QG-DSGDm-N"][-1]
+assert last["local_accuracy_mean"] > 0.2 and np.isfinite(last["l_mv"])
+assert last["bytes_sent"] == last["step"] * 2 * 43_600
+assert len(predicted) - len(wrong) == round(360 * last["consensus_accuracy"])
+assert confusion.sum(axis=1).tolist() == np.bincount(digits.test_labels).tolist()
+assert confusion.trace() == len(predicted) - len(wrong)
+assert all(found[0].probability >= mistake.probability for mistake in found) and len(found) == 8
+""",
+    ),
+    "your_own_algorithm": (
+        """
+AGENTS, ALPHA, EPOCHS = 4, 1.0, 1
+METHODS = {name: METHODS[name] for name in ["CCL + mixed-momentum"]}
+""",
+        """
+assert one_agent_error < 1e-5 and mean_error < 1e-6
+assert informed == [0, 1, 4]
+assert max(rest_error.values()) < 1e-3
+# Not for want of a difference: the fixed points are far apart.
+assert np.abs(limits["dsgdm"] - limits["mixed-momentum"]).max() > 0.01
+assert sent.tolist() == [2 * 2 * 4 * SIZE] * N
+(last,) = curves["CCL + mixed-momentum"]
+assert last["local_accuracy_mean"] > 0.15
+# Models of 10,250 parameters and as much momentum, class sums and counts, to two neighbours.
+assert last["bytes_sent"] == last["step"] * 2 * (2 * 41_000 + 2_600)
+""",
+    ),
+    "cifar10_tpu": test_notebooks.NOTEBOOKS["cifar10_tpu"][:2],
+}
 
 
 def cells_of(file):
@@ -205,6 +244,8 @@ def cells_of(file):
 
 
 def notebook_has_changed(file):
+    if file.stem not in test_notebooks.NOTEBOOKS:
+        return True
     today = test_notebooks.read(file.stem).cells
     # The first cell only installs the package.
     return cells_of(file)[1:] != [cell.source for cell in today if cell.cell_type == "code"][1:]
@@ -217,7 +258,7 @@ def test_notebooks_run(file, cifar, tmp_path, pytestconfig):  # noqa: F811
     settings, checks = NOTEBOOKS[file.stem]
     lacks_small_task = file.stem == "cifar10_tpu" and "SMALL_TASK" not in cells[1]
     if file.parent.name not in FIRST_RELEASES and not lacks_small_task:
-        settings, checks, _ = test_notebooks.NOTEBOOKS[file.stem]
+        settings, checks = LATER_NOTEBOOKS[file.stem]
     cells[1:2] = [cells[1], settings]
     code = re.sub(r"^( *)%pip .*$", r"\1pass", "\n".join([*cells, checks]), flags=re.MULTILINE)
     (tmp_path / "notebook.py").write_text(code)
