@@ -62,6 +62,7 @@ SECTIONS = {
 }
 API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
 LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+)\)")
+COLAB_NOTEBOOK = re.compile(r"\]\(([./]*experiments/notebooks/\w+\.ipynb)\)")
 
 
 def navigation() -> str:
@@ -119,6 +120,8 @@ def skip_old_names(app: Sphinx, what: str, name: str, member: Any, *_: Any) -> b
 def extend_page(app: Sphinx, page: str, source: list[str]) -> None:
     """Adds the parts of a page that only the site has."""
     source[0] = without_directory_links(page, source[0])
+    # These notebooks are not pages of the site. The scheme "path:" makes their links downloads.
+    source[0] = COLAB_NOTEBOOK.sub(r"](path:\1)", source[0])
     if page == root_doc:
         source[0] += navigation()
     elif page == "docs/api":

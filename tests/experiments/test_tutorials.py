@@ -8,6 +8,7 @@ import shlex
 import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -15,6 +16,7 @@ from unittest import mock
 import matplotlib.pyplot as plt
 import nbformat
 import pytest
+from tqdm import tqdm
 
 from tests.experiments.test_notebooks import cifar  # noqa: F401 (a fixture)
 from tests.support import forks, tutorials
@@ -54,35 +56,40 @@ TUTORIALS = {
             r"(test_samples ?= ?)1000": r"\g<1>8",
             r"(epochs ?= ?)4": r"\g<1>2",
             r"seeds = \[0, 1, 2\]": "seeds = [0]",
+            "flip-crop-2": "none",
+            r'reference = .*|"QG-DSGDm-N" = .*': "",
         },
         checks="""
 import json
 records = [json.loads(x)["summary"] for x in (results / "runs.jsonl").read_text().splitlines()]
 single = json.loads((run_directory / "summary.json").read_text())
-assert [x["communication_rounds"] / x["steps"] for x in records[:2]] == [1, 2]
-# The study's second run repeats the single run. Records have six digits.
-assert abs(records[1]["cross_entropy"] - single["cross_entropy"]) < 1e-4
+with_ccl = [x for x in records if x["communication_rounds"] == 2 * x["steps"]]
+# The study's first run with CCL repeats the single run. Records have six digits.
+assert abs(with_ccl[0]["cross_entropy"] - single["cross_entropy"]) < 1e-4
+assert (results / "curves.png").is_file() and (run_directory / "figures/partition.png").is_file()
 assert "CCL + QG-DSGDm-N" in (results / "table.tex").read_text()
 """,
         claims="""
-assert [x["steps"] for x in records] == [400] * 6
+assert [x["steps"] for x in records] == [400] * 6 and len(with_ccl) == 3
 assert all(0.2 < x["consensus_accuracy"] < 0.4 for x in records)
 """,
         figures=2,
     ),
     "own_method": Tutorial(
         small={
-            r"(epochs ?= ?)30": r"\g<1>1",
-            r"(batch_size ?= ?)10": r"\g<1>40",
+            # The study loads the same files as the single run.
+            r"(?s)%%bash\npython -m experiments.digits.*": "",
+            "epochs = 30": "epochs = 2",
+            "batch_size = 10": "batch_size = 40",
             r"seeds = \[0, 1, 2, 3, 4\]": "seeds = [0]",
             r'"alone" = .*\n': "",
-            r"lr = \[.*\]\nextend = 2": "lr = [0.01]",
+            r"(?s)\[tune\].*": "",
         },
         checks="""
 assert affected == [0, 1, 7]
 assert metrics.traffic.bytes_sent().tolist() == [2 * 2 * 3 * 4] * 8
 assert 0.4 < distances["mixed-momentum"][-1] / distances["dsgdm"][-1] < 0.6
-assert "| mixed momentum | DSGDm |" in tables
+assert "| mixed momentum | DSGDm |" in tables and (results / "curves.png").is_file()
 """,
         claims="""
 import re
@@ -95,6 +102,8 @@ assert abs(means["DSGDm"] - means["mixed momentum"]) < 0.004
     "sites": Tutorial(
         small={
             "STEPS = 32, 800": "STEPS = 32, 40",
+            # The run with an outage uses the same code, and a second run would double the time.
+            r'(?s)with Sites\("healthy"\).*|report\("healthy"\)': "",
             "step=200": "step=10",
             "step=300": "step=20",
             r"time.sleep\(arguments.pause\)": WAIT_FOR_OSLO,
@@ -103,13 +112,13 @@ assert abs(means["DSGDm"] - means["mixed momentum"]) < 0.004
 def models(folder):
     return [ccl_jax.load_site_model(f"{folder}/{x}", training.initial_params)[0] for x in DIGITS]
 
-# The sites add the gradients in another order than the simulation does.
-assert all(largest_difference(x, simulated) < 1e-4 for x in models("healthy"))
 assert all(largest_difference(x, models("outage")[0]) == 0 for x in models("outage"))
 assert list(summary["absent_sites"]) == ["oslo"] and 1 < first <= last < training.STEPS
 assert "Received the model and optimizer state" in Path("outage/oslo.txt").read_text()
 """,
         claims="""
+# The sites add the gradients in another order than the simulation does.
+assert all(largest_difference(x, simulated) < 1e-4 for x in models("healthy"))
 on_oslos_digits = dict(zip(predictions, accuracy))
 assert on_oslos_digits[200] > 85 and on_oslos_digits[300] < 40 and on_oslos_digits[800] > 85
 """,
@@ -139,6 +148,8 @@ def run_python(arguments: list[str], directory: str, log: str) -> None:
     with open(log, "a") as file:
         os.dup2(file.fileno(), sys.stdout.fileno())
         os.dup2(file.fileno(), sys.stderr.fileno())
+    # The default lock of progress bars is a semaphore, which a killed process would leave behind.
+    tqdm.set_lock(threading.RLock())
     os.chdir(directory)
     sys.path.insert(0, directory)
     if arguments[0] == "-m":
