@@ -29,6 +29,7 @@ release = ccl_jax.__version__
 extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "docs/tutorials/*.ipynb", "experiments/results/**.md"]
+include_patterns += ["examples/README.md"]
 html_theme = "furo"
 html_show_copyright = False
 html_copy_source = False
@@ -56,6 +57,7 @@ SECTIONS = {
             "after_training",
         ),
         *("site_report", "sites", "privacy", "time", "studies", "extending"),
+        *("troubleshooting", "../examples/README"),
     ),
     "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),
     "Evidence": ("results", "benchmark"),
