@@ -181,7 +181,6 @@ def given_settings(values: flags.FlagValues, names: Iterable[str]) -> dict[str, 
 _COMMON = (
     *("dataset", "task", "data_dir", "partition", "alpha"),
     *("agents", "topology", "compression", "local_steps", "drop"),
-    *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
     *("algorithm", "momentum", "gossip_rate", "hparam"),
     *("lambda_m", "lambda_d", "distance", "feature_loss", "baseline"),
     *("model", "lr", "schedule", "batch_size", "epochs", "seed", "seeds"),

@@ -66,7 +66,7 @@ def test_an_override_can_have_a_list(write):
     ("text", "message"),
     [
         (PLAN.replace("0.1, 0.1, 1", "0.1, 1"), "unequal, seed 0: seconds_per_step has 2 values"),
-        (PLAN.replace("150", '"none.csv"'), "none.csv cannot be read"),
+        (PLAN.replace("150", '"none.csv"'), "neither a number nor a readable file"),
         (METRICS + PLAN.replace("0.1, 1]", "0.1, 0.1]"), "all agents are equally fast"),
         ('metrics = ["modelled_seconds"]' + PLAN + TUNE, "must measure the models"),
         (

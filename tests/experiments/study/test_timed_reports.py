@@ -137,7 +137,7 @@ def test_other_speeds_end_the_equal_budgets_and_omit_asynchronous_runs(page, tmp
         ("--seconds_per_step=fast", "Pass one number, or one number per agent"),
         ("--latency_ms=-1", "latency_ms is -1"),
         ("--latency_ms=links.csv", "links.csv has no link from agent 0 to agent 2"),
-        ("--latency_ms=none.csv", "none.csv cannot be read"),
+        ("--latency_ms=none.csv", "neither a number nor a readable file"),
     ],
 )
 def test_wrong_speeds_get_one_message(page, tmp_path, monkeypatch, capsys, flag, message):
