@@ -419,7 +419,7 @@ def test_the_axis_is_modelled_seconds_if_all_runs_have_them(tmp_path, capsys, fi
     timed = [each | {"modelled_seconds": 2.5 * each["epoch"]} for each in rows]
     paths = make(tmp_path / "a", timed), make(tmp_path / "b", timed if all_timed else rows, lr=1)
     assert main(*paths, f"--output={tmp_path / 'x.csv'}") == 0
-    unit, positions = ("modelled seconds", [2.5, 5]) if all_timed else ("epochs", [10, 20])
+    unit, positions = ("modelled seconds", [2.5, 5]) if all_timed else ("epochs", [1, 2])
     printed = capsys.readouterr().out
     assert f"accuracy against {unit}: " in printed and "modelled s " in printed
     assert list(figures[0].axes[0].lines[0].get_xdata()) == positions
