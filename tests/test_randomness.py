@@ -25,6 +25,8 @@ def test_the_numbers_of_the_purposes_stay():
         "RESENDING": 12,
         "SITE_BATCHES": 13,
         "CLIENTS": 14,
+        "ALGORITHM": 15,
+        "EVENTS": 16,
     }
 
 
