@@ -75,7 +75,7 @@ def of_step(config: Config, num_classes: int, forward_flops: float) -> float:
       num_classes: The number of classes.
       forward_flops: The operations of the forward pass of one sample.
     """
-    neighbors = int(preparation.make_topology(config).mask.sum(axis=-1).max())
+    neighbors = int(preparation.make_topology(config).sparse.incoming.degrees.max())
     has_cross_gradients = Objects().make_algorithm(config).combine is not None
     objective = Objective(
         num_classes,
