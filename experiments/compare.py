@@ -346,7 +346,7 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
 def draw(runs: Sequence[Compared], path: Path) -> str:
     """Draws the first metric, with one curve per group; returns the unit of the horizontal axis."""
     groups = by_seed(runs)
-    shown, rows = averages(groups), [_curves(list(map(_never_improving, x))) for x in groups]
+    shown, rows = averages(groups), list(map(_curves, groups))
     settings = differing(shown)
     known = lambda run: [f"{s} {v}" for s in settings if (v := _text(run.settings.get(s)))]
     names = [": ".join(filter(None, [run.name, ", ".join(known(run))])) for run in shown]
@@ -356,22 +356,6 @@ def draw(runs: Sequence[Compared], path: Path) -> str:
     curves.draw(dict(zip(names, rows, strict=True)), path, "", local_steps, deciding_metric(runs))
     is_timed = all("modelled_seconds" in row for run in runs for row in run.rows)
     return "modelled seconds" if is_timed else plots.step_unit(local_steps)
-
-
-def _never_improving(run: Compared) -> Compared:
-    """Keeps a diverged run at its last values if these were worse than the levels at which it counts.
-
-    A loss usually grows far beyond its chance level before it is no longer finite.
-    """
-    if run.status != "diverged":
-        return run
-    levels = chance.summary(run.classes)
-    for metric in run.metrics:
-        worst = min if metric.higher_is_better else max
-        for key in levels.keys() & metric.keys:
-            last = [row[key] for row in run.rows[:-1] if row.get(key) is not None][-1:]
-            levels[key] = worst([levels[key], *last])
-    return run._replace(classes=levels)
 
 
 def _text(value: object) -> str:

@@ -63,6 +63,23 @@ def continue_at_chance(
     return continued
 
 
+def never_improving(rows: Sequence[Row], metric: Metric) -> list[Row]:
+    """Keeps a continued run at its last measured values, if these are worse than chance.
+
+    A loss usually grows far beyond its chance level before it is no longer finite, so a figure would
+    otherwise show it falling.
+    """
+    worst = min if metric.higher_is_better else max
+    measured = [row for row in rows if "diverged" not in row]
+    last = {key: row[key] for row in measured for key in metric.keys if row.get(key) is not None}
+    return [
+        row | {key: worst(row[key], last[key]) for key in last.keys() & row.keys()}
+        if "diverged" in row
+        else row
+        for row in rows
+    ]
+
+
 def average(seeds: Sequence[Sequence[Row]]) -> list[Row]:
     """Means over seeds of all metrics, and as METRIC_std their standard deviations.
 
@@ -110,6 +127,7 @@ def draw(
 
     `methods` have the rows of metrics of each seed, as `continue_at_chance` returns them.
     """
+    methods = {name: [never_improving(x, metric) for x in own] for name, own in methods.items()}
     several = max(map(len, methods.values())) > 1
     means = [of_seeds(own, metric) if several else own[0] for own in methods.values()]
     found = shared_points(means, metric)

@@ -7,7 +7,7 @@ from ccl_jax.runs import summary
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import chance
-from ccl_jax.runs.reporting.curves import continue_at_chance, has_diverged
+from ccl_jax.runs.reporting.curves import continue_at_chance, has_diverged, never_improving
 from ccl_jax.training.progress import Row
 
 
@@ -38,6 +38,7 @@ def show(workdir: RunDirectory, runs: Sequence[Config]) -> None:
     if runs[0].figures:
         with plots.attempt(workdir.path / "figures" / f"{metric.name}.png"):
             file = workdir.figures / f"{metric.name}.png"
-            plots.accuracy_curves(curves, file, "interrupted", metric=metric.name, unit=metric.unit)
+            shown = {name: never_improving(rows, metric) for name, rows in curves.items()}
+            plots.accuracy_curves(shown, file, "interrupted", metric=metric.name, unit=metric.unit)
             _, axis = plots.horizontal_axis(curves.values())
             print(f"{metric.name} against {axis}: {file}")
