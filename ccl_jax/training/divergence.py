@@ -10,6 +10,9 @@ from ccl_jax.training.objective import LAMBDAS
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.step import StepMetrics
 
+# A finite loss above this has diverged, whatever its unit is.
+_DIVERGED_LOSS = 1e15
+
 
 class Diverged(ArithmeticError):
     """A loss is no longer finite. The message names the step, the agent and the likely cause."""
@@ -41,19 +44,6 @@ def explain(
 
     `metrics` are of the step, `before` of the step before it; `done` is the progress between them.
     """
-    message = _explain(metrics, before, done, loss_weights)
-    if message is None or metrics.correct is not None:
-        return message
-    # A task has its own loss and model.
-    return message.replace("cross-entropy", "task loss").replace("Use --norm=evonorm", "Add a norm")
-
-
-def _explain(
-    metrics: StepMetrics,
-    before: StepMetrics | None,
-    done: Progress,
-    loss_weights: Mapping[str, float],
-) -> str | None:
     bad = ~(np.isfinite(metrics.cross_entropy) & np.isfinite(metrics.gradient_norm))
     if not bad.any() and metrics.taken.all():
         return None
@@ -63,10 +53,10 @@ def _explain(
     agent = int(np.argmax(bad))
     wrong = [name for name in loss_weights if not np.isfinite(metrics.losses[name][agent])]
     cross_entropy_fine = np.isfinite(metrics.cross_entropy[agent])
-    if cause is None and cross_entropy_fine:
+    if cause is None and abs(float(metrics.cross_entropy[agent])) < _DIVERGED_LOSS:
         if wrong:
             cause = (
-                f"The cross-entropy is finite, so check the {_spoken(wrong[0])} loss. If it is "
+                f"The {_main_loss(metrics)} is finite, so check the {_spoken(wrong[0])} loss. If it is "
                 "correct, lower --lr."
             )
         elif np.isnan(metrics.gradient_norm[agent]):  # What grows too large is infinite first.
@@ -75,7 +65,7 @@ def _explain(
                 "square root or a division. If there is none, lower --lr."
             )
     terms = {
-        "cross-entropy": metrics.cross_entropy,
+        _main_loss(metrics): metrics.cross_entropy,
         **{f"{_spoken(name)} loss": values for name, values in metrics.losses.items()},
         "gradient norm": metrics.gradient_norm,
     }
@@ -105,8 +95,8 @@ def _loss_too_large(
             return text
     if (runaway := done.totals.runaway) in loss_weights:
         return (
-            f"The {_spoken(runaway)} loss grew to more than ten times the cross-entropy. "
-            f"{_remedy(runaway)}"
+            f"The {_spoken(runaway)} loss grew to more than ten times the {_main_loss(metrics)}. "
+            f"{_remedy(runaway, metrics)}"
         )
     return None
 
@@ -118,14 +108,24 @@ def _outweighs(metrics: StepMetrics, weights: Mapping[str, float]) -> str | None
         if (metrics.losses[name] / 10 * np.float64(weight) > metrics.cross_entropy).any():
             return (
                 f"With a weight of {weight:g}, the {_spoken(name)} loss is more than ten times the "
-                f"cross-entropy. {_remedy(name)}"
+                f"{_main_loss(metrics)}. {_remedy(name, metrics)}"
             )
     return None
 
 
-def _remedy(name: str) -> str:
+def _remedy(name: str, metrics: StepMetrics) -> str:
     """What to change; without normalisation, smaller weights may diverge as well."""
-    return f"Use --norm=evonorm if the model has no normalisation; otherwise lower {_weight(name)}."
+    change = "Add a norm" if _is_task(metrics) else "Use --norm=evonorm"
+    return f"{change} if the model has no normalisation; otherwise lower {_weight(name)}."
+
+
+def _main_loss(metrics: StepMetrics) -> str:
+    return "task loss" if _is_task(metrics) else "cross-entropy"
+
+
+def _is_task(metrics: StepMetrics) -> bool:
+    """Returns whether the step belongs to a task, which has its own loss and model."""
+    return metrics.correct is None
 
 
 def _spoken(name: str) -> str:
