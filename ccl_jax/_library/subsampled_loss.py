@@ -76,9 +76,8 @@ def choose_form(
             with jax.core.eval_context():
                 trial = functools.partial(_largest_error, form, loss_fn, (outputs, targets), mask)
                 error = float(jax.jit(trial)())
-        except (
-            Exception
-        ):  # For example, a loss that needs a boolean mask fails with scaled weights.
+        except Exception:
+            # For example, a loss that needs a boolean mask fails with scaled weights.
             continue
         if error <= _TOLERANCE:
             return Form(form, is_exact=True)

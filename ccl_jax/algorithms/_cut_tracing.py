@@ -120,9 +120,8 @@ def _parts(equation: Any, shape: tuple[int, ...]) -> dict[int, Sequence[int]]:
 def _moved(places: Places, equation: Any, old: tuple[int, ...], new: tuple[int, ...]) -> Places:
     """Follows each axis. If a reshape divides it, only the outermost part has contiguous blocks."""
     is_reshape = equation.primitive.name == "reshape"
-    if 0 in new or (
-        is_reshape and equation.params["dimensions"] is not None
-    ):  # It also transposes.
+    also_transposes = is_reshape and equation.params["dimensions"] is not None
+    if 0 in new or also_transposes:
         return {}
     successors = {}
     for axis, sources in reversed(list(enumerate(source_axes(equation, old, new)))):

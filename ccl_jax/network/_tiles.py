@@ -49,9 +49,8 @@ class Tiling:
     def split(self, x: jax.Array) -> jax.Array:
         """Returns an array `[agents, ...]` as `[agents, tiles, *tile]`."""
         x, agents, rank = self.layout.split(x, lead=1), len(x), len(self.tile)
-        if (
-            self.count == 1
-        ):  # Most arrays are one tile, and each further operation is slow to trace.
+        # Most arrays are one tile, and each further operation is slow to trace.
+        if self.count == 1:
             return x.reshape(agents, 1, *self.tile)
         padding = [(0, new - old) for new, old in zip(self._padded, self._stacked, strict=True)]
         x = jnp.pad(x, [(0, 0), *padding])

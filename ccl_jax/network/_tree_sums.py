@@ -103,9 +103,8 @@ def compressed_sum(
     assert compressor is not None
     senders = np.stack([tree.order[::-1] for tree in trees], axis=1)
     receivers = np.stack([tree.parents[tree.order[::-1]] for tree in trees], axis=1)
-    receivers[-1] = len(
-        senders
-    )  # This is out of bounds, so a root's message is not added anywhere.
+    # This is out of bounds, so a root's message is not added anywhere.
+    receivers[-1] = len(senders)
     tree_of_tile = {
         k: np.repeat(np.arange(len(trees)), units)
         for k, units in zip(tiles, division.plan.units, strict=False)

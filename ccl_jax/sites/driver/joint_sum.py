@@ -149,9 +149,8 @@ class JointSum:
         source, shared = f"{handed_over.neighbor} has stored", None
         with contextlib.suppress(frames.Refused):
             shared = frames.decode_json(handed_over.text.encode(errors="replace"))
-        if shared is None or not _is_valid_shared(
-            shared
-        ):  # Also if it is too long for these arrays.
+        # A sum that is too long for these arrays is invalid too.
+        if shared is None or not _is_valid_shared(shared):
             raise self._changed_values(source)
         self._check_sites(shared, source)
         self._check_joined(shared["entries"], source)

@@ -119,9 +119,8 @@ def _hosts(case: Case) -> Iterator[Sequence[_switch.Host | separate_hosts.Host]]
         return
     with separate_hosts.Network(case.sites, case.round_trip_ms, case.megabits) as network:
         addresses = [host.address for host in network.hosts]
-        allowed = set(
-            itertools.product(addresses, range(1024, 65536))
-        )  # Gloo chooses its own ports.
+        # Gloo chooses its own ports.
+        allowed = set(itertools.product(addresses, range(1024, 65536)))
         for host in network.hosts:
             host.allowed = allowed
         yield network.hosts
