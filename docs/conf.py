@@ -33,6 +33,8 @@ include_patterns += ["examples/README.md"]
 html_theme = "furo"
 html_show_copyright = False
 html_copy_source = False
+html_static_path = ["_static"]
+html_css_files = ["site.css"]
 myst_heading_anchors = 4
 # The site shows the stored output of the tutorials. The tests execute them.
 nb_execution_mode = "off"
@@ -42,6 +44,8 @@ autodoc_typehints = "none"
 autodoc_member_order = "bysource"
 autodoc_inherit_docstrings = False
 napoleon_use_ivar = True
+# Napoleon would take the text before a colon in these sections for a type.
+napoleon_custom_sections = ["Returns", "Yields"]
 
 SECTIONS = {
     "Tutorials": ("tutorials/paper", "tutorials/own_method", "tutorials/sites"),
@@ -119,6 +123,13 @@ def skip_old_names(app: Sphinx, what: str, name: str, member: Any, *_: Any) -> b
     return True if getter.__module__.startswith("ccl_jax.compat") else None
 
 
+def drop_attribute_types(
+    app: Sphinx, what: str, name: str, member: Any, options: Any, lines: list[str]
+) -> None:
+    """Removes the types that Napoleon adds to attributes, which name private modules of JAX."""
+    lines[:] = [line for line in lines if not line.startswith(":vartype ")]
+
+
 def extend_page(app: Sphinx, page: str, source: list[str]) -> None:
     """Adds the parts of a page that only the site has."""
     source[0] = without_directory_links(page, source[0])
@@ -146,4 +157,5 @@ def copy_index(app: Sphinx, error: Exception | None) -> None:
 def setup(app: Sphinx) -> None:
     app.connect("source-read", extend_page)
     app.connect("autodoc-skip-member", skip_old_names)
+    app.connect("autodoc-process-docstring", drop_attribute_types, priority=600)
     app.connect("build-finished", copy_index)
