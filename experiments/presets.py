@@ -183,6 +183,10 @@ def describe(name: str) -> str:
         return published.describe(name)
     if tuned_presets.is_tuned(name):
         return tuned_presets.describe(name)
+    if f"cifar10/{name}" in PRESETS:  # The training commands add their own dataset.
+        raise ValueError(
+            f"The preset {name} needs a dataset. Pass --preset=cifar10/{name}, for example."
+        )
     preset = look_up("preset", name, PRESETS)
     main, _, short = name.partition("/")
     setting = next(setting for setting in SETTINGS if setting.main == main)

@@ -262,8 +262,9 @@ def load(
     if place is not None and not place.exists():
         # Where the parent is missing, too, the path has a typing error, as a rule.
         if not (allowed and source.download and place.parent.is_dir()):
+            hint = " Downloads are disabled." if source.download and not allowed else ""
             raise ValueError(
-                f"The dataset path {place} does not exist. Check --data_dir or --domain."
+                f"The dataset path {place} does not exist. Check --data_dir or --domain.{hint}"
             )
         place.mkdir(exist_ok=True)
     request = Request(

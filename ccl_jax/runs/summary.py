@@ -105,8 +105,8 @@ def accuracy_legend(config: Config) -> str:
     direction = "higher" if metric.higher_is_better else "lower"
     return (
         f"Metric: {metric.heading}; {direction} is better. The columns local and consensus use "
-        f"{describe_test_set(config)}. If these have clients, own uses each client's examples with the "
-        "model of its agent."
+        f"{describe_test_set(config)}. Columns named own appear if the test examples have clients, and "
+        "evaluate each client's examples with the model of its agent."
     )
 
 

@@ -244,6 +244,11 @@ def main(argv: Sequence[str] | None = None) -> int:
                 for study in studies:
                     command.run(study, results, values.workers)
         outcomes = show(studies, results, update_reports=trains)
+        if values.tables and not any(outcome.records for outcome in outcomes):
+            print(
+                f"{results} has no runs of these rows. Our runs are not part of the installed package. "
+                "To see them, pass the folder experiments/results of a checkout as --results."
+            )
         if figure:
             _forest.write(outcomes, figure)
             print(f"Forest plot: {figure}")

@@ -25,6 +25,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from absl import flags
 
@@ -436,9 +437,7 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     made = [run["made_with"] for run in (*outcome.records, *tuning_runs)]
     names = _SETTINGS if outcome.study.defaults.task is None else _TASK_SETTINGS
     facts = {name: [records.value(run, name) for run in outcome.records] for name in names}
-    for name in (*SPEED_SETTINGS, "budget_seconds"):
-        stated = [run["settings"][name] for run in outcome.records if name in run["settings"]]
-        facts[name] = [f"[{x}]" if "," in str(x) else x for x in stated]
+    facts |= _other_settings(outcome, omitted={*_SETTINGS, *names})
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
     facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
     runs = [*outcome.records, *tuning_runs]
@@ -447,6 +446,35 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
         facts["runs without checksums of their data"] = [unverified]
     text = lambda values: ", ".join(dict.fromkeys(map(str, values)))
     return [f"{escape(name)}: {escape(text(own))}" for name, own in facts.items() if text(own)]
+
+
+def _other_settings(outcome: Outcome, omitted: set[str]) -> dict[str, list[str]]:
+    """Returns the settings that differ from their defaults: the shared ones, and each method's own."""
+    by_method: dict[str, list[dict[str, Any]]] = {}
+    for cell, method in outcome.pairs:
+        for run in outcome.runs(cell, method).values():
+            by_method.setdefault(method, []).append(run["settings"])
+    names = dict.fromkeys(name for run in outcome.records for name in run["settings"])
+    shared: dict[str, list[str]] = {}
+    own: dict[str, list[str]] = {f"settings of {method}": [] for method in by_method}
+    for name in (name for name in names if name not in omitted):
+        values = {
+            method: sorted({_setting_text(settings.get(name, "default")) for settings in runs})
+            for method, runs in by_method.items()
+        }
+        first, *others = values.values()
+        if all(other == first for other in others):
+            shared[name] = first
+            continue
+        for method, texts in values.items():
+            if texts != ["default"]:
+                own[f"settings of {method}"].append(f"{name}={' or '.join(texts)}")
+    return shared | own
+
+
+def _setting_text(value: Any) -> str:
+    text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+    return f"[{text}]" if "," in text else text
 
 
 def _time(found: Sequence[Record]) -> str:

@@ -64,6 +64,11 @@ def test_it_estimates_trains_resumes_and_recomputes(run, tmp_path):
     assert file.read_bytes() == before
 
 
+def test_tables_without_runs_say_where_our_runs_are(run):
+    code, out, _ = run("--row=digits", "--tables")
+    assert code == 0 and "experiments/results of a checkout" in out
+
+
 def test_a_missing_dataset_stops_it_before_any_run(run, tmp_path):
     code, out, err = run(f"--data_dir={tmp_path}")
     assert (code, out) == (2, "") and not (tmp_path / "runs").exists()

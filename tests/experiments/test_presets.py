@@ -177,6 +177,8 @@ def test_the_main_lists_and_describes(capsys):
         "python -m experiments.fmnist --preset=ring16/0.01" in text and "no normalisation" in text
     )
     assert presets.main(["presets", "--preset=mnist"]) == 2
+    assert presets.main(["presets", "--preset=ring16/0.01"]) == 2
+    assert "Pass --preset=cifar10/ring16/0.01" in capsys.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -188,6 +188,22 @@ def test_a_target_is_not_looked_for_in_what_only_the_end_of_a_run_tells(study):
     assert "Cost to reach the target accuracy" not in folded(page(later))
 
 
+def test_the_settings_include_all_that_the_plan_changes(study):
+    plan = dataclasses.replace(
+        study,
+        methods={
+            "plain": {"train_samples": 640},
+            "ccl": {"train_samples": 640, "lambda_m": 0.5, "lambda_d": 0.25},
+        },
+        against={},
+    )
+    lines = report.how_made(outcome.Outcome(plan, [(x, made_up(x)) for x in plan.jobs()]), [])
+    assert "train_samples: 640" in lines
+    assert [line for line in lines if line.startswith("settings of")] == [
+        "settings of ccl: lambda_m=0.5, lambda_d=0.25"
+    ]
+
+
 def test_a_finding_as_editors_save_it(found, tmp_path):
     file = tmp_path / "finding.md"
     file.write_text("It helps.\n\n- It does.\n", encoding="utf-8-sig")
