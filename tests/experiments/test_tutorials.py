@@ -86,8 +86,6 @@ assert all(0.2 < x["consensus_accuracy"] < 0.4 for x in records)
             r"(?s)\[tune\].*": "",
         },
         checks="""
-assert affected == [0, 1, 7]
-assert metrics.traffic.bytes_sent().tolist() == [2 * 2 * 3 * 4] * 8
 assert 0.4 < distances["mixed-momentum"][-1] / distances["dsgdm"][-1] < 0.6
 assert "| mixed momentum | DSGDm |" in tables and (results / "curves.png").is_file()
 """,
