@@ -243,9 +243,11 @@ def test_processes_ask_for_their_devices_first_and_refuse_to_train_apart(tmp_pat
     port = free_port()
     processes = [start("-c", APART, str(port), str(k), str(tmp_path)) for k in range(2)]
     ends = [process.communicate(timeout=120) for process in processes]
+    # Each process has a device for each core, up to one for each of its two agents.
+    devices = 2 * min(len(os.sched_getaffinity(0)), 2)
     for process, (out, error) in zip(processes, ends, strict=True):
         assert process.returncode == 0, error
-        assert_each_mentions(out.splitlines()[-2:], ("4",), ("lr", "0.2", "process 1", "0.1"))
+        assert_each_mentions(out.splitlines()[-2:], (devices,), ("lr", "0.2", "process 1", "0.1"))
 
 
 GATHER = """
