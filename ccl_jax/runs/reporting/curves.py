@@ -73,7 +73,7 @@ def never_improving(rows: Sequence[Row], metric: Metric) -> list[Row]:
     measured = [row for row in rows if "diverged" not in row]
     last = {key: row[key] for row in measured for key in metric.keys if row.get(key) is not None}
     return [
-        row | {key: worst(row[key], last[key]) for key in last.keys() & row.keys()}
+        row | {key: worst(row[key], last[key]) for key in last if row.get(key) is not None}
         if "diverged" in row
         else row
         for row in rows
