@@ -25,14 +25,10 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from absl import flags
 
-from ccl_jax import plots, ranges
-from ccl_jax.network import Speeds
-from ccl_jax.network.settings import SPEED_SETTINGS
-from ccl_jax.runs.config import Config
+from ccl_jax import plots
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
@@ -43,6 +39,7 @@ from experiments._support import commands, csv_files
 from experiments.study import (
     _clients,
     _ranking_figures,
+    _report_flags,
     _time_captions,
     beside_published,
     command,
@@ -51,14 +48,13 @@ from experiments.study import (
     findings,
     grid,
     ranking,
-    records,
     reuse,
     scores,
     stored_plan,
     table_formats,
     tuning,
-    wall_clock,
 )
+from experiments.study._provenance import how_made, total_time
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, capital
 from experiments.study.plan import Study, Tune, curve_keys
@@ -170,7 +166,10 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
     # The stored plan has only a hash of the directory, because results are often published.
     stored = stored_plan.read(study, command.folder(study, results))
     data_dir = " --data_dir=DIR" if stored.needs_data_dir(study) else ""
-    times = [_time(outcome.records), *([f"{_time(tuning_runs)} for tuning"] if tuning_runs else [])]
+    times = [
+        total_time(outcome.records),
+        *([f"{total_time(tuning_runs)} for tuning"] if tuning_runs else []),
+    ]
     parts = [
         f"# {escape(study.title)} ({study.label})",
         f"**{verdict}**",
@@ -410,81 +409,6 @@ def _diverged(outcome: Outcome) -> Table:
     )
 
 
-_SETTINGS = (
-    *("dataset", "model", "epochs", "eval_every", "batch_size", "lr", "schedule", "agents"),
-    *("topology", "alpha", "seed"),
-)
-_TASK_SETTINGS = (
-    *("task", "epochs", "eval_every", "batch_size", "lr", "schedule", "agents", "topology"),
-    *("partition", "seed"),
-)
-_VERSIONS = (
-    "ccl_jax",
-    "python",
-    "jax",
-    "flax",
-    "optax",
-    "numpy",
-    "device",
-    "cpu",
-    "git_commit",
-    "date",
-)
-
-
-def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
-    """Settings, versions, hardware, dates and time; what differs between runs has all its values."""
-    made = [run["made_with"] for run in (*outcome.records, *tuning_runs)]
-    names = _SETTINGS if outcome.study.defaults.task is None else _TASK_SETTINGS
-    facts = {name: [records.value(run, name) for run in outcome.records] for name in names}
-    facts |= _other_settings(outcome, omitted={*_SETTINGS, *names})
-    facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
-    facts |= {"run time": [_time(outcome.records)], "tuning time": [_time(tuning_runs)]}
-    runs = [*outcome.records, *tuning_runs]
-    facts |= {f"checksum of {name}": sums for name, sums in reuse.checksums_of(runs).items()}
-    if unverified := reuse.count_unverified(runs):
-        facts["runs without checksums of their data"] = [unverified]
-    text = lambda values: ", ".join(dict.fromkeys(map(str, values)))
-    return [f"{escape(name)}: {escape(text(own))}" for name, own in facts.items() if text(own)]
-
-
-def _other_settings(outcome: Outcome, omitted: set[str]) -> dict[str, list[str]]:
-    """Returns the settings that differ from their defaults: the shared ones, and each method's own."""
-    by_method: dict[str, list[dict[str, Any]]] = {}
-    for cell, method in outcome.pairs:
-        for run in outcome.runs(cell, method).values():
-            by_method.setdefault(method, []).append(run["settings"])
-    names = dict.fromkeys(name for run in outcome.records for name in run["settings"])
-    shared: dict[str, list[str]] = {}
-    own: dict[str, list[str]] = {f"settings of {method}": [] for method in by_method}
-    for name in (name for name in names if name not in omitted):
-        values = {
-            method: sorted({_setting_text(settings.get(name, "default")) for settings in runs})
-            for method, runs in by_method.items()
-        }
-        first, *others = values.values()
-        if all(other == first for other in others):
-            shared[name] = first
-            continue
-        for method, texts in values.items():
-            if texts != ["default"]:
-                own[f"settings of {method}"].append(f"{name}={' or '.join(texts)}")
-    return shared | own
-
-
-def _setting_text(value: Any) -> str:
-    text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-    return f"[{text}]" if "," in text else text
-
-
-def _time(found: Sequence[Record]) -> str:
-    """Number of runs and their total time; a run that several cells share counts once."""
-    unique = {record["id"]: record for record in found}.values()
-    seconds = sum(map(records.measured_seconds, unique))
-    many = "s" if len(unique) > 1 else ""
-    return f"{len(unique)} run{many} in {command.duration(seconds)}" if unique else ""
-
-
 def _all(results: Path) -> None:
     """Renews the pages of all studies, by the commands that they name; then says which failed."""
     files = sorted(results.glob(f"*/{PAGE}"))
@@ -501,7 +425,7 @@ def _all(results: Path) -> None:
                     "The report does not contain its command. To regenerate it, pass --study=NAME "
                     "instead of --all."
                 )
-            values = _define()
+            values = _report_flags.define()
             commands.parse(values, ["report", *shlex.split(named[-1]), f"--results={results}"])
             _report(values)
         except (flags.Error, ValueError, OSError) as error:
@@ -510,29 +434,13 @@ def _all(results: Path) -> None:
         raise ValueError("; ".join(failed))
 
 
-def _define() -> flags.FlagValues:
-    values, defaults = command.define(), wall_clock.DEFAULTS
-    by_agent = "one value, or a comma-separated list by agent"
-    values.define_texts(
-        bandwidth_mbps=f"modelled Mbit/s of an agent; {by_agent}; default: the run's own speeds, or "
-        f"{defaults.bandwidth_mbps:g}",
-        latency_ms="modelled one-way latency; one value, or a CSV file with the columns a, b and "
-        f"latency_ms; default: the run's own speeds, or {defaults.latency_ms:g}",
-        seconds_per_step=f"modelled computation per step; {by_agent}; overrides --gflops",
-    )
-    gflops = f"modelled GFLOP/s of an agent; default: the run's own speeds, or {defaults.gflops:g}"
-    flags.DEFINE_float("gflops", None, gflops, 1e-9, flag_values=values)
-    flags.DEFINE_bool("all", False, "regenerate every report in --results", flag_values=values)
-    return values
-
-
 def read(values: flags.FlagValues) -> Outcome:
     """The results of the study that these flags ask for."""
     return _read(command.requested(values), values)
 
 
 def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
-    results, assumptions = Path(str(values["results"].value)), _assumptions(values)
+    results, assumptions = Path(str(values["results"].value)), _report_flags.assumptions(values)
     found = command.collect(wanted, results)
     for note in _notes(wanted, results):
         print(f"note: {note}", file=sys.stderr)
@@ -547,18 +455,6 @@ def _read(wanted: Study, values: flags.FlagValues) -> Outcome:
     return outcome
 
 
-def _assumptions(values: flags.FlagValues) -> Assumptions:
-    """Reads the flags for speeds as the training commands do. The runs decide whether a list fits."""
-    config = Config().replace(**{name: values[name].value for name in SPEED_SETTINGS})
-    speeds = {name: getattr(config, name) for name in SPEED_SETTINGS}
-    for name in ("seconds_per_step", "bandwidth_mbps"):
-        if (given := speeds[name]) is not None:
-            Speeds(**{name: given}).for_agents(str(given).count(",") + 1)
-    if (gflops := values["gflops"].value) is not None:
-        ranges.check_range("gflops", gflops, ranges.POSITIVE)
-    return Assumptions(**speeds, gflops=gflops)
-
-
 def _report(values: flags.FlagValues) -> None:
     for study in command.requested_studies(values):
         print(write(_read(study, values), Path(str(values["results"].value)), study.total) / PAGE)
@@ -566,7 +462,7 @@ def _report(values: flags.FlagValues) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Writes a report; returns the exit code."""
-    values = _define()
+    values = _report_flags.define()
     body = lambda: (
         _all(Path(str(values["results"].value))) if values["all"].value else _report(values)
     )
