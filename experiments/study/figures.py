@@ -421,6 +421,9 @@ def against_time(outcome: Outcome) -> Drawing:
 
 def main_figures(outcome: Outcome) -> list[Drawing]:
     """Returns the figures that precede all others."""
+    # Without curves, the time axis would only magnify the rounding of the budget to whole steps.
+    if _time_captions.has_equal_time(outcome) and not has_curves(outcome):
+        return []
     return attempt(against_time, outcome, "time") if _time_captions.has_budget(outcome) else []
 
 

@@ -89,6 +89,17 @@ def test_a_metric_without_a_curve_is_drawn_at_the_end_of_the_runs(write):
     assert lines_of(drawing.panels[0])[0].get_xydata().tolist() == [[24, pytest.approx(80.505)]]
 
 
+def test_equal_budgets_have_no_time_axis_if_each_run_was_evaluated_once(write):
+    def figure_names(plan):
+        outcome = outcome_of(write(plan))
+        for record in outcome.records:
+            record["rows"] = {key: values[-1:] for key, values in record["rows"].items()}
+        return [drawing.name for drawing in figures.main_figures(outcome)]
+
+    assert figure_names(PLAN) == []
+    assert figure_names(PLAN.replace('"dsgd"', '"dsgd", budget_seconds = 48')) == ["time"]
+
+
 def test_a_ranking_has_the_time_and_the_samples(write):
     header, rows = ranking.table(outcome_of(write(PLAN)))
     row = dict(zip(header, rows[0], strict=True))
