@@ -108,7 +108,7 @@ def test_the_wheel_is_what_runs(run, installed):
     assert [Path(name).parents[1] for name in out.split()] == [installed, installed], err
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_lists(run):
     code, out, err = run("-m", "experiments.study", "--list")
     assert code == 0 and out.count("\n") == len(catalogue.names()), err

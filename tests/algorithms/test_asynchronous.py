@@ -131,6 +131,7 @@ def test_one_way_messages_do_not_wait_for_the_latency():
     assert Clock().after(metrics.traffic).seconds < 0.1 * (STEPS + 1)
 
 
+@pytest.mark.slow
 def test_the_peers_follow_the_seed_and_not_the_devices():
     def params(seed, devices=1):
         init, step = build("gossip-learning", speeds_of("unequal agents"), seed=seed)

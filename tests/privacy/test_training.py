@@ -98,6 +98,9 @@ METHODS = {name: {"algorithm": name} for name in algorithms.REGISTRY} | {
 }
 
 
+@pytest.mark.slow_except(
+    "qg-dsgdm-n", "ccl", "recommended", "relaysgd", "choco-sgd", "ad-psgd", "cga"
+)
 @pytest.mark.integration
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_reads_the_data_only_through_the_private_gradient(method):

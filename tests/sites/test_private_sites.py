@@ -105,6 +105,7 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
 
 
+@pytest.mark.slow_except("0-False", "5-True")
 @pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
 def test_the_feature_mean_is_released_once(
     crash_step, loses_directory, digits, tmp_path, monkeypatch

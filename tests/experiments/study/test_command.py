@@ -373,7 +373,8 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
 
 @pytest.mark.parametrize("first", ["", "\n", "# which study\n", "// which study\n"])
 def test_a_flag_file_with_a_byte_order_mark(tmp_path, capsys, first):
-    (tmp_path / "some.flags").write_text(f"{first}--study=rounds\n--list\n", "utf-8-sig")
+    flags = f"{first}--study=rounds\n--list\n--results={tmp_path}\n"
+    (tmp_path / "some.flags").write_text(flags, "utf-8-sig")
     (tmp_path / "other.flags").write_text(f"--flagfile={tmp_path}/some.flags\n", "utf-8")
     for name in ("some", "other"):
         assert command.main(["study", f"--flagfile={tmp_path}/{name}.flags"]) == 0
