@@ -79,6 +79,7 @@ def compare(method, network, pattern, reference, graph=RING, **hyperparameters):
     assert Clock().after(metrics.traffic).seconds == pytest.approx(float(seconds), rel=1e-6)
 
 
+@pytest.mark.slow_except("slow links-star")
 @pytest.mark.parametrize(
     "network, graph",
     [("instant messages", "ring"), ("unequal agents", "full"), ("slow links", "star")],
@@ -91,6 +92,7 @@ def test_ad_psgd_equals_the_event_loop(network, graph):
     compare("ad-psgd", network, pattern, reference, graphs.make(graph, AGENTS), momentum=0.5)
 
 
+@pytest.mark.slow_except("unequal agents-previous", "instant messages-age")
 @pytest.mark.parametrize(
     "network, merge",
     [

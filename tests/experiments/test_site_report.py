@@ -140,6 +140,7 @@ def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
         assert figure.width / figure.height == pytest.approx(16 / 9, abs=0.01)
 
 
+@pytest.mark.slow
 def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys):
     flags = [f"--simulate={root / 'data'}", f"--workdir={tmp_path}", "--nofigures"]
     assert site.main(["site", *flags, *common(root)]) == 0

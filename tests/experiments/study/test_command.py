@@ -371,7 +371,12 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
     assert command.main([*argv, "--hours=0"]) == 2
 
 
-@pytest.mark.parametrize("first", ["", "\n", "# which study\n", "// which study\n"])
+@pytest.mark.slow_except("hash comment")
+@pytest.mark.parametrize(
+    "first",
+    ["", "\n", "# which study\n", "// which study\n"],
+    ids=["flag", "blank line", "hash comment", "slash comment"],
+)
 def test_a_flag_file_with_a_byte_order_mark(tmp_path, capsys, first):
     flags = f"{first}--study=rounds\n--list\n--results={tmp_path}\n"
     (tmp_path / "some.flags").write_text(flags, "utf-8-sig")
