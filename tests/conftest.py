@@ -11,6 +11,9 @@ from importlib import metadata
 
 os.environ["JAX_PLATFORMS"] = os.environ.get("CCL_TEST_PLATFORM", "cpu")
 os.environ["MPLBACKEND"] = "agg"
+# PyTorch computes reference values. With several threads, its first call of a function such as tanh
+# sometimes has low accuracy: https://github.com/pytorch/pytorch/issues/188792
+os.environ["MKL_NUM_THREADS"] = "1"
 # Most of the time goes into compiling programs that run for a few steps: compile them quickly. To test
 # what users run, `JAX_DISABLE_MOST_OPTIMIZATIONS=0 pytest`; the parity tests have a process that always
 # does. `XLA_FLAGS=--xla_cpu_max_isa=SSE4_2 pytest` (or AVX, AVX2) compiles for a smaller processor.
