@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ccl_jax.names import look_up
-from experiments._tables import accuracy, sources, speed
+from experiments._tables import accuracy, equal_time, sources, speed
 from experiments.benchmark import compression
 from experiments.benchmark.clock import command as clock
 from experiments.benchmark.many_sites import command as many_sites
@@ -29,6 +29,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "columns": speed.columns,
     "compression": lambda path: compression.table(sources.read(path)),
     "differences": accuracy.differences,
+    "equal_time": equal_time.table,
     "first_look": accuracy.first_look,
     "neighbors": speed.neighbors,
     "published": accuracy.published,

@@ -7,9 +7,10 @@ import shutil
 
 import numpy as np
 import pytest
+from matplotlib.figure import Figure
 from scipy import stats
 
-from experiments._tables import accuracy, figure, sources, speed, update
+from experiments._tables import accuracy, equal_time, figure, sources, speed, update
 from experiments.paper import command as paper
 from experiments.study import catalogue
 from experiments.study.outcome import Outcome
@@ -110,3 +111,29 @@ def test_the_situations_have_the_stated_rounds_and_seeds():
     outcome = sources.outcome("equal_budget", "cifar10-soap")
     assert max(run["summary"]["communication_rounds"] for run in outcome.records) <= 1950
     assert {len(outcome.runs(cell, outcome.study.reference)) for cell in outcome.cells} == {3}
+
+
+@pytest.mark.parametrize(
+    "panel, data, metrics",
+    [
+        (0, "regions", ["local_accuracy_mean", "consensus_accuracy"]),
+        (1, "slow-links", ["local_accuracy_mean", "consensus_accuracy"]),
+        (2, "slow-agents", ["local_accuracy_mean", "consensus_accuracy"]),
+        (3, "slow-agents", ["local_accuracy_slow_classes", "local_accuracy_fast_classes"]),
+    ],
+)
+def test_the_figure_at_equal_time_shows_each_run_in_the_row_of_its_method(panel, data, metrics):
+    axes = Figure().subplots()
+    _, draw = equal_time.drawing().panels[panel]
+    draw(axes)
+    labels = [label.get_text() for label in axes.get_yticklabels()]
+    lines = [line for line in axes.lines if labels[round(line.get_ydata()[0])] == "AD-PSGD"]
+    runs = [
+        run
+        for run in sources.read(f"equal_time-{data}/runs.jsonl")
+        if run["settings"].get("algorithm") == "ad-psgd" and "validation" not in run["settings"]
+    ]
+    assert len(labels) == 7 and len(runs) == 3
+    for line, metric in zip(lines, metrics, strict=True):
+        expected = [100 * run["summary"][metric] for run in runs]
+        np.testing.assert_allclose(sorted(line.get_xdata()), sorted(expected))
