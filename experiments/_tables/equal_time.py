@@ -55,7 +55,9 @@ def drawing() -> Drawing:
     slow_agents = sources.outcome("equal_time", "slow-agents")
     panels.append(("slow agents, by class", partial(_draw_panel, slow_agents, list(_CLASSES))))
     legend = [(label, _STYLES[metric]) for metric, label in (_MODELS | _CLASSES).items()]
-    return Drawing("equal_time", "Accuracy at equal modelled time", "", panels, legend=legend, shared="xy")
+    return Drawing(
+        "equal_time", "Accuracy at equal modelled time", "", panels, legend=legend, shared="xy"
+    )
 
 
 def _draw_panel(outcome: Outcome, metrics: list[str], axes: "Axes") -> None:
