@@ -93,8 +93,13 @@ def _print_step_times(
     speeds = config.speeds()
     assert speeds is not None
     rates = speeds.for_agents(config.agents)
+    hosts.note("Estimating the time per step of each method.")
     hosts.tell(step_times.table(estimated, dataset))
-    hosts.tell(f"Modelled for {rates.describe()}. The optimizer's time is not included.")
+    hosts.tell(
+        f"Modelled for {rates.describe()}. The computation time applies to a batch size of "
+        f"{config.batch_size}, and is scaled to each method. It does not include the optimizer or "
+        "compression, which can take most of a step with SOAP."
+    )
     hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 
 

@@ -23,41 +23,50 @@ _NETWORKS = {
     "slow-agents": "slow agents",
 }
 _OWN = "local_accuracy_mean"
-_MODELS = {_OWN: "own models", "consensus_accuracy": "consensus model"}
-_CLASSES = {
+_MODEL_LABELS = {_OWN: "own models", "consensus_accuracy": "consensus model"}
+_CLASS_LABELS = {
     "local_accuracy_slow_classes": "own models, classes of slow agents",
     "local_accuracy_fast_classes": "own models, classes of fast agents",
 }
+_LABELS = _MODEL_LABELS | _CLASS_LABELS
 _STYLES: dict[str, dict[str, Any]] = {
     metric: {"color": plots.COLORS[index], "marker": plots.marker(index), "linestyle": ""}
-    for index, metric in enumerate(_MODELS | _CLASSES)
+    for index, metric in enumerate(_LABELS)
 }
 
 
 def table() -> Table:
     """Returns the accuracy of the agents' own models, by method and network."""
     rows: dict[str, dict[str, str]] = {}
-    for data, network in _NETWORKS.items():
-        outcome = sources.outcome("equal_time", data)
+    for title, outcome in _outcomes().items():
         for cell, method in outcome.pairs:
             row = rows.setdefault(method, {"method": method})
-            row[network] = show_spread(outcome.spread(cell, method, _OWN), _OWN)
+            row[title] = show_spread(outcome.spread(cell, method, _OWN), _OWN)
     return as_table(list(rows.values()))
 
 
 def drawing() -> Drawing:
     """Returns a panel for each network, and one for the classes of the slow and the fast agents."""
-    panels = []
-    for data, network in _NETWORKS.items():
-        outcome = sources.outcome("equal_time", data)
-        title = f"{network}, after {outcome.study.defaults.budget_seconds:g} s"
-        panels.append((title, partial(_draw_panel, outcome, list(_MODELS))))
+    panels = [
+        (title, partial(_draw_panel, outcome, list(_MODEL_LABELS)))
+        for title, outcome in _outcomes().items()
+    ]
     slow_agents = sources.outcome("equal_time", "slow-agents")
-    panels.append(("slow agents, by class", partial(_draw_panel, slow_agents, list(_CLASSES))))
-    legend = [(label, _STYLES[metric]) for metric, label in (_MODELS | _CLASSES).items()]
+    draw_classes = partial(_draw_panel, slow_agents, list(_CLASS_LABELS))
+    panels.append(("classes of slow and fast agents", draw_classes))
+    legend = [(label, _STYLES[metric]) for metric, label in _LABELS.items()]
     return Drawing(
         "equal_time", "Accuracy at equal modelled time", "", panels, legend=legend, shared="xy"
     )
+
+
+def _outcomes() -> dict[str, Outcome]:
+    """Returns the results of each network, by a title that includes its time budget."""
+    outcomes = {}
+    for data, network in _NETWORKS.items():
+        outcome = sources.outcome("equal_time", data)
+        outcomes[f"{network}, after {outcome.study.defaults.budget_seconds:g} s"] = outcome
+    return outcomes
 
 
 def _draw_panel(outcome: Outcome, metrics: list[str], axes: "Axes") -> None:
