@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -221,19 +222,23 @@ def test_a_server_that_fails_for_a_while(server, cifar10, faults, ranges):
     assert [asked for _, asked in server.asked] == [half if r else None for r in ranges]
 
 
-def test_a_server_that_continues_in_parts(server, cifar10, monkeypatch):
+@pytest.fixture
+def waited(monkeypatch):
+    """Records the pauses of the downloader. Other threads keep the real `time.sleep`."""
+    seconds = []
+    monkeypatch.setattr(fetch, "time", types.SimpleNamespace(sleep=seconds.append))
+    return seconds
+
+
+def test_a_server_that_continues_in_parts(server, cifar10, waited):
     server.faults = [breaks_off, *[sends_parts(1000)] * 100]
-    waited = []
-    monkeypatch.setattr(fetch.time, "sleep", waited.append)
     check_cifar10(datasets.load("cifar10", progress=False))
     starts = range(len(cifar10) // 2, len(cifar10), 1000)
     assert [part for _, part in server.asked] == [None, *(f"bytes={k}-" for k in starts)]
     assert len(starts) > 5 and len(waited) == 1  # After the break.
 
 
-def test_it_waits_as_long_as_the_server_asks(server, cifar10, monkeypatch, capsys):
-    waited = []
-    monkeypatch.setattr(fetch.time, "sleep", waited.append)
+def test_it_waits_as_long_as_the_server_asks(server, cifar10, waited, capsys):
     server.faults = [status(429, Retry_After=7), status(503), status(500)]
     check_cifar10(datasets.load("cifar10"))
     assert waited == [7, 0.02, 0.04]
