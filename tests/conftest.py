@@ -93,8 +93,9 @@ def registries():
 
 
 @pytest.fixture
-def optimized():
+def optimized(monkeypatch):
     """Compiles with all optimizations, for tests of small differences and of large models."""
+    monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "0")  # For processes that the test starts.
     quickly = jax.config.values["jax_disable_most_optimizations"]
     jax.config.update("jax_disable_most_optimizations", False)
     yield

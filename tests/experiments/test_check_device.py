@@ -41,8 +41,11 @@ FAULTS = {
 
 
 @pytest.fixture
-def check(tmp_path, registries):
-    """Runs the command; returns its exit code and the checks in its report."""
+def check(tmp_path, registries, optimized):
+    """Runs the command; returns its exit code and the checks in its report.
+
+    Without optimizations, the code for TPUs runs several times more slowly on a CPU.
+    """
 
     def run(*flags, fault=None):
         if fault:
