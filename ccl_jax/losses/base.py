@@ -195,7 +195,7 @@ def register(
       over_neighbors: "sum" or "mean", how the loss combines the terms of the neighbours' models. It is
         required only with `cross_neighbors`, which skips some neighbours in each step; their entries of
         `mask` in `received` are False. A "sum" is then multiplied by the number of neighbours over the
-        number of selected ones.
+        number of selected ones. A loss that needs "class_sums" must be a "mean".
 
     Returns:
       A decorator that returns the function unchanged.

@@ -232,11 +232,10 @@ def collect(
         sums, counts = jax.vmap(per_neighbor, in_axes=(0, 0, 0, None))(
             received["neighbor_features"].features, batch.labels, batch.mask, num_classes
         )
-        if turn is not None:
-            counts = jnp.where(turn.mask[..., None], counts, 0)
-        sums = talk.reply("class sums", sums).sum(axis=1)
+        sums = talk.reply("class sums", sums, turn=turn).sum(axis=1)
+        counts = talk.reply("class counts", counts, compress=False, turn=turn)
         # Noise does not hide that counts are whole.
-        counts = jnp.round(talk.reply("class counts", counts, compress=False)).sum(axis=1)
+        counts = jnp.round(counts).sum(axis=1)
         received["class_sums"] = ClassSums(sums, counts)
     if "neighbor_prototypes" in needs:
         sums, counts = talk.gather(prototypes)

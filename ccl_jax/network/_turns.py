@@ -11,6 +11,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ccl_jax import trees
+from ccl_jax.trees import PyTree
+
 
 class Turn(NamedTuple):
     """The neighbours that the agents use in one step.
@@ -26,6 +29,10 @@ class Turn(NamedTuple):
     slots: jax.Array
     mask: jax.Array
     scale: jax.Array
+
+    def where(self, selected: PyTree, others: PyTree) -> PyTree:
+        """Chooses by `mask` between two pytrees with leaves `[agents, degree, ...]`."""
+        return jax.vmap(trees.where_agent)(self.mask, selected, others)
 
 
 def turn_number(exchange: jax.Array, graph_rounds: int, gossip_steps: int) -> jax.Array:

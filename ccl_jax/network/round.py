@@ -343,6 +343,7 @@ class Round:
         compress: bool = True,
         message_bytes: int | None = None,
         unasked: bool = False,
+        turn: _turns.Turn | None = None,
     ) -> PyTree:
         """Sends a separate value back to each neighbour.
 
@@ -352,6 +353,8 @@ class Round:
           compress: Whether the network's compression applies to these values.
           message_bytes: The size of one reply, if the caller has already compressed it.
           unasked: Whether a reply is also sent, and counted, if nothing arrived from that neighbour.
+          turn: The result of `Round.turn`. Neighbours outside it receive zeros, and the compression
+            error of earlier replies to them is kept until they are selected again.
 
         Returns:
           Leaves `[agents, out_degree, ...]`. Entry (j, o) is the reply to j from the o-th agent that
@@ -368,6 +371,10 @@ class Round:
         if not self._measuring:
             memory = self._memory_of(channel, name, tree)
             tree, self._new[name] = channel.send(tree, memory, self._moment_of(name), True)
+            if turn is not None:
+                self._new[name] = turn.where(self._new[name], memory)
+        if turn is not None:
+            tree = turn.where(tree, optax.tree.zeros_like(tree))
         size = channel.message_bytes(tree, 2) if message_bytes is None else message_bytes
         self._network.sizes[name] = size
         asking = self._delivery.sends_unasked if unasked else self.incoming.mask

@@ -70,7 +70,9 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
                 needed["memory"] = received["memory"][name]
             options = objective.loss_options.get(name, {})
             parts[name], memory = entry.value_and_memory(own, needed, distance, **options)
-            if entry.over_neighbors == "sum" and needs.NEIGHBOR_SCALE in received:
+            uses_neighbors = needs.foreign(objective.needs_of(name))
+            is_subsampled = uses_neighbors and needs.NEIGHBOR_SCALE in received
+            if is_subsampled and entry.over_neighbors == "sum":
                 parts[name] *= received[needs.NEIGHBOR_SCALE].astype(parts[name].dtype)
             if entry.memory is not None:
                 memories[name] = memory

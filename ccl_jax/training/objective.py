@@ -47,7 +47,7 @@ class LossSettings:
     cross_neighbors: int | None = setting(
         None,
         "number of neighbours with which an agent computes cross-features in each step, in turn; "
-        "default: all, as in the CCL paper",
+        "omit it to use all neighbours, as in the CCL paper",
         ranges.WHOLE_COUNT,
     )
 
@@ -140,6 +140,12 @@ class Objective(LossSettings, _Classes):
                     f"The feature loss {name} does not declare how it combines the neighbours, so it "
                     "cannot be rescaled for a selection of them. Register it with "
                     "over_neighbors='sum' or 'mean', or remove --cross_neighbors."
+                )
+            if "class_sums" in self.needs_of(name) and losses.get(name).over_neighbors == "sum":
+                raise ValueError(
+                    f"The feature loss {name} cannot be rescaled as a sum, because class_sums come "
+                    "from a varying number of neighbours. Divide the sums by their counts and register "
+                    "the loss with over_neighbors='mean', or remove --cross_neighbors."
                 )
 
     def check_method(self, method: Method, hyperparameters: Mapping[str, Any]) -> None:

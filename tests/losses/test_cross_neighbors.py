@@ -194,6 +194,49 @@ def test_a_users_loss_must_declare_how_it_combines_neighbours(registries):  # no
         values("max")
 
 
+def test_a_sum_over_prototypes_is_not_rescaled(registries):  # noqa: F811
+    @losses.register(
+        "one", needs=("neighbor_prototypes",), summary="", reference="", over_neighbors="sum"
+    )
+    def one(own, received, distance):
+        return jnp.float32(1)
+
+    options = {"feature_losses": {"one": 1.0}, "lambda_m": 0.1, "cross_neighbors": 1}
+    _, metrics = with_fixed_models(unequal_degrees(), 1, **options)
+    np.testing.assert_array_equal(metrics.losses["one"], 1)
+
+
+def test_a_sum_over_class_sums_is_refused(registries):  # noqa: F811
+    @losses.register("total", needs=("class_sums",), summary="", reference="", over_neighbors="sum")
+    def total(own, received, distance):
+        return received["class_sums"].counts.sum()
+
+    with pytest.raises(ValueError, match="over_neighbors='mean'"):
+        with_fixed_models(unequal_degrees(), 1, feature_losses={"total": 1.0}, cross_neighbors=1)
+
+
+def test_the_compression_error_of_class_sums_waits_for_the_next_turn(registries):  # noqa: F811
+    @losses.register("sums", needs=("class_sums",), summary="", reference="", over_neighbors="mean")
+    def sums(own, received, distance):
+        return received["class_sums"].sums.sum()
+
+    init, step = ccl_jax.make_train_step(
+        lambda w, x: (x, x @ w),
+        graphs.make("star", 3),
+        learning_rate=0.1,
+        feature_losses={"sums": 1.0},
+        cross_neighbors=1,
+        compression="top-k:0.25",
+        gossip_rate=0.2,
+    )
+    x = np.tile(np.float32([3, 2]), (3, 1, 1))
+    batch = (x, np.zeros((3, 1), np.int32))
+    state = init(jnp.zeros((2, 2)), x[0])
+    _, metrics = jax.lax.scan(lambda state, _: step(state, batch), state, length=4)
+    # The hub alternates between the leaves. Each gets the largest of [3, 2], and then of [3, 2 + 2].
+    assert metrics.losses["sums"][:, 1:].tolist() == [[3, 0], [0, 3], [4, 0], [0, 4]]
+
+
 @pytest.mark.parametrize("count", [0, -1, 1.5])
 def test_the_count_must_be_a_positive_integer(count):
     with pytest.raises(ValueError, match="cross_neighbors is"):
