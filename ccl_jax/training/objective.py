@@ -134,18 +134,18 @@ class Objective(LossSettings, _Classes):
     def check_cross_neighbors(self) -> None:
         """Raises ValueError if `cross_neighbors` would scale a loss by an unknown factor."""
         for name in self.weights if self.cross_neighbors is not None else ():
-            uses_neighbors = losses.needs.foreign(self.needs_of(name))
-            if uses_neighbors and losses.get(name).over_neighbors is None:
+            needs, over_neighbors = self.needs_of(name), losses.get(name).over_neighbors
+            if "class_sums" in needs and over_neighbors != "mean":
+                raise ValueError(
+                    f"The feature loss {name} must be declared as a mean, because its class_sums come "
+                    "from a varying number of neighbours. Divide the sums by their counts and register "
+                    "the loss with over_neighbors='mean', or remove --cross_neighbors."
+                )
+            if losses.needs.foreign(needs) and over_neighbors is None:
                 raise ValueError(
                     f"The feature loss {name} does not declare how it combines the neighbours, so it "
                     "cannot be rescaled for a selection of them. Register it with "
                     "over_neighbors='sum' or 'mean', or remove --cross_neighbors."
-                )
-            if "class_sums" in self.needs_of(name) and losses.get(name).over_neighbors == "sum":
-                raise ValueError(
-                    f"The feature loss {name} cannot be rescaled as a sum, because class_sums come "
-                    "from a varying number of neighbours. Divide the sums by their counts and register "
-                    "the loss with over_neighbors='mean', or remove --cross_neighbors."
                 )
 
     def check_method(self, method: Method, hyperparameters: Mapping[str, Any]) -> None:

@@ -206,8 +206,11 @@ def test_a_sum_over_prototypes_is_not_rescaled(registries):  # noqa: F811
     np.testing.assert_array_equal(metrics.losses["one"], 1)
 
 
-def test_a_sum_over_class_sums_is_refused(registries):  # noqa: F811
-    @losses.register("total", needs=("class_sums",), summary="", reference="", over_neighbors="sum")
+@pytest.mark.parametrize("over_neighbors", [None, "sum"])
+def test_a_loss_on_class_sums_must_be_a_mean(registries, over_neighbors):  # noqa: F811
+    @losses.register(
+        "total", needs=("class_sums",), summary="", reference="", over_neighbors=over_neighbors
+    )
     def total(own, received, distance):
         return received["class_sums"].counts.sum()
 
