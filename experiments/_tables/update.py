@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ccl_jax.names import look_up
-from experiments._tables import accuracy, equal_time, sources, speed
+from experiments._tables import accuracy, ccl_cost, equal_time, sources, speed
 from experiments.benchmark import compression
 from experiments.benchmark.clock import command as clock
 from experiments.benchmark.many_sites import command as many_sites
@@ -24,6 +24,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "accuracies": accuracy.accuracies,
     "best_result": accuracy.best_result,
     "candidates": accuracy.candidates,
+    "ccl_cost": ccl_cost.table,
     "ccl_effect": accuracy.ccl_effect,
     "clock": lambda path: clock.table(sources.read(path)),
     "columns": speed.columns,

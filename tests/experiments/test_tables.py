@@ -10,7 +10,7 @@ import pytest
 from matplotlib.figure import Figure
 from scipy import stats
 
-from experiments._tables import accuracy, equal_time, figure, sources, speed, update
+from experiments._tables import accuracy, ccl_cost, equal_time, figure, sources, speed, update
 from experiments.paper import command as paper
 from experiments.study import catalogue
 from experiments.study.outcome import Outcome
@@ -83,6 +83,40 @@ def test_the_effect_of_ccl_pools_the_distinct_grid_points_of_complete_rows(monke
     # The rings add three grid points to CIFAR-10's eight, and MobileNet has only one seed.
     # The mean is (11 * 1 + 2 * 14) / 13 = 3 points.
     assert pooled[1:3] == ["13", "3"] and pooled[3].startswith("+3.00")
+
+
+def long_accuracies(epochs, **loss_settings):
+    """Returns one method's test accuracies in the long study, with shape [grid points, seeds]."""
+    percent = np.full((2, 5), np.nan)
+    for run in sources.read("ccl_cost-cifar10-long/runs.jsonl"):
+        settings = run["settings"]
+        names = settings.keys() & {"lambda_m", "lambda_d", "cross_neighbors"}
+        same_loss = {name: settings[name] for name in names} == loss_settings
+        if same_loss and settings["epochs"] == epochs and "validation" not in settings:
+            point = 0 if settings.get("topology") == "dyck" else 1
+            percent[point, run["seed"] - 300] = 100 * run["summary"]["consensus_accuracy"]
+    return percent
+
+
+def test_the_gains_after_longer_training_agree_with_scipy():
+    percent = {
+        "QG-DSGDm-N": long_accuracies(30),
+        "QG-DSGDm-N, 40 epochs": long_accuracies(40),
+        "CCL": long_accuracies(30, lambda_m=0.1, lambda_d=0.01),
+        "One neighbour (our variant)": long_accuracies(30, lambda_m=0.1, cross_neighbors=1),
+    }
+    header, rows = ccl_cost.table()
+    assert header[3:] == ["Dyck 32, alpha 0.1", "ring 16, alpha 0.01", "mean"]
+    for method, baseline, _, *cells in rows:
+        gains = percent[method] - percent[baseline]
+        for cell, by_seed in zip(cells, [*gains, gains.mean(axis=0)], strict=True):
+            shown = [float(x) for x in re.findall(r"-?[\d.]+", cell.replace("−", "-"))]
+            expected = [by_seed.mean(), *stats.ttest_1samp(by_seed, 0).confidence_interval()]
+            assert shown == pytest.approx(expected, abs=0.0051)  # The table has two decimals.
+
+    # A step costs 3 forward passes, 4 with the variant, and 5 (ring) or 6 (Dyck graph) with CCL.
+    operations = ["1.67× to 2.00×", "1.33×", "1.33×", "1.25× to 1.50×", "1.00×"]
+    assert [row[header.index("operations")] for row in rows] == operations
 
 
 def test_columns_are_formatted_from_a_json_file(tmp_path, monkeypatch):
