@@ -83,6 +83,18 @@ def test_a_finished_run_is_read_and_extended(release, tmp_path):
     assert (ended["bytes_sent_per_agent"], ended["communication_rounds"]) == (4_883_200, 112)
 
 
+def test_a_finished_run_of_ad3ce27e_is_extended_with_its_clock(tmp_path):
+    """The expected values are those of one further epoch with that release."""
+    run, data = ccl_jax.load_run(unpack("ad3ce27e/ccl", tmp_path)), datasets.load("digits")
+    right = run.predict(data.test_images).argmax(axis=-1) == data.test_labels
+    assert (run.step, float(np.mean(right))) == (36, pytest.approx(run.row["consensus_accuracy"]))
+    ended = ccl_jax.train(run.config.replace(resume=True, quiet=True, epochs=4))
+    assert ended["cross_entropy"] == pytest.approx(1.859769, rel=1e-4)
+    assert ended["local_loss_mean"] == pytest.approx(1.858670, rel=1e-4)
+    assert (ended["bytes_sent_per_agent"], ended["communication_rounds"]) == (4_185_600, 96)
+    assert ended["modelled_seconds"] == pytest.approx(2.15424)
+
+
 def checksums(folder: Path) -> dict[str, str]:
     files = (path for path in folder.rglob("*") if path.is_file())
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}

@@ -19,7 +19,7 @@
                           program.json has stable keys and `unknown` (`_old_descriptions` there);
                           site.json and partition.json record the smaller batches of slow sites;
                           contradictions in image folders are refused; earlier runs keep their reading
-    7                     the setting `cross_neighbors`, whose default is the behaviour of earlier runs;
+    7  ad3ce27e           the setting `cross_neighbors`, whose default is the behaviour of earlier runs;
                           folders such as client_1/7/ are ambiguous; earlier runs keep their reading;
                           stacked weights are compressed piece by piece, with the same stored state;
                           earlier gossip runs keep whole arrays (`compresses_pieces`), and sites discard

@@ -1,0 +1,1 @@
+../../f8f7ed5c/examples/gpt2_text.py

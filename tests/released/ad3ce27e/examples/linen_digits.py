@@ -1,0 +1,1 @@
+../../49ae896d/examples/linen_digits.py

@@ -1,0 +1,1 @@
+../../753723fb/examples/nnx_digits.py

@@ -1,0 +1,1 @@
+../../e3ae6277/examples/private_training.py

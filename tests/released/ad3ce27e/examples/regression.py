@@ -1,0 +1,1 @@
+../../753723fb/examples/regression.py

@@ -1,0 +1,1 @@
+../../689b4683/examples/three_sites.py
