@@ -59,6 +59,7 @@ def make_train_step(
     measure_heterogeneity: bool = False,
     class_weights: Sequence[float] | None = None,
     label_smoothing: float = 0.0,
+    logit_adjustment: float = 0.0,
     clip_norm: float | None = None,
     sam_rho: float = 0.0,
     sam_adaptive: bool = False,
@@ -134,6 +135,10 @@ def make_train_step(
       measure_heterogeneity: Whether to report both CCL losses even if their weights are 0.
       class_weights: One weight per class for the cross-entropy.
       label_smoothing: The fraction of each label that is spread over all classes.
+      logit_adjustment: The strength τ of logit adjustment for skewed labels; 0 disables it. In the
+        cross-entropy, each agent adds τ times the logarithm of its own class frequencies to its
+        logits. Metrics and evaluation use the plain logits. It cannot be combined with `loss_fn` or
+        `privacy`.
       clip_norm: The largest l2 norm of the gradient. "tree-all-reduce" and "all-reduce" clip the mean
         gradient; other algorithms clip each agent's gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
@@ -240,6 +245,7 @@ def make_train_step(
             measure=measure_heterogeneity,
             class_weights=weights_by_class,
             label_smoothing=label_smoothing,
+            logit_adjustment=logit_adjustment,
             clip_norm=clip_norm,
             sam_rho=sam_rho,
             sam_adaptive=sam_adaptive,

@@ -99,6 +99,7 @@ class RunSettings(Protocol):
     epochs: int
     lambda_d: float
     sam_rho: float
+    logit_adjustment: float
     measure_heterogeneity: bool
     norm: str | None
     class_weights: str | None
@@ -127,7 +128,7 @@ def check_settings(config: RunSettings) -> None:
         raise ValueError("--dp_group_size applies only to patients. Add --dp_unit=patient.")
     weights = {"data_variant": config.lambda_d, **dict(config.feature_losses())}
     names = [name for name, weight in weights.items() if weight]
-    check_objective(names, config.sam_rho, config.measure_heterogeneity)
+    check_objective(names, config.sam_rho, config.measure_heterogeneity, config.logit_adjustment)
     if config.norm == "batch":
         raise ValueError(BATCH_NORM)
     if config.class_weights == BALANCED:
@@ -174,8 +175,15 @@ def unmet_centring_requirement(config: RunSettings) -> str | None:
     return next((text for text, is_met in requirements.items() if not is_met), None)
 
 
-def check_objective(loss_names: Iterable[str], sam_rho: float, measure: bool) -> None:
+def check_objective(
+    loss_names: Iterable[str], sam_rho: float, measure: bool, logit_adjustment: float = 0.0
+) -> None:
     """Raises ValueError unless the loss is a sum of terms that each depend on one example."""
+    if logit_adjustment:
+        raise ValueError(
+            "Logit adjustment cannot be used with differential privacy, because every gradient would "
+            "depend on the exact class frequencies. Remove --logit_adjustment."
+        )
     if sam_rho:
         raise ValueError(
             "SAM cannot be used with differential privacy, because its ascent step uses the gradient "

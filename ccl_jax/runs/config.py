@@ -62,6 +62,7 @@ class Config(
         `bandwidth_mbps` and `latency_ms`.
       lambda_m: The weight of CCL's model-variant loss.
       lambda_d: The weight of CCL's data-variant loss.
+      logit_adjustment: The strength τ of logit adjustment for skewed labels; 0 disables it.
       model: The name of a registered model, or "hub:NAME" for a pretrained one.
       lr: The peak learning rate.
       schedule: The name of the learning-rate schedule.
@@ -139,8 +140,8 @@ class Config(
     )
     baseline: bool = setting(
         False,
-        "also train the same settings without CCL and other feature losses, in WORKDIR/baseline, and "
-        "compare the two",
+        "also train the same settings without CCL, other feature losses and logit adjustment, in "
+        "WORKDIR/baseline, and compare the two",
     )
 
     def __post_init__(self) -> None:
@@ -258,6 +259,7 @@ class Config(
         names = ccl + others
         if names and (count := self.cross_neighbors):
             names[-1] += f" ({count} neighbour{'s' * (count > 1)})"
+        names += ["logit adjustment"] if self.logit_adjustment else []
         names += ["SAM"] if self.sam_rho else []
         return " + ".join([*names, self.method_name or self.algorithm])
 

@@ -230,7 +230,7 @@ def main(
     if config.workdir and config.resume and given is not None and "epochs" not in given:
         config = as_begun(config, RunDirectory(config.workdir), ["epochs"])
     without_losses = config.replace(
-        lambda_m=0.0, lambda_d=0.0, feature_loss=(), cross_neighbors=None
+        lambda_m=0.0, lambda_d=0.0, feature_loss=(), cross_neighbors=None, logit_adjustment=0.0
     )
     if config.baseline and without_losses.label != config.label:
         # The run itself stays in the work directory, where it is without a baseline.

@@ -12,7 +12,7 @@ from ccl_jax import jaxprs, losses, lowering, trees
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
-from ccl_jax.training import batch_statistics, custom_loss, example_weights
+from ccl_jax.training import batch_statistics, custom_loss, example_weights, logit_adjustment
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import Objective
 
@@ -60,8 +60,11 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
 
     def loss_fn(params, model_state, batch, received, rise=1.0, key=None):
         outputs, model_state = train(params, model_state, batch.images, key)
-        task = _classification if objective.loss_fn is None else _custom_task
-        total, own, aux = task(objective, outputs, batch)
+        if objective.loss_fn is None:
+            shift = received.get(logit_adjustment.SHIFT)
+            total, own, aux = _classification(objective, outputs, batch, shift)
+        else:
+            total, own, aux = _custom_task(objective, outputs, batch)
         parts, memories = {}, {}
         for name in objective.reported:
             entry = losses.get(name)
@@ -88,13 +91,23 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
 
 
 def _classification(
-    objective: Objective, outputs: tuple[jax.Array, jax.Array], batch: needs.Batch
+    objective: Objective,
+    outputs: tuple[jax.Array, jax.Array],
+    batch: needs.Batch,
+    shift: jax.Array | None,
 ) -> tuple[jax.Array, losses.Own, Seen]:
-    """Returns the built-in loss, the input of the feature losses, and the loss's own metrics."""
+    """Returns the built-in loss, the input of the feature losses, and the loss's own metrics.
+
+    Only the cross-entropy with the labels sees the `shift` of logit adjustment. Label smoothing of
+    shifted logits would raise the logits of the classes that the agent lacks.
+    """
     own = losses.Own(*outputs, batch.labels, example_weights.counted(batch.mask))
     per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(own.logits, own.labels)
     hit = (own.logits.argmax(axis=-1).astype(own.labels.dtype) == own.labels) & own.mask
     aux = Seen(losses.masked_mean(per_sample, batch.mask), {}, hit.sum(dtype=jnp.int32), None, {})
+    if shift is not None:
+        shifted = own.logits + shift[None].astype(own.logits.dtype)
+        per_sample = optax.losses.softmax_cross_entropy_with_integer_labels(shifted, own.labels)
     return classification_loss(objective, own, per_sample, batch.mask), own, aux
 
 

@@ -50,6 +50,12 @@ class LossSettings:
         "omit it to use all neighbours, as in the CCL paper",
         ranges.WHOLE_COUNT,
     )
+    logit_adjustment: float = setting(
+        0.0,
+        "strength tau of logit adjustment for skewed labels: during training, each agent adds tau "
+        "times the logarithm of its own class frequencies to its logits; 0 disables it",
+        ranges.NOT_NEGATIVE,
+    )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,6 +84,7 @@ class Objective(LossSettings, _Classes):
       privacy: The mechanism that makes the gradient differentially private; None for the exact one.
       loss_fn: The loss that replaces the cross-entropy; see `ccl_jax.make_train_step`.
       microbatch_size: The largest number of examples that are differentiated at once, or None.
+      adjustment_factor: The factor of `logit_adjustment` as a function of the step; None for 1.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -92,6 +99,7 @@ class Objective(LossSettings, _Classes):
     privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
     loss_fn: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
     microbatch_size: int | None = dataclasses.field(default=None, kw_only=True)
+    adjustment_factor: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
@@ -106,6 +114,11 @@ class Objective(LossSettings, _Classes):
             raise ValueError(
                 "class_weights and label_smoothing apply to the built-in cross-entropy, which loss_fn "
                 "replaces. Apply them inside loss_fn."
+            )
+        if self.loss_fn is not None and self.logit_adjustment:
+            raise ValueError(
+                "--logit_adjustment applies to the built-in cross-entropy, which loss_fn replaces. "
+                "Remove --logit_adjustment, or use the default loss."
             )
         names = [name for name, _ in self.feature_losses]
         for name, weight in self.feature_losses:
@@ -129,7 +142,7 @@ class Objective(LossSettings, _Classes):
                 "or with privacy, which splits the batch itself. Remove microbatch_size."
             )
         if self.privacy is not None:
-            check_objective(self.weights, self.sam_rho, self.measure)
+            check_objective(self.weights, self.sam_rho, self.measure, self.logit_adjustment)
 
     def check_cross_neighbors(self) -> None:
         """Raises ValueError if `cross_neighbors` would scale a loss by an unknown factor."""
@@ -222,6 +235,12 @@ class Objective(LossSettings, _Classes):
         if self.lambda_warmup_steps == 0:
             return jnp.float32(1.0)
         return jnp.minimum(1.0, step.astype(jnp.float32) / self.lambda_warmup_steps)
+
+    def tau(self, step: jax.Array) -> float | jax.Array:
+        """The strength of logit adjustment after `step` steps."""
+        if self.adjustment_factor is None:
+            return self.logit_adjustment
+        return self.logit_adjustment * self.adjustment_factor(step)
 
     def needs_of(self, name: str) -> tuple[str, ...]:
         """What a loss needs to receive."""

@@ -27,7 +27,7 @@ from ccl_jax.algorithms import (
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, OutlineNetwork, Round, Traffic
-from ccl_jax.training import batch_statistics, example_weights, private_step, sam
+from ccl_jax.training import batch_statistics, example_weights, logit_adjustment, private_step, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
     KnownModels,
@@ -52,7 +52,8 @@ class TrainState(NamedTuple):
         numerators; `algorithm.models(state.params, state.algorithm)` returns the models.
       model_state: Other model variables, such as batch statistics, with leaves `[agents, ...]`.
       algorithm: The state of the algorithm, such as its momentum.
-      kept: The state of the feature losses, or the centre of the features in a private run.
+      kept: The state of the feature losses, the class counts of logit adjustment, or the centre of
+        the features in a private run.
       memory: The state of the network: references for compression, and the current faults.
       key: The random key of the run, from which the keys of each step are derived.
 
@@ -219,6 +220,9 @@ def _start_state(
         kept = needs.start(objective.needs, agents, objective.num_classes, features, stored_models)
         if memories := objective.memories(own):
             kept["memory"] = trees.stack(memories, agents)
+    if objective.logit_adjustment:
+        counts = logit_adjustment.initial_counts(agents, objective.num_classes, params)
+        kept[logit_adjustment.CLASS_COUNTS] = counts
     state = TrainState(jnp.int32(0), params, model_state, algorithm_state, kept, Memory(), key)
 
     memory = Memory()
@@ -374,17 +378,22 @@ def make_step(
         )
 
         # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
-        grads, aux = local_gradients(state.step, keys, mixed, known.own_stats, batch, received)
+        adjustment, class_counts = _adjust_logits(objective, state, batch)
+        grads, aux = local_gradients(
+            state.step, keys, mixed, known.own_stats, batch, received | adjustment
+        )
         comm.record_computation()
         if objective.privacy is None:
             comm.losses = aux.cross_entropy
         if algorithm.combine is not None:
-            cross_grads = comm.cross(cross_gradient, known.message(sent, comm), (batch, keys))
+            local_data = (batch, adjustment, keys)
+            cross_grads = comm.cross(cross_gradient, known.message(sent, comm), local_data)
             grads, algorithm_state = phases.combine(
                 algorithm, grads, cross_grads, algorithm_state, comm
             )
 
         model_state, kept = _skip_empty_batches(samples, aux, known.own_stats, state.kept)
+        kept |= class_counts
         statistics = batch_statistics.select(
             model_state, batch_statistics.updated_leaves(model, *shapes)
         )
@@ -463,11 +472,23 @@ def _make_cross_gradient(model: FunctionalModel, objective: Objective) -> Callab
         make_gradient_fn(model, cross_entropy), objective.sam_rho, objective.sam_adaptive
     )
 
-    def cross_gradient(variables: tuple[PyTree, PyTree], data: tuple[Batch, jax.Array]) -> PyTree:
-        batch, key = data
-        return gradient_fn(*variables, batch, {}, 1.0, key)[0]
+    def cross_gradient(variables: tuple[PyTree, PyTree], local_data: tuple[Any, ...]) -> PyTree:
+        batch, adjustment, key = local_data
+        return gradient_fn(*variables, batch, adjustment, 1.0, key)[0]
 
     return cross_gradient
+
+
+def _adjust_logits(
+    objective: Objective, state: TrainState, batch: Batch
+) -> tuple[dict[str, jax.Array], dict[str, jax.Array]]:
+    """Returns the loss's input and the new entry of `kept` for logit adjustment, or neither."""
+    if not objective.logit_adjustment:
+        return {}, {}
+    counts = state.kept[logit_adjustment.CLASS_COUNTS]
+    counts = logit_adjustment.add_batch(counts, batch.labels, batch.mask)
+    shift = logit_adjustment.shift(counts, objective.tau(state.step))
+    return {logit_adjustment.SHIFT: shift}, {logit_adjustment.CLASS_COUNTS: counts}
 
 
 def _dropout_keys(state: TrainState, comm: Round) -> jax.Array:

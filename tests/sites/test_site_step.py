@@ -25,6 +25,8 @@ TOP_K = {"algorithm": "choco-sgd", "compression": "top-k:0.1", "gossip_rate": 0.
 CASES = {
     "compression and local steps": {**CCL, **TOP_K, "local_steps": 2},
     "ccl": CCL,
+    "logit adjustment": {**CCL, "logit_adjustment": 1.0},
+    "logit adjustment of cross-gradients": {"algorithm": "ngc", "logit_adjustment": 1.0},
     "one neighbour and top-k": {**CCL, **TOP_K, "cross_neighbors": 1},
     "one neighbour and sign": {**CCL, **TOP_K, "compression": "sign", "cross_neighbors": 1},
     # SOAP amplifies rounding errors in proportion to its rate. test_real_sites.py uses the full rate.

@@ -38,6 +38,8 @@
                           `budget_seconds`, with which a checkpoint's progress has `clock` and `samples`;
                           `own_code` and the `inputs` of study records cover a user's compressor;
                           records with speeds have `modelled_seconds`, and may have `is_asynchronous`
+    8                     the setting `logit_adjustment`, whose default is the behaviour of earlier runs,
+                          and with which a checkpoint has the agents' class counts
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -50,7 +52,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 7
+FORMAT = 8
 
 Arrays = dict[str, np.ndarray]
 
