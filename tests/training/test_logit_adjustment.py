@@ -176,7 +176,7 @@ def test_bfloat16_models_count_beyond_256():
 
 def test_a_loss_fn_privacy_and_negative_strengths_are_refused():
     make = lambda **options: ccl_jax.make_train_step(linear, RING, optax.sgd(0.1), **options)
-    with pytest.raises(ValueError, match="which loss_fn replaces. Remove `logit_adjustment`"):
+    with pytest.raises(ValueError, match=r"which loss_fn replaces\. Remove `logit_adjustment`"):
         make(logit_adjustment=1.0, loss_fn=lambda outputs, targets: outputs[1][:, 0])
     with pytest.raises(ValueError, match="logit_adjustment is -1"):
         make(logit_adjustment=-1.0)
