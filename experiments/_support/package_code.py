@@ -1,8 +1,8 @@
 """Checksums of the code inside ccl_jax that a run uses, which a user can edit in a checkout.
 
 A component, such as an algorithm, consists of its module, the modules that it imports directly, and
-those of the same subpackage that it imports indirectly. The code that all runs share, such as the
-training step, has separate checksums.
+those of the same subpackage that it imports indirectly. It omits the code that all runs share, such as
+the training step. One further checksum covers the whole package, so that no edit goes unnoticed.
 """
 
 import ast
@@ -26,14 +26,6 @@ _COMPONENT_FOLDERS = tuple(
     f"{NAME}/{name}/" for name in ("algorithms", "losses", "models", "graphs")
 )
 
-_SHARED = (
-    *("training/", "network/", "privacy/", "fine_tuning/", "trees.py", "losses/needs.py"),
-    *("models/__init__.py", "graphs/topology.py", "graphs/weights.py"),
-    *("graphs/_edges.py", "graphs/_sparse.py"),
-    *("data/augment.py", "data/feature_shift.py", "data/feeds.py", "data/partition.py"),
-    *("tasks/_dataset.py", "tasks/_evaluation.py", "tasks/_feed.py"),
-)
-
 # The functions that return a component by its name, as in `algorithms.create("dsgd")`.
 _LOOK_UPS = ("create", "make", "get")
 
@@ -55,8 +47,7 @@ def of_module(module: str) -> dict[str, str]:
     file = _file_of(module)
     if file is None:
         return {}
-    shared_paths = tuple(f"{NAME}/{name}" for name in _SHARED)
-    helpers = sorted(other for other in _imports(file) if not other.startswith(shared_paths))
+    helpers = sorted(other for other in _imports(file) if not is_shared(other))
     return _with_imports([file]) | {helper: _checksum(helper) for helper in helpers}
 
 
@@ -84,13 +75,22 @@ def _of_tasks(files: Iterable[str]) -> dict[str, str]:
 
 
 @functools.cache
-def shared() -> dict[str, str]:
-    """Returns a checksum for each folder or file of the code that all runs share."""
-    checksums = {}
-    for path in (f"{NAME}/{name}" for name in _SHARED):
-        files = sorted(_checksum(file) for file in _SOURCES if file.startswith(path))
-        checksums[path] = syntax.checksum_of_bytes("".join(files).encode())
-    return checksums
+def checksum() -> str:
+    """Returns one checksum of all the package's code."""
+    files = (f"{file} {_checksum(file)}" for file in sorted(_SOURCES))
+    return syntax.checksum_of_bytes("\n".join(files).encode())
+
+
+def is_shared(file: str) -> bool:
+    """Whether a file lies outside the folders of the components, and other such code imports it."""
+    if file not in _SOURCES or file.startswith(_COMPONENT_FOLDERS):
+        return False
+    name = Path(file).stem.encode()
+    return any(
+        file in _imports(other)
+        for other, source in _SOURCES.items()
+        if name in source and not other.startswith(_COMPONENT_FOLDERS)
+    )
 
 
 def _with_imports(entries: Iterable[str]) -> dict[str, str]:

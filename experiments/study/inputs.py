@@ -122,6 +122,8 @@ def changes(
     for name in sorted(recorded.keys() & expected.keys()):
         parts = translate(expected[name], equivalents)
         for part, checksum in translate(recorded[name], equivalents).items():
+            if part not in parts and package_code.is_shared(part):
+                continue  # Before format 8, components included some of the shared code.
             if checksum not in ([parts[part]] if part in parts else parts.values()):
                 changed.append(Change(name, part))
     return changed

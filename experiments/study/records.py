@@ -18,8 +18,8 @@
                null if they could not be counted
     samples_by_agent_and_class
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"
-               had changed Python or TOML files, in the oldest records any file; `shared_code` has
-               checksums of the code that all methods share; `finished` is the Unix time of the run's
+               had changed Python or TOML files, in the oldest records any file; `package_code` is a
+               checksum of the package's code, since format 8; `finished` is the Unix time of the run's
                end, and later than that of every record that it replaces
     is_asynchronous  true if the speeds have determined the order of the run's events
     is_rerun   true if `--rerun` has requested the run
@@ -207,7 +207,7 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             **({"samples_by_agent_and_class": counts} if has_classes else {}),
             "made_with": made_with
             | {"cpu": _processor(), "date": datetime.date.today().isoformat()}
-            | {"shared_code": package_code.shared(), "finished": round(time.time(), 3)},
+            | {"package_code": package_code.checksum(), "finished": round(time.time(), 3)},
         }
     )
 

@@ -266,24 +266,17 @@ def _selects_other_records(study: Study, results: Path, stored: StoredPlan, code
 
 
 def notes_on_age(used: Sequence[Record]) -> list[str]:
-    """Returns sentences about reused records of other releases, or of other shared code."""
+    """Returns sentences about reused records of other releases, or of other code."""
     sentences = []
     if others := sorted({_version(record) for record in used} - {__version__}):
         sentences.append(
             f"Runs of ccl_jax {', '.join(others)} are reused with version {__version__}. "
             f"{_RERUN_ADVICE}"
         )
-    of_this_version = [record for record in used if _version(record) == __version__]
-    edited = {
-        path
-        for record in of_this_version
-        for path, checksum in record.get("made_with", {}).get("shared_code", {}).items()
-        if package_code.shared().get(path, checksum) != checksum
-    }
-    if edited:
+    if count := len({record["id"] for record in used if _predates_edit(record)}):
         sentences.append(
-            f"Code that all methods share has changed: {', '.join(sorted(edited))}. The earlier runs "
-            f"are still used. {_RERUN_ADVICE}"
+            f"The code of ccl_jax has changed since some runs were made ({count}), but they are still "
+            f"used. {_RERUN_ADVICE}"
         )
     if count := count_unverified(used):
         sentences.append(
@@ -295,6 +288,12 @@ def notes_on_age(used: Sequence[Record]) -> list[str]:
             f"edited these. {_RERUN_ADVICE}"
         )
     return sentences
+
+
+def _predates_edit(record: Record) -> bool:
+    """Whether a record is of this release, but of other code."""
+    checksum = record.get("made_with", {}).get("package_code")
+    return _version(record) == __version__ and checksum != package_code.checksum()
 
 
 def _version(record: Record) -> str:

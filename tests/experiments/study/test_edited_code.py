@@ -69,7 +69,7 @@ def project(tmp_path, monkeypatch, registries, made):
 
     def record(config):
         record = made_up(plan.Job("plain", (), config)) | {"inputs": inputs.of(config)}
-        record["made_with"] |= {"shared_code": package_code.shared(), "finished": next(clock)}
+        record["made_with"] |= {"package_code": package_code.checksum(), "finished": next(clock)}
         return record
 
     made.record = record
@@ -78,7 +78,7 @@ def project(tmp_path, monkeypatch, registries, made):
 @pytest.fixture
 def edit(monkeypatch):
     """Appends text to a file of the package, as far as the checksums are concerned."""
-    caches = (package_code._checksum, package_code.shared)
+    caches = (package_code._checksum, package_code.checksum)
 
     def edit(file, text="\nFACTOR = 2\n"):
         source = package_code._SOURCES[file] + text.encode()
@@ -200,15 +200,32 @@ def test_the_arguments_of_a_built_in_model_are_a_part_of_its_code():
     assert inputs.differences(before, inputs.of(Config(model="mine")))
 
 
-def test_comments_repeat_nothing_and_shared_code_is_reported(train, edit):
+def test_comments_repeat_nothing_and_are_not_reported(train, edit):
     train()
     edit(TRACKING, '\n# A comment.\n"""A docstring."""\n')
     Path("my_method.py").write_text("# A comment.\n" + METHOD.replace('"', "'"))
     trained, notes = train()
     assert trained == [] and "note:" not in notes
-    edit("ccl_jax/network/compression.py")
+
+
+@pytest.mark.parametrize(
+    "file", ["network/compression.py", "runs/_components.py", "randomness.py", "__init__.py"]
+)
+def test_an_edit_to_any_shared_file_is_reported(train, edit, file):
+    train()
+    edit(f"ccl_jax/{file}")
     trained, notes = train()
-    assert trained == [] and "share has changed: ccl_jax/network/" in notes
+    assert trained == [] and "ccl_jax has changed since some runs were made (4)" in notes
+
+
+def test_shared_code_in_the_components_of_earlier_records_is_ignored():
+    expected = {"algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1"}}
+    recorded = {"algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1", "ccl_jax/ranges.py": "2"}}
+    assert inputs.differences(recorded, expected) == []
+    replaced = {"algorithm dsgd": {"mine.py": "3"}}
+    assert inputs.differences(recorded, replaced) == [
+        "ccl_jax/algorithms/dsgd.py of algorithm dsgd"
+    ]
 
 
 def test_kept_runs_and_their_finding_stay_until_the_next_edit(train, edit):
