@@ -332,11 +332,14 @@ class StreamedDataset:
 AnyDataset = TypeVar("AnyDataset", Dataset, StreamedDataset)
 
 
-def hold_out(dataset: AnyDataset, fraction: float, seed: int) -> AnyDataset:
+def hold_out(
+    dataset: AnyDataset, fraction: float, seed: int, *, keep_users: bool = False
+) -> AnyDataset:
     """Holds out a fraction of the training images at random, which takes the place of the test images.
 
     For choosing settings: what is chosen on the part that was held out has not seen the test set.
-    If the images have groups, the fraction is one of whole groups.
+    If the images have groups, the fraction is one of whole groups. With `keep_users`, every user or site
+    keeps at least one image or group for training, so fewer may be held out.
     """
     unit, unit_of_image = "training images", np.arange(len(dataset.train_labels))
     if dataset.train_groups is not None:
@@ -350,6 +353,15 @@ def hold_out(dataset: AnyDataset, fraction: float, seed: int) -> AnyDataset:
             "least 1 for each."
         )
     is_held = np.isin(unit_of_image, generator(Stream.HOLD_OUT, seed).permutation(size)[:held])
+    if keep_users and dataset.users is not None:
+        users, first_image = np.unique(dataset.users, return_index=True)
+        is_lost = ~np.isin(users, dataset.users[~is_held])
+        is_held &= ~np.isin(unit_of_image, unit_of_image[first_image[is_lost]])
+        if not is_held.any():
+            raise ValueError(
+                f"{dataset.name}: --validation={fraction:g} holds out none of the {size} {unit}, "
+                "because every user or site keeps at least one. Increase the fraction."
+            )
     return dataset.select(np.flatnonzero(~is_held), np.flatnonzero(is_held))
 
 

@@ -129,6 +129,19 @@ def test_the_two_parts_are_the_training_set():
     assert not np.array_equal(held.test_images, hold_out(digits, 0.25, 4).test_images)
 
 
+def test_every_user_keeps_a_training_image():
+    users = np.repeat(np.arange(40), [1] * 20 + [2] * 10 + [30] * 10)
+    digits = datasets.load("digits").select(np.arange(len(users)))
+    dataset = dataclasses.replace(digits, users=users)
+    plain = hold_out(dataset, 0.5, seed=0)
+    kept = hold_out(dataset, 0.5, seed=0, keep_users=True)
+    lost = 40 - len(set(plain.users))
+    assert lost > 0 and len(set(kept.users)) == 40
+    assert len(kept.test_labels) == len(plain.test_labels) - lost
+    with pytest.raises(ValueError, match="every user or site keeps at least one"):
+        hold_out(dataset.select(np.arange(20)), 0.5, seed=0, keep_users=True)
+
+
 def test_streams_are_held_out_too():
     shape, constants = (2, 2, 1), ((0.5,), (0.5,), 255.0, tuple("abcdefghij"))
     held = hold_out(StreamedDataset("s", Store(), Store(), shape, 2, 10, *constants), 0.3, seed=0)

@@ -46,6 +46,7 @@ from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.stored_rules import (
     has_private_test_images,
+    keeps_users,
     predates_manifest,
     spreads_samples,
 )
@@ -256,7 +257,7 @@ def with_validation(config: Config, dataset: Any) -> Any:
         return private_split.hold_out_validation(
             dataset, config.validation, config.seed, predates_manifest(config)
         )
-    return hold_out(dataset, config.validation, config.seed)
+    return hold_out(dataset, config.validation, config.seed, keep_users=keeps_users(config))
 
 
 def _cut(config: Config, dataset: Any) -> AnyDataset:

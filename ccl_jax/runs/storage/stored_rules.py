@@ -12,6 +12,7 @@ from ccl_jax.runs.storage import formats
 # The first run format that reads DICOM and HEIC files, patient folders and spellings.
 _FORMAT_WITH_PATIENTS = 3
 _FORMAT_WITH_SPREADING = 4
+_FORMAT_WITH_KEPT_USERS = 8
 _FORMAT_WITH_MATRIX_AXES = 4
 _FORMAT_WITH_MANIFEST = 4
 _FORMAT_WITH_STRICT_FOLDERS = 5
@@ -61,6 +62,11 @@ def has_private_test_images(config: Config) -> bool:
         return False
     stored = _first_stored_settings(config)
     return stored.get("dp_epsilon") is None or formats.of(stored) >= _FORMAT_WITH_PATIENTS
+
+
+def keeps_users(config: Config) -> bool:
+    """Whether the validation split leaves training images to every user, as the partition needs."""
+    return config.partition in ("users", "sites") and _format(config) >= _FORMAT_WITH_KEPT_USERS
 
 
 def rounds_crop_down(config: Config) -> bool:
