@@ -159,6 +159,7 @@ def loop_options(run: Run, feed: Feed, models_of: ModelsOf) -> loop.Options:
         chunk_steps=chunk_steps(run),
         loss_weights=run.objective.weights,
         merge=merge_of(run),
+        untrained_loss=math.log(run.objective.num_classes),
     )
 
 

@@ -71,6 +71,7 @@ class TaskFitter(Fitter):
             chunk_steps=config.chunk_steps or self._chunk_steps(),
             loss_weights=run.objective.weights,
             merge=_components.merge_of(run),
+            untrained_loss=self.task.evaluator.untrained["loss"],
         )
 
     def _chunk_steps(self) -> int:

@@ -1,4 +1,4 @@
-"""Runs whose loss is no longer finite: when that is so, and the likely cause in words."""
+"""Detects runs whose loss has exploded or is no longer finite, and names the likely cause."""
 
 import math
 from collections.abc import Mapping
@@ -13,19 +13,42 @@ from ccl_jax.training.step import StepMetrics
 # A finite loss above this has diverged, whatever its unit is.
 _DIVERGED_LOSS = 1e15
 
+# A run has exploded if it ends with this multiple of the untrained model's loss. Predictions of classes
+# do not depend on the scale of the logits, so a useful classifier can have a much larger loss.
+_EXPLOSION = 1e3
+_EXPLOSION_OF_CLASSIFIER = 1e6
+
 
 class Diverged(ArithmeticError):
-    """A loss is no longer finite. The message names the step, the agent and the likely cause."""
+    """A loss has exploded or is not finite. The message names the step and the likely cause."""
 
 
-def explain_last(row: Row) -> str | None:
-    """One line if what the last step has left is no model any more: no step after it would notice."""
-    if math.isfinite(row["local_loss_mean"]):
-        return None
-    return (
-        f"the loss on the test set is no longer finite after the last step ({row['step']}). "
-        f"{_TOO_FAST}"
-    )
+def explain_last(row: Row, untrained_loss: float | None = None) -> str | None:
+    """Returns the reason why the final models of a run have diverged, or None.
+
+    A finite loss is judged only at the end, because training can recover from a spike.
+
+    Args:
+      row: The metrics of the last epoch.
+      untrained_loss: The test loss of the untrained model, if it is known.
+    """
+    loss, when = row["local_loss_mean"], f"after the last step ({row['step']})"
+    if not math.isfinite(loss):
+        return f"the loss on the test set is no longer finite {when}. {_TOO_FAST}"
+    if untrained_loss is not None and _has_exploded(row, untrained_loss):
+        return (
+            f"the loss on the test set has grown from {untrained_loss:.3g} to {loss:.3g} {when}. "
+            f"{_TOO_FAST}"
+        )
+    return None
+
+
+def _has_exploded(row: Row, untrained_loss: float) -> bool:
+    factor = _EXPLOSION_OF_CLASSIFIER if "train_accuracy" in row else _EXPLOSION
+    largest = factor * abs(untrained_loss) or _DIVERGED_LOSS
+    # A model that fits its own data and fails on those of other agents has not diverged.
+    training_loss = row.get("cross_entropy", row.get("train_loss"))
+    return row["local_loss_mean"] > largest and training_loss > untrained_loss
 
 
 _TOO_FAST = (

@@ -80,6 +80,7 @@ class Options:
         are short, which on a CPU they are not.
       loss_weights: Weights of the feature losses, by name. Only for the message of `Diverged`.
       begin_chunk: The compiled steps, if the caller has compiled them; see `compile_chunks`.
+      untrained_loss: The test loss of the untrained model, with which an explosion is recognised.
     """
 
     epochs: int
@@ -94,6 +95,7 @@ class Options:
     chunk_steps: int = 1
     loss_weights: Mapping[str, float] = dataclasses.field(default_factory=dict)
     begin_chunk: BeginChunk | None = None
+    untrained_loss: float | None = None
 
     def evaluates(self, epoch: int) -> bool:
         """Whether an epoch ends with an evaluation."""
@@ -138,8 +140,9 @@ def fit(
       The last state, and where the time went.
 
     Raises:
-      Diverged: A loss is not finite. The row of the unfinished epoch has been given to `on_epoch`.
-        With `skip_divergence`, if that was so in every step of an epoch, or after the last one.
+      Diverged: A loss is not finite, or the final one has exploded. The row of the unfinished epoch
+        has been given to `on_epoch`. With `skip_divergence`, if that was so in every step of an epoch,
+        or after the last one.
     """
     how, clock, done = Options(**options), Clock(), start
     plan = how.plan or Plan()
@@ -206,7 +209,7 @@ def fit(
                 class_counts,
             )
             seconds_evaluation = clock.lap()
-        if is_last and (problem := divergence.explain_last(row)):
+        if is_last and (problem := divergence.explain_last(row, how.untrained_loss)):
             diverge(row, problem)
         on_epoch(row)
         done = done.next_epoch(row, seconds_evaluation)
