@@ -1,6 +1,8 @@
 """The results of a task's clients, each on its own test examples."""
 
 from ccl_jax import tasks
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import task_data
 from ccl_jax.runs.reporting import statistics
 from experiments.study import inputs, scores
 from experiments.study.outcome import Outcome, Table, as_table, lost
@@ -15,14 +17,32 @@ def check(study: Study) -> None:
     quantity = study.quantity(study.metrics[0])
     if quantity.metric is None or not quantity.needs_clients:
         return
+    alternative = f"or put consensus_{quantity.metric.name} first in metrics."
+    has_own_tests = False
     for pair in study.planned_pairs():
-        dataset = inputs.dataset(study.config(*pair))
-        if isinstance(dataset, tasks.TaskDataset) and dataset.test.clients is None:
+        config = study.config(*pair)
+        dataset = inputs.dataset(config)
+        assert isinstance(dataset, tasks.TaskDataset)
+        if dataset.test.clients is None:
             raise ValueError(
                 f"The study decides by {quantity.key}, but the test examples of the task "
                 f"{dataset.name} have no clients. Return train_clients and test_clients in its "
-                f"TaskData, or put consensus_{quantity.metric.name} first in metrics."
+                f"TaskData, {alternative}"
             )
+        has_own_tests = has_own_tests or _has_own_tests(config, dataset)
+    if quantity.key.startswith("own_") and not has_own_tests:
+        raise ValueError(
+            f"The study decides by {quantity.key}, but no agent holds a client that also has test "
+            f"examples. Divide the data by client and test on the same clients, {alternative}"
+        )
+
+
+def _has_own_tests(config: Config, dataset: tasks.TaskDataset) -> bool:
+    """Whether some test examples belong to the client of an agent."""
+    if config.partition not in task_data._BY_CLIENT:
+        return False
+    selected = task_data.select(config, dataset)
+    return bool(selected.train.by_client().keys() & selected.test.by_client().keys())
 
 
 def table(outcome: Outcome) -> Table:

@@ -12,6 +12,9 @@ from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, capital, describe_cells
 from experiments.study.plan import Cell
 
+INTERVALS = "Intervals cover the variation over seeds, but not the sampling error of the test data."
+"""The limit of every confidence interval in a report."""
+
 
 class Entry(NamedTuple):
     """The result of one method at one grid point.
@@ -101,7 +104,7 @@ def differences_caption(outcome: Outcome, metric: str) -> str:
         f"Difference in {quantity.difference_heading} from the baseline, paired by seed, "
         "with its 95% confidence interval."
     )
-    notes = [quantity.direction, outcome.omissions(), _diverged_note(outcome, metric)]
+    notes = [INTERVALS, quantity.direction, outcome.omissions(), _diverged_note(outcome, metric)]
     return " ".join(filter(None, [subject, *notes]))
 
 

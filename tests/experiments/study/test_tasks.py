@@ -271,6 +271,30 @@ def test_a_metric_of_clients_is_refused_before_training_without_clients(tuned_ra
     assert made.configs == []
 
 
+@pytest.mark.parametrize(
+    ("task", "settings"),
+    [
+        (TASK.replace('["a", "b", "c"], [6', '["x", "y", "z"], [6'), ""),
+        (TASK, 'partition = "iid"\n'),
+    ],
+    ids=["other test clients", "partition without clients"],
+)
+def test_a_metric_on_own_data_is_refused_if_no_run_can_have_it(tuned_rate, made, task, settings):
+    load_task(task)
+    text = PLAN.replace("[settings]\n", f"[settings]\n{settings}") + TUNE
+    with pytest.raises(ValueError, match="own_error_mean, but no agent holds a client"):
+        tuned_rate('metrics = ["own_error_mean"]' + text, [1] * 4)
+    assert made.configs == []
+
+
+def test_reports_and_paper_tables_say_what_their_intervals_omit(write, tmp_path):
+    outcome = outcome_of(write(PLAN), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
+    table_formats.write(outcome, tmp_path)
+    texts = [(tmp_path / name).read_text() for name in ("table.md", "table.tex")]
+    for text in (page(outcome).partition("<details>")[0], *texts):
+        assert "not the sampling error of the test data" in text
+
+
 def test_the_report_follows_the_direction_and_the_unit(write):
     text = "target = 2.5\nbudgets = [0.5]" + PLAN
     outcome = outcome_of(write(text), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
