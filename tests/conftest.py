@@ -119,7 +119,7 @@ def eps(request):
 # These tests take three fifths of the time, because each compiles and trains whole runs.
 INTEGRATION = (
     *("tests/devices/", "tests/experiments/", "tests/fine_tuning/", "tests/released/"),
-    *("tests/runs/", "tests/sites/", "tests/test_examples.py"),
+    *("tests/combinations/", "tests/runs/", "tests/sites/", "tests/test_examples.py"),
 )
 QUICK_END_TO_END = ("tests/experiments/parity/", "tests/experiments/test_mains.py")
 
