@@ -32,7 +32,7 @@ Variables = dict[str, Any]
 _NETWORK_SETTINGS = (
     *("topology", "weights", "compression", "drop", "drop_burst", "drop_one_way", "offline"),
     *("straggle", "local_steps", "gossip_steps", "message_noise"),
-    *("lambda_m", "lambda_d", "cross_neighbors", "feature_loss"),
+    *("lambda_m", "lambda_d", "cross_neighbors", "feature_loss", "logit_adjustment"),
 )
 
 

@@ -15,6 +15,7 @@ import ccl_jax
 from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.training.divergence import Diverged
 from tests.combinations import draws
 from tests.support.methods import ASYNCHRONOUS
 
@@ -56,7 +57,7 @@ def test_a_combination_is_refused_clearly_or_keeps_the_invariants(
         assert config.budget_seconds is not None, error
         check_refusal(error, {"budget_seconds": config.budget_seconds})
         return
-    except ccl_jax.Diverged:
+    except Diverged:
         pytest.skip("The run has diverged.")
     rows = run.directory.read_metrics()
     check_counters(run, summary, rows)

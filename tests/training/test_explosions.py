@@ -19,7 +19,7 @@ def test_an_explosion_is_recognised_in_any_unit(registries, scale):
     config = ccl_jax.Config(
         task="line", agents=2, algorithm="dsgd", weight_decay=0, schedule="constant", devices=1
     ).replace(lr=1.5, epochs=10, quiet=True)
-    with pytest.raises(ccl_jax.Diverged) as raised:
+    with pytest.raises(divergence.Diverged) as raised:
         ccl_jax.train(config, save=False)
     assert f"grown from {scale**2:.3g} to {4**10 * scale**2:.3g}" in str(raised.value)
 

@@ -10,6 +10,7 @@ import jax
 from ccl_jax import models
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.data import datasets
+from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs.config import Config
@@ -49,6 +50,11 @@ def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[s
 def of_losses(run: Run) -> Iterator[str]:
     """Yields the warnings for the losses of a run."""
     yield from known_problems.of_objective(run.objective)
+    if run.config.logit_adjustment and run.config.class_weights == BALANCED:
+        yield (
+            "--logit_adjustment already balances the classes, so --class_weights=balanced favours rare "
+            "classes a second time. Remove one of them."
+        )
 
 
 def of_state(run: Run, state: TrainState) -> Iterator[str]:
