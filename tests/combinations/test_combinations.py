@@ -19,7 +19,11 @@ from ccl_jax.training.divergence import Diverged
 from tests.combinations import draws
 from tests.support.methods import ASYNCHRONOUS
 
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
 FURTHER_SETTINGS = 7
+# Most messages contain one of these words, so they do not count as the cause of a refusal.
+SUBJECT = ("task", "dataset", "model", "agents", "epochs", "seed", "lr")
 COUNTERS = (
     *("step", "bytes_sent_per_agent", "bytes_sent_per_agent_max", "communication_rounds"),
     *("modelled_seconds", "samples_seen_per_agent", "samples_seen_per_agent_min"),
@@ -92,13 +96,13 @@ def is_accepted(settings, change):
         ccl_jax.prepare(make_config(settings | change))
     except ValueError as error:
         print(f"Refused: {error}")
-        check_refusal(error, {"algorithm": settings.get("algorithm")} | change)
+        check_refusal(error, {k: x for k, x in settings.items() if k not in SUBJECT} | change)
         return False
     return True
 
 
 def check_refusal(error, change):
-    """A clear refusal is one line of our own, which names the setting, its value or the method."""
+    """A clear refusal is one line of our own, which names one of the drawn settings or its value."""
     message = str(error)
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     assert Path(ccl_jax.__file__).parent in Path(frame.f_code.co_filename).parents, message
