@@ -44,8 +44,8 @@ def evaluate(
         random-access source of such tuples. Weights are per example or per token.
       batch_size: The number of examples that are evaluated at once.
       metrics: Any of "balanced_accuracy", "macro_f1" and "auc". Each is a mean over the classes for
-        which it is defined. The AUC compares each class with the rest, from a histogram of at most 4,096
-        bins; the result's entry "auc_error" bounds its difference from the exact value. The model must
+        which it is defined. The AUC compares each class with the rest, and keeps all logits in memory.
+        It is exact, so the entry "auc_error", which bounds its error at real sites, is 0. The model must
         return logits, not probabilities; one logit per label means two classes. Metrics that are
         registered with `training.metrics.register` are also accepted; they omit rows of weight 0, and
         ignore other weights. A `Metric` with a function sees all outputs and targets at once.
@@ -79,7 +79,10 @@ def evaluate(
     held_out = examples.held_out("data", data)
     requested = [metrics] if isinstance(metrics, str | Metric) else list(metrics)
     scoring = Scoring(parts, variables, held_out, requested, batch_size)
-    return scoring.compute(scoring.totals(variables, held_out))
+    values = scoring.compute(scoring.totals(variables, held_out))
+    if "auc" in scoring.names:
+        values["auc_error"] = 0.0
+    return values
 
 
 class Scoring:
@@ -98,11 +101,11 @@ class Scoring:
         self.functions = [metric for metric in objects if metric.function is not None]
         described = {metric.name for metric in objects if metric.function is None}
         names = [metric for metric in metrics if not isinstance(metric, Metric)]
-        self._names = metric_names([*names, *described.intersection(known)], known)
+        self.names = metric_names([*names, *described.intersection(known)], known)
         size = min(batch_size, parts.objective.microbatch_size or batch_size)
         batch = data.batch(np.zeros((1, size), int))
         self._scorer = scorer.Scorer(
-            parts, variables, batch, self._names, keeps_outputs=bool(self.functions)
+            parts, variables, batch, self.names, keeps_outputs=bool(self.functions), bins_auc=False
         )
         self.totals = self._scorer.totals
         if missing := described.difference(known, self._scorer.names):
@@ -119,7 +122,7 @@ class Scoring:
     ) -> dict[str, float]:
         """Returns the loss and the metrics by name. `apply` calls the function of a metric."""
         of_functions = {metric.name: apply(metric, totals) for metric in self.functions}
-        return scores.compute(totals, self._names) | of_functions
+        return scores.compute(totals, self.names) | of_functions
 
 
 def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:

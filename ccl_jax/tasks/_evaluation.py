@@ -117,9 +117,7 @@ class Evaluator:
         return self._of_clients(self._own_totals(stacked))
 
     def _of_model(self, variables: Variables, apply: Callable[[Metric, Totals], float]) -> Scores:
-        values = self._scoring.compute(self._scoring.totals(variables, self._test), apply)
-        values.pop("auc_error", None)
-        return values
+        return self._scoring.compute(self._scoring.totals(variables, self._test), apply)
 
     def _apply_or_warn(self, metric: Metric, totals: Totals) -> float:
         """A model can leave the domain of a metric during training, which must not lose the run."""

@@ -1,6 +1,7 @@
 """Balanced accuracy, macro F1 and AUC, from counts that can be summed over batches and sites.
 
-The definitions are those of scikit-learn, with the weights of the examples as `sample_weight`.
+The definitions are those of scikit-learn, with the weights of the examples as `sample_weight`. The AUC
+from counts is approximate, so only real sites use it; `exact_auc` needs all predictions in one place.
 """
 
 import math
@@ -77,12 +78,8 @@ def counted(
 def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> None:
     """Adds the `counted` rows of the result of `as_rows` in place."""
     logits, labels, weights = counted(logits, labels, weights)
-    logits, weights, classes = (
-        logits.astype(float),
-        weights.astype(float),
-        np.arange(logits.shape[1]),
-    )
-    if not (np.isfinite(logits.max(axis=1)).all() and np.isin(labels, classes).all()):
+    logits, weights = logits.astype(float), weights.astype(float)
+    if not _are_valid(logits, labels):
         for array in counts.values():
             array.fill(math.nan)
         return
@@ -90,6 +87,7 @@ def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndar
     if "classes" in counts:
         counts["classes"] += count(logits, labels, weights)
     if "scores" in counts:
+        classes = np.arange(logits.shape[1])
         is_positive = (labels[:, None] == classes).astype(int)
         bins = _bins(logits, counts["scores"].shape[-1])
         np.add.at(counts["scores"], (classes, is_positive, bins), weights[:, None])
@@ -114,6 +112,27 @@ def compute(counts: Mapping[str, np.ndarray], names: Collection[str]) -> dict[st
     return metrics
 
 
+def exact_auc(logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> float:
+    """Returns the AUC of `counted` rows: the mean over the classes of each one against the rest."""
+    logits, weights = logits.astype(float), weights.astype(float)
+    classes = np.unique(labels)
+    if len(classes) < 2 or not _are_valid(logits, labels):
+        return math.nan
+    if logits.shape[1] == 2:  # Both classes have the same AUC.
+        return _binary_auc(logits[:, 1] - logits[:, 0], labels == 1, weights)
+    log_odds = _log_odds(logits)
+    return float(np.mean([_binary_auc(log_odds[:, int(k)], labels == k, weights) for k in classes]))
+
+
+def _binary_auc(scores: np.ndarray, is_positive: np.ndarray, weights: np.ndarray) -> float:
+    """Returns the weighted share of the pairs in which the positive row has the higher score."""
+    ranks = np.sort(scores).searchsorted(scores)  # Tied scores share a rank, and count half.
+    positive = np.bincount(ranks, weights * is_positive)
+    negative = np.bincount(ranks, weights * ~is_positive)
+    ordered = positive @ (negative.cumsum() - negative / 2)
+    return float(ordered / (positive.sum() * negative.sum()))
+
+
 def accuracy_by_class(counts: Mapping[str, np.ndarray]) -> np.ndarray:
     """Returns `[classes]`, the accuracy on the examples of each class; NaN for a class without any."""
     correct, actual, _ = counts["classes"]
@@ -125,14 +144,23 @@ def balanced_accuracy(by_class: np.ndarray) -> float:
     return math.nan if np.isnan(by_class).all() else float(np.nanmean(by_class))
 
 
-def _bins(logits: np.ndarray, count: int) -> np.ndarray:
-    """Bins each class's log-odds. Unlike probabilities, they keep confident predictions apart."""
+def _are_valid(logits: np.ndarray, labels: np.ndarray) -> bool:
+    """Whether the model has not diverged, and has a logit for each of the `counted` labels."""
+    is_class = (labels < logits.shape[1]) & (labels == np.floor(labels))
+    return bool(np.isfinite(logits.max(axis=1)).all() and is_class.all())
+
+
+def _log_odds(logits: np.ndarray) -> np.ndarray:
+    """Returns each class's log-odds. Unlike probabilities, they keep confident predictions apart."""
     padded = np.pad(logits, [(0, 0), (1, 1)], constant_values=-np.inf)
     before = np.logaddexp.accumulate(padded, axis=1)[:, :-2]
     after = np.logaddexp.accumulate(padded[:, ::-1], axis=1)[:, ::-1][:, 2:]
-    log_odds = logits - np.logaddexp(before, after)
+    return logits - np.logaddexp(before, after)
+
+
+def _bins(logits: np.ndarray, count: int) -> np.ndarray:
     # The bins are narrowest at the log-odds of a uniform prediction.
-    centred = log_odds + math.log(max(1, logits.shape[1] - 1))
+    centred = _log_odds(logits) + math.log(max(1, logits.shape[1] - 1))
     position = 0.5 + np.arctan(centred / 2) / np.pi
     return np.minimum((position * count).astype(int), count - 1)
 

@@ -70,6 +70,8 @@ class Scorer:
       forward_size: The largest number of examples that the model sees at once, if that is less than
         the batch that the loss sees.
       keeps_outputs: Whether the totals include the outputs and the targets.
+      bins_auc: Whether the AUC is counted in histograms, which real sites can pool. Otherwise, the
+        totals include the predictions, from which `scores.compute` takes the exact value.
 
     Attributes:
       names: The names of the loss and of the task's own metrics.
@@ -84,10 +86,13 @@ class Scorer:
         divide: Callable[[PyTree], PyTree] | None = None,
         forward_size: int | None = None,
         keeps_outputs: bool = False,
+        bins_auc: bool = True,
     ) -> None:
         self._static = (task, bool(requested), divide, forward_size, keeps_outputs)
         self._batch_size = batch.mask.shape[1]
-        self._class_metrics, self._registered = scores.split_names(requested)
+        built_in, _ = scores.split_names(requested)
+        self._class_metrics = [name for name in built_in if bins_auc or name != "auc"]
+        self._keeps_predictions = len(self._class_metrics) < len(requested)
         self._shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
         self.names = sorted(self._shapes.means | self._shapes.scalars)
         if taken := set(self.names).intersection(requested):
@@ -109,8 +114,8 @@ class Scorer:
                 totals.sums[name] += _as_sums(*pair)
             if self._class_metrics:
                 class_metrics.add(totals.counts, *result.rows)
-            if self._registered:
-                predictions.append(class_metrics.counted(*result.rows)[:2])
+            if self._keeps_predictions:
+                predictions.append(class_metrics.counted(*result.rows))
             if result.outputs is not None:
                 outputs.append(_counted_rows(*result.outputs))
             # Without weights, the two weightings are equal, and one comparison suffices.

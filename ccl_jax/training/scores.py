@@ -36,15 +36,15 @@ class Totals(NamedTuple):
     Attributes:
       sums: The sums of the loss and of the metrics that are means.
       counts: The counts of the class metrics.
-      predictions: Pairs of logits `[n, classes]` and labels `[n]`, for registered metrics. These need
-        all examples at once, so they cannot be pooled over sites.
+      predictions: Logits `[n, classes]` and labels `[n]` for registered metrics, followed by weights
+        `[n]` for the exact AUC. These need all examples at once, so they cannot be pooled over sites.
       outputs: Pairs of the model's outputs and the targets, for the function of a `Metric`.
     """
 
     sums: Sums
     counts: class_metrics.Counts
-    predictions: tuple[tuple[np.ndarray, np.ndarray], ...] = ()
-    outputs: tuple[tuple[Any, Any], ...] = ()
+    predictions: Sequence[tuple[np.ndarray, ...]] = ()
+    outputs: Sequence[tuple[Any, Any]] = ()
 
 
 def of_examples(logits: jax.Array, labels: jax.Array) -> dict[str, jax.Array]:
@@ -76,18 +76,25 @@ def join(parts: Sequence[Totals]) -> Totals:
 
 
 def compute(totals: Totals, requested: Collection[str] = ()) -> dict[str, float]:
-    """Returns all means, and the `requested` class metrics and registered metrics."""
+    """Returns all means, and the exact values of the `requested` class and registered metrics."""
     built_in, registered = split_names(requested)
-    means = {name: mean_of(sums) for name, sums in totals.sums.items()}
-    return means | class_metrics.compute(totals.counts, built_in) | measure(totals, registered)
+    values = {name: mean_of(sums) for name, sums in totals.sums.items()}
+    values |= class_metrics.compute(totals.counts, set(built_in) - {"auc"})
+    if "auc" in built_in:
+        values["auc"] = class_metrics.exact_auc(*_all_predictions(totals))
+    return values | measure(totals, registered)
 
 
 def measure(totals: Totals, names: Collection[str]) -> dict[str, float]:
     """Returns the registered metrics with these names."""
     if not names:
         return {}
-    logits, labels = map(np.concatenate, zip(*totals.predictions, strict=True))
+    logits, labels, *_ = _all_predictions(totals)
     return dict(zip(names, metrics.measure(logits, labels, names).tolist(), strict=True))
+
+
+def _all_predictions(totals: Totals) -> list[np.ndarray]:
+    return [np.concatenate(parts) for parts in zip(*totals.predictions, strict=True)]
 
 
 def apply(metric: metrics.Metric, totals: Totals) -> float:

@@ -115,7 +115,20 @@ def test_one_logit_is_a_binary_classifier_and_a_source_can_carry_weights():
     source = grain.MapDataset.range(50).map(lambda i: (x[i], y[i], weights[i]))
     result = ccl_jax.evaluate(step, ONE, source, metrics="auc")
     exact = sklearn_metrics.roc_auc_score(y, x, sample_weight=weights)
-    assert abs(result["auc"] - exact) - 1e-6 <= result["auc_error"] < 0.01
+    assert result["auc"] == pytest.approx(exact, abs=1e-6)  # The weights are rounded to float32.
+    assert result["auc_error"] == 0
+
+
+@pytest.mark.parametrize("scale", [1e-4, 1.0])
+def test_the_auc_is_exact_for_close_and_tied_scores(scale):
+    random = np.random.default_rng(0)
+    labels = random.integers(CLASSES - 1, size=120)  # The last class is absent.
+    distinct = random.normal(size=(30, CLASSES))
+    logits = np.float32(scale * distinct[random.integers(30, size=120)])
+    weights = np.float32(random.integers(3, size=120))
+    _, expected = reference_class_metrics(logits, labels, weights)
+    result = ccl_jax.evaluate(step_for(False), ONE, (logits, labels, weights), metrics="auc")
+    assert result["auc"] == pytest.approx(expected, abs=1e-12)  # Both are sums in float64.
 
 
 X = np.arange(10, dtype=np.float32)
