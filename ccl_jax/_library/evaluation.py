@@ -79,7 +79,7 @@ def evaluate(
     held_out = examples.held_out("data", data)
     requested = [metrics] if isinstance(metrics, str | Metric) else list(metrics)
     scoring = Scoring(parts, variables, held_out, requested, batch_size)
-    values = scoring.compute(scoring.totals(variables, held_out))
+    values = scoring.compute(scoring.scorer.totals(variables, held_out))
     if "auc" in scoring.names:
         values["auc_error"] = 0.0
     return values
@@ -104,17 +104,16 @@ class Scoring:
         self.names = metric_names([*names, *described.intersection(known)], known)
         size = min(batch_size, parts.objective.microbatch_size or batch_size)
         batch = data.batch(np.zeros((1, size), int))
-        self._scorer = scorer.Scorer(
+        self.scorer = scorer.Scorer(
             parts, variables, batch, self.names, keeps_outputs=bool(self.functions), bins_auc=False
         )
-        self.totals = self._scorer.totals
-        if missing := described.difference(known, self._scorer.names):
+        if missing := described.difference(known, self.scorer.names):
             name = min(missing)
             raise ValueError(
                 f"The metric {name} has no function, and loss_fn does not return it. Return (losses, "
                 f'{{"{name}": values}}) from loss_fn, or pass a function to ccl_jax.Metric.'
             )
-        if taken := [x.name for x in self.functions if x.name in self._scorer.names]:
+        if taken := [x.name for x in self.functions if x.name in self.scorer.names]:
             raise ValueError(f"There is already a metric named {taken[0]}. Rename yours.")
 
     def compute(

@@ -20,6 +20,7 @@ from ccl_jax.losses import Batch
 from ccl_jax.runs import _periods, warm_start
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.preparation import Run, run_data
+from ccl_jax.runs.reporting import console
 from ccl_jax.training import evaluated_weights, evaluation, loop, programs
 from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
 from ccl_jax.training.merge import Merge, make_merge
@@ -200,6 +201,6 @@ def epochs_between_evaluations(run: Run, feed: Feed) -> int:
     config = run.config
     if config.eval_every != AUTO:
         return int(config.eval_every)
-    shown = (config.agents + 1) * run.test_size
+    shown = console.examples_per_evaluation(run)
     # A gradient is worth three forward passes.
     return evaluation.interval(3 * feed.steps * config.agents * run.data.padded_batch_size, shown)

@@ -3,11 +3,9 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
-import numpy as np
 
 from ccl_jax import jaxprs, tasks, trees
 from ccl_jax._library.batching import Batch
@@ -18,11 +16,11 @@ from ccl_jax.runs import _components, _loaded_task, _periods, loading, summary
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting import clients
 from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
 from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.summary import Trained
 from ccl_jax.training import TrainState, loop, programs
-from ccl_jax.training.metrics import Metric
 from ccl_jax.training.step import StepMetrics
 
 PyTree = Any
@@ -113,21 +111,25 @@ class TaskFitter(Fitter):
         return _loaded_task.join_variables(self.task.definition, *self._fetch(state))
 
     def describe_models(self, trained: Trained) -> dict[str, Any]:
-        dataset, agent_of = self.task.dataset, self.run.data.report["agent_by_client"]
+        dataset, definition, evaluator = (
+            self.task.dataset,
+            self.task.definition,
+            self.task.evaluator,
+        )
         entries: dict[str, Any] = {
             "task": dataset.name,
-            "metrics": [metric.to_json() for metric in self.task.definition.metrics],
+            "metrics": [metric.to_json() for metric in definition.metrics],
         }
+        if len(evaluator.local_agents) < self.run.config.agents:
+            entries["local_agents"] = list(evaluator.local_agents)
         if dataset.test.clients is not None:
-            sizes = np.bincount(dataset.test.clients)
-            models = _loaded_task.split_variables(self.task.definition, trained.variables)
-            entries["clients"] = {
-                (name := dataset.client_names[client]): (
-                    {"agent": agent_of[name], "test_examples": int(sizes[client])} | scores
-                )
-                for client, scores in self.task.evaluator.by_client(models).items()
-            }
-            _note_undefined(self.task.definition.metrics, entries["clients"])
+            scores = evaluator.by_client(
+                _loaded_task.split_variables(definition, trained.variables)
+            )
+            agent_of = self.run.data.report["agent_by_client"]
+            entries["clients"] = clients.describe(dataset, definition.metrics, agent_of, scores)
+            for note in clients.notes(entries["clients"], definition.metrics):
+                hosts.note(f"note: {note}")
         return entries
 
     def loader(self, trained: Trained) -> loading.Loader:
@@ -146,13 +148,3 @@ class TaskFitter(Fitter):
 
     def _fetch(self, state: TrainState) -> tuple[PyTree, PyTree]:
         return self.run.plan.fetch(self.models_of(state))
-
-
-def _note_undefined(metrics: Sequence[Metric], clients: Mapping[str, Mapping[str, float]]) -> None:
-    for metric in metrics:
-        if names := [name for name, scores in clients.items() if math.isnan(scores[metric.name])]:
-            hosts.note(
-                f"note: The metric {metric.name} is undefined for {len(names):,} of {len(clients):,} "
-                f"clients ({', '.join(names[:5])}{', ...' if len(names) > 5 else ''}), so its mean and "
-                "worst value over the clients do not cover them."
-            )

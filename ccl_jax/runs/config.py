@@ -95,6 +95,14 @@ class Config(
         ),
         may_differ=False,
     )
+    eval_all_agents: bool = setting(
+        False,
+        "test every agent's model on all test examples of a task; by default, the local_* values "
+        "use a sample of the agents if there are more than 32 and testing all would take longer than "
+        "an epoch",
+        may_differ=False,
+        keyword_only=True,
+    )
     measure_heterogeneity: bool = setting(
         False, "record CCL's two losses even at weight 0", may_differ=False
     )

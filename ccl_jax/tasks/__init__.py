@@ -4,6 +4,7 @@ _definition            `register`, and the checks of its arguments
 _dataset               reads and checks the examples, and holds out test and validation data
 _feed                  the batches of the agents
 _evaluation            evaluates the agents' models on all test data, and on each client's
+_groups                evaluates many models and clients in a few compiled calls
 heart, shakespeare     the built-in tasks, which are registered on first use
 """
 
@@ -14,7 +15,7 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 # For other packages of this project; not part of the public API.
 from ccl_jax.tasks._dataset import Split, TaskDataset, load  # noqa: F401
 from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
-from ccl_jax.tasks._evaluation import Evaluator  # noqa: F401
+from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents  # noqa: F401
 from ccl_jax.tasks._feed import CyclingBatches, TaskFeed  # noqa: F401
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]

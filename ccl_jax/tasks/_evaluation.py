@@ -3,7 +3,7 @@
 For a metric NAME, an evaluation records:
 
     consensus_NAME                 the consensus model on all test examples
-    local_NAME_mean, _min, _max    the agents' models on all test examples
+    local_NAME_mean, _min, _max    the agents' models on all test examples; see `sample_of_agents`
     own_NAME_mean, _worst          each client's test examples with its agent's model, over the clients
     own_NAME_pooled                the same predictions, of all clients together
     consensus_NAME_mean, _worst    each client's test examples with the consensus model
@@ -15,7 +15,7 @@ worst value are undefined too, so that failing on a client cannot improve them.
 
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -25,8 +25,10 @@ from ccl_jax._library import functions
 from ccl_jax._library.evaluation import Scoring
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.devices import hosts
+from ccl_jax.randomness import Stream, generator
 from ccl_jax.tasks._dataset import Split
 from ccl_jax.tasks._definition import Task
+from ccl_jax.tasks._groups import GroupScorer, stack_of_one
 from ccl_jax.training import scores
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.scorer import Variables
@@ -37,6 +39,10 @@ Scores = dict[str, float]
 
 # Libraries raise these errors if a metric is undefined, for example on one class or one example.
 _UNDEFINED = (ValueError, ArithmeticError)
+
+# With so few agents, testing all models costs a bounded multiple of testing one.
+_FEW_AGENTS = 32
+_MIN_SAMPLE = 8
 
 
 class Evaluation(NamedTuple):
@@ -49,6 +55,30 @@ class Evaluation(NamedTuple):
         return self.scores
 
 
+def sample_of_agents(sizes: np.ndarray, test_size: int, seed: int) -> list[int]:
+    """Returns the agents whose models are tested on all test examples.
+
+    Testing all models takes time in proportion to the square of the clients, so with many agents, only
+    as many are tested as the forward passes of one epoch allow. Sampling the models instead of the
+    examples keeps each value exact, also that of a metric of the whole test set. Every agent is equally
+    likely to be chosen, so the mean is unbiased. Nothing here depends on the method.
+
+    Args:
+      sizes: `[agents]`, the numbers of training examples.
+      test_size: The number of test examples.
+      seed: The seed of the run, so that an interval over seeds includes the error of this sample.
+    """
+    agents = len(sizes)
+    # A gradient is worth three forward passes. The other keys pass over the test set three times.
+    count = max(_MIN_SAMPLE, 3 * int(sizes.sum()) // test_size - 3)
+    if agents <= max(_FEW_AGENTS, count):
+        return list(range(agents))
+    # The size of an agent affects its model, so the sample takes even steps through the sizes.
+    rng = generator(Stream.TAKE, seed, 2)
+    by_size = np.lexsort((rng.random(agents), sizes))
+    return sorted(by_size[(rng.integers(agents) + agents * np.arange(count)) // count].tolist())
+
+
 class Evaluator:
     """Evaluates models with the loss and the metrics of a task. Creating it evaluates the initial model.
 
@@ -58,8 +88,11 @@ class Evaluator:
       variables: The initial `(params, model_state)` of one agent.
       test: The test examples.
       agent_of_client: The agent that holds the training examples of each client, if it has one.
+      agents: The number of agents.
+      local_agents: The agents whose models are tested on all test examples.
 
     Attributes:
+      local_agents: The argument.
       untrained: The metrics of the initial model on all test examples.
     """
 
@@ -70,27 +103,45 @@ class Evaluator:
         variables: Variables,
         test: Split,
         agent_of_client: Mapping[int, int],
+        agents: int,
+        local_agents: Sequence[int],
     ) -> None:
-        self._metrics, self._test, self._agent_of_client = task.metrics, test, agent_of_client
+        self._metrics, self.local_agents = task.metrics, local_agents
         self._scoring = Scoring(parts, variables, test, task.metrics, task.eval_batch_size)
         by_client = {} if test.clients is None else test.by_client()
-        self._client_tests = {client: test.select(rows) for client, rows in by_client.items()}
+        self._clients = list(by_client)
+        self._owners = {x: agent_of_client[x] for x in by_client if x in agent_of_client}
+        groupings = {
+            "all": [np.arange(test.size)],
+            "clients": list(by_client.values()),
+            "own": [by_client[client] for client in self._owners],
+        }
+        self._groups = GroupScorer(self._scoring.scorer, variables, test, groupings)
         self._warned: set[str] = set()
+
+        totals, initial = self._groups.calibrate(variables), stack_of_one(variables)
         # An error in the function of a metric is raised here, before training.
-        self.untrained = self._of_model(variables, scores.apply)
-        self._untrained_by_client = self._of_clients(self._shared_totals(variables))
+        self.untrained = self._scoring.compute(totals("all", initial, 0)[0])
+        self._untrained_by_client = self._of_clients(self._clients, totals("clients", initial, 0))
+        # With everything compiled now, the first evaluation predicts the time of the later ones.
+        shapes = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((agents, *x.shape[1:]), x.dtype), initial
+        )
+        _consensus_and_distance.lower(shapes).compile()
 
     def __call__(self, stacked: Variables) -> Evaluation:
         """Evaluates the models of all agents, whose leaves are NumPy arrays `[agents, ...]`."""
-        leaves = jax.tree.leaves(stacked)
-        are_identical = all((x == x[:1]).all() for x in leaves)
-        mean = _consensus(stacked)
-        of_consensus = self._of_model(mean, self._apply_or_warn)
-        agents = () if are_identical else range(len(leaves[0]))
-        local = [self._of_model(_agent(stacked, agent), self._apply_or_warn) for agent in agents]
-        local = local or [of_consensus]
+        are_identical = all((x == x[:1]).all() for x in jax.tree.leaves(stacked))
+        mean, distance = jax.device_get(_consensus_and_distance(stacked))
+        totals, consensus = self._groups.calibrate(mean), stack_of_one(mean)
 
-        recorded = {"consensus_distance": float(_consensus_distance(stacked[0]))}
+        def on_all(models: Variables, index: int) -> Scores:
+            return self._scoring.compute(totals("all", models, index)[0], self._apply_or_warn)
+
+        of_consensus = on_all(consensus, 0)
+        local = [of_consensus] if are_identical else [on_all(stacked, x) for x in self.local_agents]
+
+        recorded = {"consensus_distance": float(distance)}
         for name, value in of_consensus.items():
             values = np.array([of_agent[name] for of_agent in local])
             recorded |= {
@@ -100,24 +151,32 @@ class Evaluator:
                 f"local_{name}_max": float(values.max()),
             }
 
-        shared = self._shared_totals(mean)
-        recorded |= self._over_clients("consensus", shared)
-        if are_identical:
-            own = {client: x for client, x in shared.items() if client in self._agent_of_client}
-        else:
-            own = self._own_totals(stacked)
-        if own:
-            recorded |= self._over_clients("own", own)
-            pooled = self._scoring.compute(scores.join(list(own.values())), _apply_if_defined)
+        shared = totals("clients", consensus, 0)
+        recorded |= self._over_clients("consensus", self._of_clients(self._clients, shared))
+        if self._owners:
+            if are_identical:
+                own = [
+                    x
+                    for client, x in zip(self._clients, shared, strict=True)
+                    if client in self._owners
+                ]
+            else:
+                own = totals("own", stacked, list(self._owners.values()))
+            recorded |= self._over_clients("own", self._of_clients(self._owners, own))
+            pooled = self._scoring.compute(scores.join(own), _apply_if_defined)
             recorded |= {f"own_{x.name}_pooled": pooled[x.name] for x in self._metrics}
         return Evaluation(recorded)
 
     def by_client(self, stacked: Variables) -> dict[int, Scores]:
-        """Returns the metrics of each client's test examples with the model of its agent."""
-        return self._of_clients(self._own_totals(stacked))
+        """Returns the metrics of each client's test examples.
 
-    def _of_model(self, variables: Variables, apply: Callable[[Metric, Totals], float]) -> Scores:
-        return self._scoring.compute(self._scoring.totals(variables, self._test), apply)
+        They are those of its agent's model, or of the consensus model if the client has no agent.
+        """
+        mean, _ = jax.device_get(_consensus_and_distance(stacked))
+        totals = self._groups.calibrate(mean)
+        shared = self._of_clients(self._clients, totals("clients", stack_of_one(mean), 0))
+        own = totals("own", stacked, list(self._owners.values()))
+        return shared | self._of_clients(self._owners, own)
 
     def _apply_or_warn(self, metric: Metric, totals: Totals) -> float:
         """A model can leave the domain of a metric during training, which must not lose the run."""
@@ -129,23 +188,15 @@ class Evaluator:
                 hosts.note(f"warning: The metric {metric.name} is recorded as undefined: {error}")
             return math.nan
 
-    def _shared_totals(self, variables: Variables) -> dict[int, Totals]:
-        return {x: self._scoring.totals(variables, test) for x, test in self._client_tests.items()}
-
-    def _own_totals(self, stacked: Variables) -> dict[int, Totals]:
+    def _of_clients(self, clients: Iterable[int], totals: Sequence[Totals]) -> dict[int, Scores]:
+        computed = (self._scoring.compute(x, _apply_if_defined) for x in totals)
         return {
-            client: self._scoring.totals(_agent(stacked, self._agent_of_client[client]), test)
-            for client, test in self._client_tests.items()
-            if client in self._agent_of_client
+            client: {metric.name: values[metric.name] for metric in self._metrics}
+            for client, values in zip(clients, computed, strict=True)
         }
 
-    def _of_clients(self, totals: Mapping[int, Totals]) -> dict[int, Scores]:
-        computed = {x: self._scoring.compute(totals[x], _apply_if_defined) for x in totals}
-        names = [metric.name for metric in self._metrics]
-        return {client: {name: x[name] for name in names} for client, x in computed.items()}
-
-    def _over_clients(self, prefix: str, totals: Mapping[int, Totals]) -> Scores:
-        by_client, recorded = self._of_clients(totals), {}
+    def _over_clients(self, prefix: str, by_client: Mapping[int, Scores]) -> Scores:
+        recorded = {}
         for metric in self._metrics if by_client else ():
             values, untrained = (
                 np.array([source[client][metric.name] for client in by_client])
@@ -169,9 +220,6 @@ def _apply_if_defined(metric: Metric, totals: Totals) -> float:
             return math.nan
 
 
-def _agent(stacked: Variables, agent: int) -> Variables:
-    return jax.device_put(jax.tree.map(lambda x: x[agent], stacked))
-
-
-_consensus = jax.jit(functions.consensus)
-_consensus_distance = jax.jit(functions.consensus_distance)
+@jax.jit
+def _consensus_and_distance(stacked: Variables) -> tuple[Variables, jax.Array]:
+    return functions.consensus(stacked), functions.consensus_distance(stacked[0])

@@ -351,7 +351,7 @@ def table_row(totals: Totals, registered: Collection[str]) -> list[float]:
 def _as_totals(counts: np.ndarray, loss: float, predictions: list[Any]) -> Totals:
     correct, images, _ = counts.sum(axis=1)
     sums = {"loss": scores.as_sums(loss, images), "accuracy": scores.as_sums(correct, images)}
-    return Totals(sums, {"classes": counts}, tuple(predictions))
+    return Totals(sums, {"classes": counts}, predictions, [])
 
 
 def _by_model(

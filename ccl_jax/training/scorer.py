@@ -49,7 +49,7 @@ class Examples(Protocol):
         """Returns the examples `rows [1, batch]`, of which `mask` marks the real ones."""
 
 
-class _BatchResult(NamedTuple):
+class BatchResult(NamedTuple):
     """`means` and `scalars` hold pairs of a value and its weights; `rows` is for `class_metrics`."""
 
     means: dict[str, tuple[Any, Any]]
@@ -75,6 +75,8 @@ class Scorer:
 
     Attributes:
       names: The names of the loss and of the task's own metrics.
+      batch_size: The number of examples in a full batch.
+      shapes: The shapes of the `BatchResult` of a full batch.
     """
 
     def __init__(
@@ -89,64 +91,89 @@ class Scorer:
         bins_auc: bool = True,
     ) -> None:
         self._static = (task, bool(requested), divide, forward_size, keeps_outputs)
-        self._batch_size = batch.mask.shape[1]
+        self.batch_size = batch.mask.shape[1]
         built_in, _ = scores.split_names(requested)
         self._class_metrics = [name for name in built_in if bins_auc or name != "auc"]
         self._keeps_predictions = len(self._class_metrics) < len(requested)
-        self._shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
-        self.names = sorted(self._shapes.means | self._shapes.scalars)
+        self.shapes = _evaluate_batch.eval_shape(*self._static, variables, batch)
+        self.names = sorted(self.shapes.means | self.shapes.scalars)
         if taken := set(self.names).intersection(requested):
             raise ValueError(f"loss_fn already returns a metric named {min(taken)}. Rename it.")
 
     def zeros(self) -> Totals:
         """Returns the totals of no examples."""
-        classes = self._shapes.rows[0].shape[1] if self._class_metrics else 0
         sums = {name: scores.as_sums(0, 0) for name in self.names}
-        return Totals(sums, class_metrics.zeros(self._class_metrics, classes))
+        return Totals(sums, self.zero_counts(), [], [])
+
+    def zero_counts(self) -> class_metrics.Counts:
+        """Returns the counts of no examples."""
+        if not self._class_metrics:
+            return {}
+        return class_metrics.zeros(self._class_metrics, self.shapes.rows[0].shape[1])
 
     def totals(self, variables: Variables, examples: Examples) -> Totals:
         """Evaluates every example once."""
-        totals, has_weights, predictions, outputs = self.zeros(), examples.has_weights, [], []
-        for start in range(0, examples.size, self._batch_size):
-            rows = np.arange(start, min(start + self._batch_size, examples.size))
+        totals, has_weights = self.zeros(), examples.has_weights
+        for start in range(0, examples.size, self.batch_size):
+            rows = np.arange(start, min(start + self.batch_size, examples.size))
             result = self._evaluate(variables, examples, rows)
             for name, pair in (result.means | result.scalars).items():
                 totals.sums[name] += _as_sums(*pair)
-            if self._class_metrics:
-                class_metrics.add(totals.counts, *result.rows)
-            if self._keeps_predictions:
-                predictions.append(class_metrics.counted(*result.rows))
-            if result.outputs is not None:
-                outputs.append(_counted_rows(*result.outputs))
+            self.add_rows(totals, result)
             # Without weights, the two weightings are equal, and one comparison suffices.
             undecided = [name for name in result.scalars if scores.is_undecided(totals.sums[name])]
             if undecided and len(rows) > 1 and (start == 0 or has_weights):
                 halves = [self._evaluate(variables, examples, x) for x in np.array_split(rows, 2)]
                 for name in undecided:
                     totals.sums[name][:, 2] = _misfits(name, result, halves)
-        return totals._replace(predictions=tuple(predictions), outputs=tuple(outputs))
+        return totals
 
-    def _evaluate(self, variables: Variables, examples: Examples, rows: np.ndarray) -> _BatchResult:
-        batch = examples.batch(rows[None])
+    def add_rows(self, totals: Totals, result: BatchResult, batches: Any = ...) -> None:
+        """Adds all but the sums in place. `batches` selects from the result of a stack of batches."""
+        if result.rows is not None:
+            rows = class_metrics.counted(*(x[batches] for x in result.rows))
+            if self._class_metrics:
+                class_metrics.add(totals.counts, *rows)
+            if self._keeps_predictions:
+                totals.predictions.append(rows)
+        if result.outputs is not None:
+            totals.outputs.append(_counted_rows(*result.outputs, batches))
+
+    def evaluate_batch(self, variables: Variables, batch: Any) -> BatchResult:
+        """Evaluates a batch `[1, batch, ...]` on the device. This can be traced."""
+        return _evaluate_batch(*self._static, variables, batch)
+
+    def accepts(self, variables: Variables, batch: Any) -> bool:
+        """Whether the model and the loss accept the size of a batch."""
         try:
             _evaluate_batch.eval_shape(*self._static, variables, batch)
         except Exception:  # A full batch was traced before, so only this batch's size can be wrong.
-            mask = np.arange(self._batch_size) < len(rows)
-            batch = examples.batch(np.resize(rows, self._batch_size)[None], mask[None])
-        return jax.device_get(_evaluate_batch(*self._static, variables, batch))
+            return False
+        return True
+
+    def _evaluate(self, variables: Variables, examples: Examples, rows: np.ndarray) -> BatchResult:
+        batch = examples.batch(rows[None])
+        if not self.accepts(variables, batch):
+            mask = np.arange(self.batch_size) < len(rows)
+            batch = examples.batch(np.resize(rows, self.batch_size)[None], mask[None])
+        return jax.device_get(self.evaluate_batch(variables, batch))
 
 
-def _counted_rows(pair: PyTree, is_counted: np.ndarray) -> PyTree:
+def _counted_rows(pair: PyTree, is_counted: np.ndarray, batches: Any) -> PyTree:
     """Selects rows. Leaves without a batch axis, such as an auxiliary loss, become None."""
-    return jax.tree.map(lambda x: x[is_counted] if x.shape[:1] == is_counted.shape else None, pair)
+
+    def select(x: np.ndarray) -> np.ndarray | None:
+        has_rows = x.shape[: is_counted.ndim] == is_counted.shape
+        return x[batches][is_counted[batches]] if has_rows else None
+
+    return jax.tree.map(select, pair)
 
 
 def _as_sums(mean: np.ndarray, weights: np.ndarray) -> np.ndarray:
-    pair = np.broadcast_to(weights, 2).tolist()
-    return scores.as_sums([float(mean) * weight if weight else 0.0 for weight in pair], pair)
+    return scores.sums_of_batches(np.asarray(mean)[None], np.asarray(weights)[None])[0]
 
 
-def _misfits(name: str, whole: _BatchResult, halves: Sequence[_BatchResult]) -> np.ndarray:
+def _misfits(name: str, whole: BatchResult, halves: Sequence[BatchResult]) -> np.ndarray:
     value, *of_halves = (float(result.scalars[name][0]) for result in (whole, *halves))
     with np.errstate(all="ignore"):
         totals, weights, _ = np.sum([_as_sums(*half.scalars[name]) for half in halves], axis=0).T
@@ -171,11 +198,11 @@ def _evaluate_batch(
     keeps_outputs: bool,
     variables: Variables,
     batch: Any,
-) -> _BatchResult:
+) -> BatchResult:
     loss_fn, stacked = task.objective.loss_fn, task.checked_batch(batch)
     local = losses.Batch(*jax.tree.map(lambda x: x[0], divide(stacked) if divide else stacked))
     outputs = _in_parts(functools.partial(task.outputs, variables), local.images, forward_size)
-    loss, metrics = _loss_and_metrics(task.objective, outputs, local)
+    loss, metrics = loss_and_metrics(task.objective, outputs, local)
     weight = local.mask.sum(dtype=jnp.float32)
     weightings = jnp.array([len(local.mask), weight])
     if loss_fn is not None and custom_loss.takes_mask(loss_fn):
@@ -191,7 +218,7 @@ def _evaluate_batch(
             means[name] = _mean_and_weight(values, local.mask)
     rows = class_metrics.as_rows(outputs, local.labels, local.mask) if needs_rows else None
     kept = (outputs, local.labels), example_weights.counted(local.mask)
-    return _BatchResult(means, scalars, rows, kept if keeps_outputs else None)
+    return BatchResult(means, scalars, rows, kept if keeps_outputs else None)
 
 
 def _in_parts(forward: Callable[[PyTree], PyTree], inputs: PyTree, size: int | None) -> PyTree:
@@ -210,7 +237,7 @@ def _in_parts(forward: Callable[[PyTree], PyTree], inputs: PyTree, size: int | N
     return jax.tree.map(join, parts, jax.eval_shape(forward, inputs))
 
 
-def _loss_and_metrics(
+def loss_and_metrics(
     objective: Objective, outputs: PyTree, batch: losses.Batch
 ) -> tuple[jax.Array, PyTree]:
     """Returns the mean loss that the step minimizes, and the metrics before their reduction."""

@@ -43,8 +43,8 @@ class Totals(NamedTuple):
 
     sums: Sums
     counts: class_metrics.Counts
-    predictions: Sequence[tuple[np.ndarray, ...]] = ()
-    outputs: Sequence[tuple[Any, Any]] = ()
+    predictions: list[tuple[np.ndarray, ...]]
+    outputs: list[tuple[Any, Any]]
 
 
 def of_examples(logits: jax.Array, labels: jax.Array) -> dict[str, jax.Array]:
@@ -60,6 +60,15 @@ def as_sums(totals: Any, weights: Any) -> np.ndarray:
     return np.stack(np.broadcast_arrays(totals, weights, np.zeros(2)), axis=1, dtype=float)
 
 
+def sums_of_batches(means: np.ndarray, weights: np.ndarray) -> np.ndarray:
+    """Returns an entry of `Sums` for each of `[batches]` means. Each weight is a number or a pair."""
+    sums = np.zeros((len(means), 2, 3))
+    sums[..., 1] = weights.reshape(len(means), -1)
+    # The mean of a batch without weight may be NaN.
+    np.multiply(means.astype(float)[:, None], sums[..., 1], sums[..., 0], where=sums[..., 1] != 0)
+    return sums
+
+
 def pool(parts: Sequence[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
     """Adds the sums or the counts of several datasets."""
     return {name: np.sum([part[name] for part in parts], axis=0) for name in parts[0]}
@@ -70,8 +79,8 @@ def join(parts: Sequence[Totals]) -> Totals:
     return Totals(
         pool([part.sums for part in parts]),
         pool([part.counts for part in parts]),
-        tuple(pair for part in parts for pair in part.predictions),
-        tuple(pair for part in parts for pair in part.outputs),
+        [rows for part in parts for rows in part.predictions],
+        [pair for part in parts for pair in part.outputs],
     )
 
 
@@ -114,7 +123,7 @@ def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:
 
 def mean_of(sums: np.ndarray) -> float:
     """Returns a metric from its entry of `Sums`; NaN without any example."""
-    means = [float(total / weight) if weight else math.nan for total, weight, _ in sums]
+    means = [float(total / weight) if weight else math.nan for total, weight, _ in sums.tolist()]
     if not is_undecided(sums):
         return means[sums[:, 2].argmin()]
     if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):

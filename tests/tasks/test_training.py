@@ -71,7 +71,7 @@ def test_the_values_by_client_are_those_of_numpy(register, capsys):
     notes = capsys.readouterr().err
     assert "no test examples of the client untested" in notes
     assert "no training examples of the client untrained" in notes
-    assert "correlation is undefined for 1 of 3 clients (one)" in notes
+    assert "correlation is undefined for 1 of 4 clients (one)" in notes
 
 
 def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):

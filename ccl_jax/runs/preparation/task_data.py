@@ -164,7 +164,7 @@ def _client_notes(config: Config, dataset: TaskDataset) -> list[str]:
     if untrained := tested - trained:
         notes.append(
             f"There are no training examples of {_listed(dataset, untrained)}, which the metrics on own "
-            "data therefore omit."
+            "data therefore omit. The consensus model is evaluated on them instead."
         )
     return notes
 

@@ -19,12 +19,15 @@ from ccl_jax._library import arguments, step_parts
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import _choices, run_data, task_data
 from ccl_jax.tasks import Evaluator, Task, TaskDataset
 from ccl_jax.training import FunctionalModel, Objective, scorer
 from ccl_jax.training.scorer import Variables
 
 PyTree = Any
+
+_FORMAT_WITH_SAMPLE = 8
 
 
 class InitialModel(NamedTuple):
@@ -137,9 +140,12 @@ def prepare(
             parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
         batch = dataset.train.batch(np.zeros((1, data.padded_batch_size), int))
         scorer.Scorer(parts, initial.variables, batch, ())
+    local_agents = _local_agents(config, dataset, data)
     with _blaming(f"The task {task.name} cannot be evaluated on its test examples"):
         owners = task_data.agent_of_client(config, dataset, data.partition)
-        evaluator = Evaluator(task, parts, initial.variables, dataset.test, owners)
+        evaluator = Evaluator(
+            task, parts, initial.variables, dataset.test, owners, config.agents, local_agents
+        )
     untrained = evaluator.untrained
     if not math.isfinite(untrained["loss"]):
         raise ValueError(
@@ -155,7 +161,22 @@ def prepare(
         )
     chance = _chance(task, untrained, initial.num_classes)
     notes = tuple(str(problem.message) for problem in problems if problem.category is UserWarning)
+    if len(local_agents) < config.agents:
+        notes += (
+            f"The local_* values cover a random sample of {len(local_agents):,} of the "
+            f"{config.agents:,} agents' models, because testing all of them on all test examples would "
+            "take longer than an epoch. To test all, pass --eval_all_agents.",
+        )
     return PreparedTask(task, dataset, initial, parts, evaluator, chance, notes)
+
+
+def _local_agents(config: Config, dataset: TaskDataset, data: run_data.Data) -> list[int]:
+    """Returns the agents whose models are tested on all test examples."""
+    # The earlier rows of a resumed run must keep their meaning.
+    began_earlier = config.resume and RunDirectory(config.workdir).format < _FORMAT_WITH_SAMPLE
+    if config.eval_all_agents or began_earlier:
+        return list(range(config.agents))
+    return tasks.sample_of_agents(data.partition.sizes, dataset.test.size, config.seed)
 
 
 def _chance(task: Task, untrained: dict[str, float], num_classes: int | None) -> dict[str, float]:

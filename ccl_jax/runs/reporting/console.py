@@ -248,12 +248,17 @@ def _evaluations_by_step(run: Run, feed: Feed, options: loop.Options | None) -> 
     return regular + [run.steps] * at_the_end
 
 
+def examples_per_evaluation(run: Run) -> int:
+    """Returns the forward passes of the tested agents and the consensus model on all test examples."""
+    agents = len(run.task.evaluator.local_agents) if run.task else run.config.agents
+    return (agents + 1) * run.test_size
+
+
 def _steps_per_evaluation(run: Run) -> float:
     """How many training steps cost as many forward passes as one evaluation."""
     config = run.config
     passes_per_image = run.objective.passes(run.network.topology.degree, crossed=False)
-    evaluated = (config.agents + 1) * run.test_size
-    return evaluated / (passes_per_image * config.agents * config.batch_size)
+    return examples_per_evaluation(run) / (passes_per_image * config.agents * config.batch_size)
 
 
 def _is_shown(config: Config) -> bool:

@@ -1,0 +1,66 @@
+"""The result of each client of a task, for the summary and the terminal."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ccl_jax.tasks import TaskDataset
+from ccl_jax.training.metrics import Metric
+
+Results = dict[str, dict[str, Any]]
+
+_MOST_LISTED = 5
+
+
+def describe(
+    dataset: TaskDataset,
+    metrics: Sequence[Metric],
+    agent_of: Mapping[str, int],
+    scores: Mapping[int, Mapping[str, float]],
+) -> Results:
+    """Returns the entry "clients" of a summary, which lists every client.
+
+    Args:
+      dataset: The examples, whose test examples have clients.
+      metrics: The metrics of the task.
+      agent_of: The agent of each client that has one, by name.
+      scores: The result of `Evaluator.by_client`.
+    """
+    assert dataset.test.clients is not None
+    sizes = np.bincount(dataset.test.clients, minlength=len(dataset.client_names))
+    untested = {metric.name: math.nan for metric in metrics}
+    results = {}
+    for client, name in enumerate(dataset.client_names):
+        model = "own" if name in agent_of else "consensus"
+        results[name] = {
+            "agent": agent_of.get(name),
+            "test_examples": int(sizes[client]),
+            "evaluated_with": model if client in scores else None,
+            **scores.get(client, untested),
+        }
+    return results
+
+
+def notes(results: Results, metrics: Sequence[Metric]) -> Iterator[str]:
+    """Yields the results that the keys own_* omit, and the clients on which a metric is undefined."""
+    first = metrics[0]
+    form = ".2%" if first.unit == "%" else "#.4g"
+    if shared := [name for name in results if results[name]["evaluated_with"] == "consensus"]:
+        values = [f"{results[name][first.name]:{form}} on {name}" for name in shared]
+        yield (
+            f"Clients without an agent of their own are evaluated with the consensus model. Its "
+            f"{first.name} is {_listed(values)}. The entry clients of the summary has all results."
+        )
+    tested = [name for name in results if results[name]["evaluated_with"]]
+    for metric in metrics:
+        if names := [name for name in tested if math.isnan(results[name][metric.name])]:
+            yield (
+                f"The metric {metric.name} is undefined for {len(names):,} of {len(tested):,} clients "
+                f"({_listed(names)}), so its mean and worst value over the clients do not cover them."
+            )
+
+
+def _listed(texts: Sequence[str]) -> str:
+    return ", ".join(texts[:_MOST_LISTED]) + ", ..." * (len(texts) > _MOST_LISTED)
