@@ -3,9 +3,11 @@
 import dataclasses
 import functools
 import math
+from collections.abc import Callable
 from typing import Any
 
 import jax
+import numpy as np
 
 from ccl_jax import jaxprs, tasks, trees
 from ccl_jax._library.batching import Batch
@@ -13,14 +15,18 @@ from ccl_jax._library.evaluation import evaluation_params
 from ccl_jax.data.feeds import Feed, Shuffler
 from ccl_jax.devices import hosts
 from ccl_jax.runs import _components, _loaded_task, _periods, loading, summary
+from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import clients
+from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
 from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.summary import Trained
 from ccl_jax.training import TrainState, loop, programs
+from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import StepMetrics
 
 PyTree = Any
@@ -35,15 +41,19 @@ class TaskFitter(Fitter):
         self.task = run.task
 
     @functools.cached_property
-    def feed(self) -> Feed:
+    def _order(self) -> Shuffler | tasks.CyclingBatches:
         config, data = self.run.config, self.run.data
         arguments = (data.partition, data.padded_batch_size, config.seed)
-        order: Shuffler | tasks.CyclingBatches = Shuffler(*arguments)
-        if config.steps_per_epoch is not None:
-            order = tasks.CyclingBatches(*arguments, config.steps_per_epoch)
+        if config.steps_per_epoch is None:
+            return Shuffler(*arguments)
+        return tasks.CyclingBatches(*arguments, config.steps_per_epoch)
+
+    @functools.cached_property
+    def feed(self) -> Feed:
+        config, data = self.run.config, self.run.data
         here = self.run.plan.agents_here(config.agents)
         feed = tasks.TaskFeed(
-            self.task.dataset.train, order, slice(None) if here is None else here.tolist()
+            self.task.dataset.train, self._order, slice(None) if here is None else here.tolist()
         )
         return _periods.with_epochs_of(data.period_steps, feed)
 
@@ -99,6 +109,41 @@ class TaskFitter(Fitter):
             return state, metrics._replace(correct=metrics.correct if is_classifier else None)
 
         return data_step
+
+    def fit(
+        self,
+        state: TrainState,
+        progress: Progress,
+        saved: Checkpoints,
+        report: Reporter,
+        stop: Callable[[], int],
+    ) -> tuple[TrainState, loop.Timing]:
+        try:
+            return super().fit(state, progress, saved, report, stop)
+        except Diverged as error:
+            # The advice to lower the learning rate is wrong if an example is the cause.
+            last = report.rows[-1]
+            if (bad_example := self._bad_example_until(last["step"])) is None:
+                raise
+            last["diverged"] = f"Training stopped at step {last['step']}. {bad_example}"
+            self.run.directory.replace_metrics(report.rows)
+            raise Diverged(last["diverged"]) from error
+
+    def _bad_example_until(self, last_step: int) -> str | None:
+        """Checks the examples of the last two steps. A bad gradient may show only in the next one."""
+        drawn = []
+        for step in range(max(0, last_step - 2), last_step):
+            passes, position = divmod(step, self._order.steps)
+            rows, mask = self._order.rows_and_mask(passes + 1)
+            drawn.append(rows[position][mask[position]])
+        task, batch_size = self.task, self.run.data.padded_batch_size
+        return tasks.bad_examples.after_divergence(
+            task.parts,
+            task.initial.variables,
+            task.dataset,
+            batch_size,
+            np.unique(np.concatenate(drawn)),
+        )
 
     def write_data(self) -> None:
         run, task = self.run, self.task

@@ -2,6 +2,8 @@
 
 _definition            `register`, and the checks of its arguments
 _dataset               reads and checks the examples, and holds out test and validation data
+_missing_values        finds None and other missing values that are not NaN
+_bad_examples          finds examples outside the range of the model or the loss
 _feed                  the batches of the agents
 _evaluation            evaluates the agents' models on all test data, and on each client's
 _groups                evaluates many models and clients in a few compiled calls
@@ -13,6 +15,7 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 
 # isort: split
 # For other packages of this project; not part of the public API.
+from ccl_jax.tasks import _bad_examples as bad_examples  # noqa: F401
 from ccl_jax.tasks._dataset import Split, TaskDataset, load  # noqa: F401
 from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
 from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents  # noqa: F401

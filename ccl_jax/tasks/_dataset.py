@@ -1,5 +1,6 @@
 """Reads and checks the examples of a task, and holds out parts of them."""
 
+import contextlib
 import dataclasses
 import hashlib
 import os
@@ -16,6 +17,7 @@ from ccl_jax._library.batching import Batch
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import TEST_PART, TEST_SEED
 from ccl_jax.randomness import Stream, generator
+from ccl_jax.tasks import _missing_values
 from ccl_jax.tasks._definition import Task, TaskData
 from ccl_jax.training import custom_loss
 
@@ -24,7 +26,7 @@ PyTree = Any
 # The examples are checked in pieces of this size, so that they need not fit in memory.
 _PIECE_BYTES = 4 << 20
 
-_PARTS = ("inputs", "targets", "weights")
+_IMPUTE = "Remove or impute such values."
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -32,12 +34,14 @@ class Split:
     """Some examples of a task.
 
     Attributes:
+      name: The argument of `TaskData` that holds them, "train" or "test".
       source: The user's examples.
       rows: `[size]`, the positions of these examples in the source.
       clients: `[size]`, indices of `TaskDataset.client_names`; None if the clients are unknown.
       labels: `[size]`, the targets if they are one integer per example; otherwise None.
     """
 
+    name: str
     source: example_readers.Examples
     rows: np.ndarray
     clients: np.ndarray | None
@@ -64,7 +68,7 @@ class Split:
     def select(self, positions: np.ndarray) -> "Split":
         """Returns the examples at some positions."""
         clients, labels = (None if x is None else x[positions] for x in (self.clients, self.labels))
-        return Split(self.source, self.rows[positions], clients, labels)
+        return Split(self.name, self.source, self.rows[positions], clients, labels)
 
     def by_client(self) -> dict[int, np.ndarray]:
         """Returns the positions of each client's examples. Without clients, all belong to client 0."""
@@ -104,6 +108,23 @@ class TaskDataset:
     client_names: tuple[str, ...]
     checksum: str
     notes: tuple[str, ...]
+
+    def locate(self, split: Split, position: int) -> str:
+        """Returns where the user finds an example, as in "row 7 of train (client north)"."""
+        client = (
+            ""
+            if split.clients is None
+            else f" (client {self.client_names[split.clients[position]]})"
+        )
+        return f"row {split.rows[position]} of {split.name}{client}"
+
+
+class _BadValueError(ValueError):
+    """A value cannot be used, for which the caller knows the client."""
+
+    def __init__(self, array: str, value: Any, position: list[Any], fix: str) -> None:
+        super().__init__(f"The {array} contain {value} at the position {position}")
+        self.row, self.fix = position[0], fix
 
 
 def load(
@@ -183,11 +204,14 @@ def _checked(name: str, data: TaskData, is_classifier: bool) -> TaskDataset:
     for split, (examples, names) in given.items():
         if examples is None and split == "test":
             continue
-        source = example_readers.of(split, _as_arrays(split, examples, is_classifier))
-        labels = _scan(split, source, checksum)
-        splits[split] = Split(source, np.arange(source.size), None, labels)
+        try:
+            splits[split] = _read_split(split, examples, is_classifier, checksum)
+        except _BadValueError as error:
+            client = np.ravel(() if names is None else names)[error.row : error.row + 1]
+            of_client = "".join(f" (client {name})" for name in client)
+            raise ValueError(f"{error}{of_client}. {error.fix}") from None
         if names is not None:
-            clients[split] = _as_clients(f"{split}_clients", names, source.size)
+            clients[split] = _as_clients(f"{split}_clients", names, splits[split].size)
 
     client_names: tuple[str, ...] = ()
     if clients:
@@ -216,6 +240,33 @@ def _checked(name: str, data: TaskData, is_classifier: bool) -> TaskDataset:
     )
 
 
+def _read_split(name: str, examples: Any, is_classifier: bool, checksum: Any) -> Split:
+    """Checks the examples of "train" or "test", and adds them to the checksum."""
+    if isinstance(examples, tuple | list) and len(examples) in (2, 3):
+        _refuse_missing(name, _missing_values.in_arrays(tuple(examples)))
+        source = example_readers.of(name, _as_arrays(name, examples, is_classifier))
+        labels = _scan(name, source, checksum)
+    else:
+        try:
+            source = example_readers.of(name, examples)
+            labels = _scan(name, source, checksum)
+        except _BadValueError:
+            raise
+        except (ValueError, TypeError):
+            # A missing value shows as an example of another type, as may anything that is no source.
+            with contextlib.suppress(TypeError, LookupError):
+                _refuse_missing(name, _missing_values.in_source(examples))
+            raise
+    return Split(name, source, np.arange(source.size), None, labels)
+
+
+def _refuse_missing(name: str, missing: _missing_values.Missing | None) -> None:
+    if missing is not None:
+        raise _BadValueError(
+            f"{name} {missing.array}", "a missing value", missing.position, _IMPUTE
+        )
+
+
 def _check_columns(data: TaskData) -> None:
     """Tables become arrays by position, so the labels of pandas must agree."""
     train, test = (
@@ -232,12 +283,16 @@ def _check_columns(data: TaskData) -> None:
 
 def _as_arrays(name: str, examples: Any, is_classifier: bool) -> Any:
     """Converts tables with several numeric types and boolean labels, and compares the lengths."""
-    if not (isinstance(examples, tuple | list) and len(examples) in (2, 3)):
-        return examples
 
     def convert(x: Any) -> Any:
         kinds = {dtype.kind for dtype in x.dtypes} if len(trees.pandas_labels(x)) == 2 else set()
-        return x.to_numpy(float, na_value=np.nan) if len(kinds) > 1 and kinds <= set("biuf") else x
+        if not kinds or not kinds <= set("biuf"):
+            return x
+        if len(kinds) > 1:
+            return x.to_numpy(float)
+        if np.asarray(x.iloc[:1]).dtype.kind == "O":  # As for the nullable types of pandas.
+            return x.to_numpy(np.result_type(*(dtype.type for dtype in x.dtypes)))
+        return x
 
     inputs, targets, *weights = jax.tree.map(convert, tuple(examples))
     if is_classifier and getattr(targets, "dtype", None) == np.dtype(bool):
@@ -263,6 +318,12 @@ def _as_clients(name: str, clients: Any, size: int) -> np.ndarray:
             f"{name} has shape {list(values.shape)}, but there are {size:,} examples. Pass one client "
             "per example."
         )
+    if (
+        values.dtype.kind == "U"
+        and isinstance(clients, list)
+        and _missing_values.is_missing(clients).any()
+    ):
+        values = np.array(clients, object)  # NumPy would turn NaN into a client named "nan".
     for row, value in enumerate(values.tolist() if values.dtype.kind in "Of" else ()):
         is_whole = isinstance(value, float) and value.is_integer()
         if not (is_whole or isinstance(value, str | int | np.integer)):
@@ -281,7 +342,7 @@ def _scan(name: str, source: example_readers.Examples, checksum: Any) -> np.ndar
     labels = []
     for start in range(0, source.size, piece_size):
         piece = source.batch(np.arange(start, min(start + piece_size, source.size))[None])
-        for part, tree in zip(_PARTS, piece, strict=True):
+        for part, tree in zip(_missing_values.PARTS, piece, strict=True):
             for path, leaf in jax.tree.leaves_with_path(tree):
                 _check_numbers(f"{name} {part}{jax.tree_util.keystr(path)}", leaf[0], start)
                 checksum.update(trees.form(leaf).encode() + leaf.tobytes())
@@ -305,10 +366,10 @@ def _check_numbers(name: str, values: np.ndarray, first_row: int) -> None:
         return
     index = np.argwhere(is_wrong)[0]
     value, position = values[tuple(index)], [first_row + int(index[0]), *index[1:].tolist()]
-    fix = "Remove or impute such values."
+    fix = _IMPUTE
     if np.isfinite(value):
         fix = f"It does not fit in {converted.dtype}, so rescale it."
-    raise ValueError(f"The {name} contain {value} at the position {position}. {fix}")
+    raise _BadValueError(name, value, position, fix)
 
 
 def _as_32_bits(x: np.ndarray) -> np.ndarray:

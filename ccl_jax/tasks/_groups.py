@@ -130,7 +130,7 @@ class GroupScorer:
         for groups, positions, mask in stacks:
             models, choices = np.unique(model_of_group[groups], return_inverse=True)
             if not np.array_equal(models, on_device):
-                variables = jax.device_put(fill(_take(stacked, models), size))
+                variables = jax.device_put(_take(stacked, np.resize(models, size)))
                 on_device = models
             batches = fill((choices, self._examples.batch(positions, mask)), size)
             result = self._evaluate_stack(variables, *batches, len(groups))
@@ -160,7 +160,7 @@ class GroupScorer:
 
 def stack_of_one(variables: Variables) -> Variables:
     """Returns one model with NumPy leaves `[1, ...]`."""
-    return jax.tree.map(lambda x: np.asarray(x)[None], variables)
+    return jax.tree.map(lambda x: x[None], jax.device_get(variables))
 
 
 def stack_size(entry: PyTree) -> int:

@@ -109,6 +109,15 @@ def test_a_model_with_a_fixed_batch_size_is_evaluated_on_small_clients(register)
     assert recorded["consensus_loss"] == pytest.approx(losses.mean(), **CLOSE)
 
 
+def test_the_state_of_a_model_may_hold_a_random_key(register):
+    model = ccl_jax.FunctionalModel(lambda w, state, x, key: (x @ w, state), lambda w, _, x: x @ w)
+    data, state = unequal_clients(3), {"key": jax.random.key(0)}
+    run = ccl_jax.prepare(linear_task(register, data, 3, model=model, model_state=state))
+    assert run.task.evaluator.untrained["loss"] == pytest.approx(
+        np.mean(data.test[1] ** 2), **CLOSE
+    )
+
+
 def test_local_values_cover_a_stated_sample_of_many_agents(register, tmp_path, capsys):
     data = unequal_clients(40)
     config = linear_task(register, data, 40).replace(epochs=1, workdir=str(tmp_path))

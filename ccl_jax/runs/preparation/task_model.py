@@ -85,7 +85,8 @@ def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
         if split.labels is not None and split.labels.max() >= num_classes:
             raise ValueError(
                 f"The task {task.name} has the label {split.labels.max()}, but only {num_classes} "
-                "classes. Number the classes from 0, and give the model one logit for each."
+                f"classes; see {dataset.locate(split, int(split.labels.argmax()))}. Number the classes "
+                "from 0, and give the model one logit for each."
             )
     return InitialModel(model, variables, inputs, num_classes)
 
@@ -115,7 +116,7 @@ def prepare(
     objective: Objective,
     schedule: optax.Schedule,
 ) -> PreparedTask:
-    """Builds the step, and evaluates the untrained model, which checks the loss and the metrics."""
+    """Builds the step, and checks the examples, the loss and the metrics with the untrained model."""
     task = tasks.get(dataset.name)
     choices = _choices.of(config).following(algorithm)
     parts = StepParts(
@@ -140,11 +141,50 @@ def prepare(
             parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
         batch = dataset.train.batch(np.zeros((1, data.padded_batch_size), int))
         scorer.Scorer(parts, initial.variables, batch, ())
-    local_agents = _local_agents(config, dataset, data)
+        samples = config.epochs * data.steps_per_epoch * config.agents * data.padded_batch_size
+        bad_example = tasks.bad_examples.before_training(
+            parts, initial.variables, dataset, data.padded_batch_size, samples
+        )
+    notes = [str(problem.message) for problem in problems if problem.category is UserWarning]
+    if bad_example and config.on_divergence != "skip":
+        raise ValueError(bad_example)
+    if bad_example:
+        notes.append(f"{bad_example} Until then, every step that draws it is skipped.")
+
+    try:
+        evaluator = _checked_evaluator(config, dataset, data, parts, initial.variables)
+    except ValueError as error:
+        bad_example = None
+        with contextlib.suppress(Exception):  # The model may not accept the test examples at all.
+            bad_example = tasks.bad_examples.in_test_set(
+                parts, initial.variables, dataset, task.eval_batch_size
+            )
+        if bad_example is None:
+            raise
+        raise ValueError(bad_example) from error
+    if (count := len(evaluator.local_agents)) < config.agents:
+        notes.append(
+            f"The local_* values cover a random sample of {count:,} of the {config.agents:,} agents' "
+            "models, because testing all of them on all test examples would take longer than an epoch. "
+            "To test all, pass --eval_all_agents."
+        )
+    chance = _chance(task, evaluator.untrained, initial.num_classes)
+    return PreparedTask(task, dataset, initial, parts, evaluator, chance, tuple(notes))
+
+
+def _checked_evaluator(
+    config: Config,
+    dataset: TaskDataset,
+    data: run_data.Data,
+    parts: StepParts,
+    variables: Variables,
+) -> Evaluator:
+    """Returns the evaluator, unless the untrained model has no loss or no deciding metric."""
+    task, local_agents = tasks.get(dataset.name), _local_agents(config, dataset, data)
     with _blaming(f"The task {task.name} cannot be evaluated on its test examples"):
         owners = task_data.agent_of_client(config, dataset, data.partition)
         evaluator = Evaluator(
-            task, parts, initial.variables, dataset.test, owners, config.agents, local_agents
+            task, parts, variables, dataset.test, owners, config.agents, local_agents
         )
     untrained = evaluator.untrained
     if not math.isfinite(untrained["loss"]):
@@ -159,15 +199,7 @@ def prepare(
             f"The {task.metrics[0].name} is undefined on the {dataset.test.size:,} held-out examples of "
             f"the task {task.name}. A metric of classes needs integer labels, of two classes or more."
         )
-    chance = _chance(task, untrained, initial.num_classes)
-    notes = tuple(str(problem.message) for problem in problems if problem.category is UserWarning)
-    if len(local_agents) < config.agents:
-        notes += (
-            f"The local_* values cover a random sample of {len(local_agents):,} of the "
-            f"{config.agents:,} agents' models, because testing all of them on all test examples would "
-            "take longer than an epoch. To test all, pass --eval_all_agents.",
-        )
-    return PreparedTask(task, dataset, initial, parts, evaluator, chance, notes)
+    return evaluator
 
 
 def _local_agents(config: Config, dataset: TaskDataset, data: run_data.Data) -> list[int]:
