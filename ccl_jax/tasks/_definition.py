@@ -28,15 +28,15 @@ _BUILT_IN_MODULES = ("ccl_jax.tasks.heart", "ccl_jax.tasks.shakespeare")
 class TaskData(NamedTuple):
     """The examples of a task, which its registered function returns.
 
-    Arrays of 64 bits are converted to float32 and int32. Before training, the run checks that all
-    numbers are finite, and evaluates the untrained model.
+    Arrays of 64 bits are converted to float32 and int32. Before training, the run checks that no
+    value is missing or infinite, and that the untrained model has a finite loss on the examples.
 
     Attributes:
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
         random-access source of such tuples, as for `evaluate`.
       test: The test examples, in the same form. By default, 20% of each client's examples are held out.
       train_clients: `[examples]` integers or strings, the client of each training example.
-      test_clients: The same for the test examples. A client may have none.
+      test_clients: The same for the test examples. A client may have only one kind of examples.
 
     Example:
       >>> x, y = np.ones((4, 3)), np.array([0, 1, 0, 1])

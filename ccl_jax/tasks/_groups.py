@@ -5,10 +5,11 @@ compilation for each length of a last batch. Here, one call evaluates a stack of
 own model, and last batches are padded or split to a few lengths unless that changes the result.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -27,6 +28,9 @@ Lengths = Callable[[int, int], list[int]]
 # A stack holds models, batches and results. A large model is therefore evaluated one batch at a time.
 _STACK_BYTES, _MAX_STACK_SIZE = 8 << 20, 128
 
+# A test set up to this size stays on the device, because reading it can take longer than a small model.
+_RESIDENT_BYTES = 32 << 20
+
 # Each padded length costs a compilation, so the lengths differ by this factor.
 _LENGTH_FACTOR, _MIN_LENGTH = 4, 8
 
@@ -34,7 +38,8 @@ _LENGTH_FACTOR, _MIN_LENGTH = 4, 8
 _ROUNDING = 1e-5
 
 
-class _Stack(NamedTuple):
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Stack:
     """Batches of one length: the group of each, and their positions and mask `[batches, length]`."""
 
     groups: np.ndarray
@@ -64,8 +69,10 @@ class GroupScorer:
         # An odd number of examples that do not fill a batch is affected by padding and by splitting.
         self._probe = np.linspace(0, examples.size - 1, (size // 2) | 1).astype(int)
         self._groupings = {**groupings, "probe": [self._probe]}
-        entry = (variables, examples.batch(np.zeros((1, size), int)), scorer.shapes)
-        self._stack_size = stack_size(entry)
+        batch = examples.batch(np.zeros((1, size), int))
+        self._stack_size = stack_size((variables, batch, scorer.shapes))
+        is_small = _bytes(batch) * examples.size / size <= _RESIDENT_BYTES
+        self._batches = functools.cache(self._read) if is_small else self._read
         self._evaluate_stack = jax.jit(functools.partial(_evaluate_stack, scorer.evaluate_batch))
         self._stacks = functools.cache(self._make_stacks)
         self._accepts = functools.cache(self._accepts_length)
@@ -127,14 +134,20 @@ class GroupScorer:
     ) -> Iterator[tuple[np.ndarray, BatchResult]]:
         """Yields the groups of each stack's batches, and their results with leaves `[batches, ...]`."""
         size, on_device, variables = self._stack_size, np.zeros(0, int), None
-        for groups, positions, mask in stacks:
-            models, choices = np.unique(model_of_group[groups], return_inverse=True)
+        for stack in stacks:
+            models, choices = np.unique(model_of_group[stack.groups], return_inverse=True)
             if not np.array_equal(models, on_device):
                 variables = jax.device_put(_take(stacked, np.resize(models, size)))
                 on_device = models
-            batches = fill((choices, self._examples.batch(positions, mask)), size)
-            result = self._evaluate_stack(variables, *batches, len(groups))
-            yield groups, _take(jax.tree.map(np.asarray, result), slice(len(groups)))
+            count = len(stack.groups)
+            result = self._evaluate_stack(
+                variables, fill(choices, size), self._batches(stack), count
+            )
+            yield stack.groups, _take(jax.tree.map(np.asarray, result), slice(count))
+
+    def _read(self, stack: _Stack) -> PyTree:
+        batches = self._examples.batch(stack.positions, stack.mask)
+        return jax.device_put(fill(batches, self._stack_size))
 
     def _make_stacks(self, grouping: str, lengths_of: Lengths) -> list[_Stack]:
         size = self._scorer.batch_size
@@ -165,8 +178,7 @@ def stack_of_one(variables: Variables) -> Variables:
 
 def stack_size(entry: PyTree) -> int:
     """Returns the number of entries in a stack, given the shapes of one."""
-    entry_bytes = sum(math.prod(x.shape) * x.dtype.itemsize for x in jax.tree.leaves(entry))
-    return min(_MAX_STACK_SIZE, max(1, _STACK_BYTES // entry_bytes))
+    return min(_MAX_STACK_SIZE, max(1, _STACK_BYTES // _bytes(entry)))
 
 
 def fill(tree: PyTree, size: int) -> PyTree:
@@ -180,6 +192,10 @@ def fill(tree: PyTree, size: int) -> PyTree:
         return extended
 
     return jax.tree.map(extend, tree)
+
+
+def _bytes(tree: PyTree) -> int:
+    return sum(math.prod(x.shape) * x.dtype.itemsize for x in jax.tree.leaves(tree))
 
 
 def _take(tree: PyTree, index: Any) -> PyTree:

@@ -109,6 +109,23 @@ def test_a_model_with_a_fixed_batch_size_is_evaluated_on_small_clients(register)
     assert recorded["consensus_loss"] == pytest.approx(losses.mean(), **CLOSE)
 
 
+def test_a_small_test_set_is_not_read_again_for_each_model(register):
+    data, reads = unequal_clients(12), []
+
+    class Source:
+        def __len__(self):
+            return len(data.test_clients)
+
+        def __getitem__(self, row):
+            reads.append(row)
+            return data.test[0][row], data.test[1][row]
+
+    run = ccl_jax.prepare(linear_task(register, data._replace(test=Source()), 12))
+    reads.clear()
+    run.task.evaluator((random_models(12), {}))
+    assert len(reads) < 2 * len(Source())
+
+
 def test_the_state_of_a_model_may_hold_a_random_key(register):
     model = ccl_jax.FunctionalModel(lambda w, state, x, key: (x @ w, state), lambda w, _, x: x @ w)
     data, state = unequal_clients(3), {"key": jax.random.key(0)}
