@@ -137,7 +137,8 @@ class Scorer:
             if self._keeps_predictions:
                 totals.predictions.append(rows)
         if result.outputs is not None:
-            totals.outputs.append(_counted_rows(*result.outputs, batches))
+            pair, is_counted = result.outputs
+            totals.outputs.append(_counted_rows(pair, is_counted, batches))
 
     def evaluate_batch(self, variables: Variables, batch: Any) -> BatchResult:
         """Evaluates a batch `[1, batch, ...]` on the device. This can be traced."""

@@ -205,7 +205,8 @@ def _checked_evaluator(
 def _local_agents(config: Config, dataset: TaskDataset, data: run_data.Data) -> list[int]:
     """Returns the agents whose models are tested on all test examples."""
     # The earlier rows of a resumed run must keep their meaning.
-    began_earlier = config.resume and RunDirectory(config.workdir).format < _FORMAT_WITH_SAMPLE
+    directory = RunDirectory(config.workdir or "")
+    began_earlier = config.resume and directory.format < _FORMAT_WITH_SAMPLE
     if config.eval_all_agents or began_earlier:
         return list(range(config.agents))
     return tasks.sample_of_agents(data.partition.sizes, dataset.test.size, config.seed)
