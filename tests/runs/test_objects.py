@@ -186,7 +186,11 @@ def test_a_prepared_run_names_only_the_dataset_that_it_was_given():
     [
         ({}, {"data": (VECTORS, VECTORS[:9], LABELS, LABELS[:9])}, "x_train has shape"),
         ({}, {"data": VECTORS}, "of an unknown form"),
-        ({}, {"data": (VECTORS * np.nan, LABELS)}, "NaN"),
+        (
+            {},
+            {"data": (VECTORS * np.nan, LABELS)},
+            r"x_train contains nan at the position \[0, 0\]",
+        ),
         ({}, {"data": (PIXELS, LABELS, PIXELS / 255, LABELS)}, "both as floats"),
         ({}, {"data": (VECTORS, LABELS)}, "digits-cnn reads images"),
         ({}, {"data": (VECTORS, LABELS), "model": LinenNet(5)}, "returns 5 logits"),
@@ -227,3 +231,6 @@ def test_an_embedding_receives_integer_tokens():
     np.testing.assert_array_equal(result.predict(tokens).argmax(axis=1), tokens[:, 0] % 2)
     with pytest.raises(ValueError, match="accepts only integer inputs"):
         ccl_jax.train(config, (tokens / 2, tokens[:, 0] % 2), model=Model())
+    tokens[17, 0] = 300
+    with pytest.raises(ValueError, match="not finite for an input with the value 300"):
+        ccl_jax.train(config, (tokens, tokens[:, 0] % 2), model=Model())

@@ -136,6 +136,7 @@ def build_with_objects(
     plan = plan or make_plan(config)
     if objects.model is not None:
         python_objects.check_logits(model, dataset.image_shape, dataset.num_classes)
+    in_memory.check_range(model, config, dataset)
     capabilities.check_platform(method, plan.platform)
     network, objective, schedule = _parts.make_parts_for(config, data, steps, plan, objects)
     if config.final_merge:

@@ -82,8 +82,6 @@ def as_dataset(data: Any) -> Dataset | StreamedDataset:
         found = arrays.Arrays(train, labels[0], test, labels[1], class_names, divided=has_test)
         return own.to_dataset(IN_MEMORY, "data", found)
     train, test = (to_image_layout(x).astype(np.float32, copy=False) for x in inputs)
-    if not (np.isfinite(train).all() and np.isfinite(test).all()):
-        raise ValueError("The inputs contain NaN or infinite values. Remove or impute them.")
     channels = train.shape[-1]
     return FloatDataset(
         IN_MEMORY,
@@ -120,6 +118,7 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
             )
         if x.dtype.kind not in "buif":
             raise ValueError(f"x_{split} has dtype {x.dtype}. Convert it to float32.")
+        _check_finite(f"x_{split}", x)
     if inputs[0].shape[1:] != inputs[-1].shape[1:]:
         raise ValueError(
             f"x_train has shape {list(inputs[0].shape)} and x_test has shape "
@@ -131,6 +130,19 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
             "as integer pixels from 0 to 255, or both as floats."
         )
     return inputs, labels
+
+
+def _check_finite(name: str, x: np.ndarray) -> None:
+    if x.dtype.kind != "f":
+        return
+    with np.errstate(over="ignore"):
+        is_finite = np.isfinite(x.astype(np.float32, copy=False))
+    if not is_finite.all():
+        position = np.argwhere(~is_finite)[0].tolist()
+        raise ValueError(
+            f"{name} contains {x[tuple(position)]} at the position {position}. Remove or impute NaN or "
+            "infinite values, and rescale those that do not fit in float32."
+        )
 
 
 def _are_pixels(x: np.ndarray) -> bool:
@@ -167,6 +179,35 @@ def fit_model(model: Any, config: Config, dataset: Dataset | StreamedDataset | D
             f"{_MAX_TOKEN:,}, or use make_train_step, which keeps the dtype of the inputs."
         )
     return tokens
+
+
+def check_range(model: Any, config: Config, dataset: Dataset | StreamedDataset) -> None:
+    """Raises ValueError if the untrained model fails on the lowest or the highest input.
+
+    Training would report such a value as a divergence, which no learning rate can avoid.
+    """
+    if not isinstance(dataset, FloatDataset) or config.on_divergence == "skip":
+        return
+    values, examples = [], []
+    for x in (dataset.train_images, dataset.test_images):
+        for position in (x.argmin(), x.argmax()):
+            values.append(x.flat[position])
+            examples.append(x[position // x[0].size])
+
+    def logits(inputs: jax.Array) -> jax.Array:
+        variables = models.init(model, jax.random.key(config.seed), dataset.image_shape)
+        return models.apply_eval(model, *variables, inputs)[1]
+
+    # Only one example at a time, because a model may mix the examples of a batch.
+    apply = jax.jit(logits)
+    for value, example in zip(values, examples, strict=True):
+        # A normalization may be undefined for zeros, but only until the first update.
+        if example.any() and not np.isfinite(apply(example[None])).all():
+            raise ValueError(
+                f"The untrained model's outputs are not finite for an input with the value {value:g}. "
+                "Correct or remove inputs outside the model's range, such as tokens beyond its "
+                "embedding."
+            )
 
 
 def _accepts(model: VectorModel, shape: tuple[int, ...]) -> bool:
