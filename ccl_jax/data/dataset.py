@@ -404,7 +404,7 @@ def take(dataset: AnyDataset, size: int, seed: int) -> AnyDataset:
 
 def take_test(dataset: AnyDataset, size: int) -> AnyDataset:
     """A random part of the test images, the same in every run; the training images stay."""
-    there, images = len(dataset.test_labels), f"test images of {dataset.name}"
+    there, images = len(dataset.test_labels), f"test or validation images of {dataset.name}"
     return dataset.select_test(_drawn("--test_samples", images, size, there, TEST_SEED, 1))
 
 

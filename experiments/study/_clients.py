@@ -39,7 +39,7 @@ def check(study: Study) -> None:
 
 def _has_own_tests(config: Config, dataset: tasks.TaskDataset) -> bool:
     """Whether some test examples belong to the client of an agent."""
-    if config.partition not in task_data._BY_CLIENT:
+    if config.partition not in task_data.BY_CLIENT:
         return False
     selected = task_data.select(config, dataset)
     return bool(selected.train.by_client().keys() & selected.test.by_client().keys())
@@ -74,8 +74,18 @@ def caption(outcome: Outcome) -> str:
         f"{name}: {' or '.join(f'{size:,}' for size in sorted(sizes[name]))}"
         for name in sorted(sizes)
     )
-    return (
+    shared = {
+        name
+        for record in outcome.records
+        for name, client in record.get("clients", {}).items()
+        if client.get("evaluated_with") == "consensus"
+    }
+    text = (
         f"The {quality.with_unit(quality.name)} on each client's test examples, with the model of its "
         "agent: mean ± standard deviation over the seeds that did not diverge. A dash marks an "
         f"undefined value. The numbers of test examples are {listed}."
     )
+    if shared:
+        names = ", ".join(sorted(shared))
+        text += f" The consensus model is used for clients without an agent: {names}."
+    return text

@@ -141,6 +141,17 @@ def blocks(count: int, largest: int) -> list[slice]:
     return [slice(start, start + size) for start in range(0, count, size)]
 
 
+def sample_note(outcome: Outcome) -> str:
+    """Returns a sentence if the local values of some runs do not cover all agents."""
+    sizes = sorted({x["sampled_agents"] for x in outcome.records if "sampled_agents" in x})
+    if not sizes:
+        return ""
+    return (
+        f"The mean and the worst of the local values cover a random sample of "
+        f"{' or '.join(map(str, sizes))} agents, because eval_all_agents is not set."
+    )
+
+
 def _diverged_note(outcome: Outcome, metric: str) -> str:
     diverged = scores.count_diverged(outcome.records)
     return f"Diverged runs are {outcome.study.quantity(metric).treatment}." if diverged else ""
@@ -160,6 +171,8 @@ def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
     else:
         sentences = [f"{subject}: mean ± standard deviation over {len(seeds)} seeds ({listed})."]
     sentences += filter(None, [quantity.direction, _diverged_note(outcome, metric)])
+    if metric.startswith("local_"):
+        sentences += filter(None, [sample_note(outcome)])
     if len({record["id"] for record in outcome.records}) < len(outcome.records):
         sentences.append("Entries with identical settings show the same runs.")
     if _time_captions.has_budget(outcome) or metric == "modelled_seconds":

@@ -9,6 +9,7 @@
     metrics    of a task: the name, direction, unit and declared chance level of each metric
     chance     of a task: the chance level of each key
     clients    of a task: each client's agent, number of test examples, and metrics on these
+    sampled_agents  of a task: the number of agents that the local values cover, unless these are all
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence; null if undefined
     rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
@@ -227,6 +228,7 @@ def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Recor
         "metrics": [metric.to_json() for metric in stored.metrics],
         "chance": {key: _short(level) for key, level in stored.chance.items()},
         **({"clients": clients} if clients else {}),
+        **({"sampled_agents": len(summary["local_agents"])} if "local_agents" in summary else {}),
     }
 
 

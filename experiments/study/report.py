@@ -261,6 +261,7 @@ def _test_set(outcome: Outcome) -> str:
         quality.direction,
         f"All agents share this test set. Consensus {name} evaluates the average of the agents' models; "
         f"local {name} evaluates each agent's own model.",
+        grid.sample_note(outcome),
         grid.INTERVALS,
     ]
     if any(outcome.study.quantity(key).needs_clients for key in outcome.metrics):

@@ -173,5 +173,8 @@ def test_a_later_format_is_refused_by_name(stored):
     settings = json.loads((folder / "config.json").read_text())
     settings["made_with"] |= {"format": formats.FORMAT + 1, "ccl_jax": "9.0"}
     (folder / "config.json").write_text(json.dumps(settings))
-    with pytest.raises(ValueError, match=r"format is 8.* up to 7; use version 9\.0 or later"):
+    expected = (
+        rf"format is {formats.FORMAT + 1}.* up to {formats.FORMAT}; use version 9\.0 or later"
+    )
+    with pytest.raises(ValueError, match=expected):
         ccl_jax.load_run(folder)

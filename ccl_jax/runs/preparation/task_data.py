@@ -15,7 +15,8 @@ from ccl_jax.runs.config import TASK, Config
 from ccl_jax.runs.preparation import run_data
 from ccl_jax.tasks import Split, TaskDataset
 
-_BY_CLIENT = (TASK, "users", "sites")
+BY_CLIENT = (TASK, "users", "sites")
+"""The partitions that keep the examples of each client together."""
 
 
 def select(config: Config, dataset: TaskDataset) -> TaskDataset:
@@ -84,7 +85,7 @@ def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run
 def agent_of_client(config: Config, dataset: TaskDataset, shards: Partition) -> dict[int, int]:
     """Returns the agent of each client; nothing if the partition ignores the clients."""
     clients = dataset.train.clients
-    if clients is None or config.partition not in _BY_CLIENT:
+    if clients is None or config.partition not in BY_CLIENT:
         return {}
     pairs = ((x, agent) for agent, shard in enumerate(shards.indices) for x in set(clients[shard]))
     return {int(client): agent for client, agent in sorted(pairs)}
@@ -101,7 +102,7 @@ def _partition(config: Config, dataset: TaskDataset, has_labels: bool) -> Partit
     unlabelled = np.zeros(train.size, np.int32)
     if config.partition == "iid" or (config.partition == TASK and train.clients is None):
         return partition.iid(unlabelled, agents, config.seed)
-    if config.partition in _BY_CLIENT:
+    if config.partition in BY_CLIENT:
         return _by_client(config, dataset)
     if not has_labels or train.labels is None:
         raise ValueError(
@@ -130,8 +131,11 @@ def _by_client(config: Config, dataset: TaskDataset) -> Partition:
         )
     by_client = list(train.by_client().values())
     if config.agents > len(by_client):
+        subject = f"The task {dataset.name} has"
+        if config.train_samples is not None:
+            subject = f"With --train_samples={config.train_samples}, the task {dataset.name} has"
         raise ValueError(
-            f"The task {dataset.name} has training examples of {len(by_client)} clients, but there are "
+            f"{subject} training examples of {len(by_client)} clients, but there are "
             f"{config.agents} agents. Set --agents to at most {len(by_client)}. To ignore the "
             "clients, set --partition to iid."
         )
@@ -145,7 +149,7 @@ def _by_client(config: Config, dataset: TaskDataset) -> Partition:
 def _client_notes(config: Config, dataset: TaskDataset) -> list[str]:
     if dataset.train.clients is None:
         return []
-    if config.partition not in _BY_CLIENT:
+    if config.partition not in BY_CLIENT:
         return [f"--partition={config.partition} ignores the clients of the task {dataset.name}."]
     notes, trained = [], set(dataset.train.by_client())
     if len(trained) > config.agents > 1:

@@ -19,15 +19,13 @@ from ccl_jax._library import arguments, step_parts
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import _choices, run_data, task_data
+from ccl_jax.runs.storage import stored_rules
 from ccl_jax.tasks import Evaluator, Task, TaskDataset
 from ccl_jax.training import FunctionalModel, Objective, scorer
 from ccl_jax.training.scorer import Variables
 
 PyTree = Any
-
-_FORMAT_WITH_SAMPLE = 8
 
 
 class InitialModel(NamedTuple):
@@ -181,7 +179,8 @@ def _checked_evaluator(
 ) -> Evaluator:
     """Returns the evaluator, unless the untrained model has no loss or no deciding metric."""
     task, local_agents = tasks.get(dataset.name), _local_agents(config, dataset, data)
-    with _blaming(f"The task {task.name} cannot be evaluated on its test examples"):
+    kind = "validation" if config.validation else "test"
+    with _blaming(f"The task {task.name} cannot be evaluated on its {kind} examples"):
         owners = task_data.agent_of_client(config, dataset, data.partition)
         evaluator = Evaluator(
             task, parts, variables, dataset.test, owners, config.agents, local_agents
@@ -204,10 +203,7 @@ def _checked_evaluator(
 
 def _local_agents(config: Config, dataset: TaskDataset, data: run_data.Data) -> list[int]:
     """Returns the agents whose models are tested on all test examples."""
-    # The earlier rows of a resumed run must keep their meaning.
-    directory = RunDirectory(config.workdir or "")
-    began_earlier = config.resume and directory.format < _FORMAT_WITH_SAMPLE
-    if config.eval_all_agents or began_earlier:
+    if config.eval_all_agents or not stored_rules.samples_agents(config):
         return list(range(config.agents))
     return tasks.sample_of_agents(data.partition.sizes, dataset.test.size, config.seed)
 

@@ -13,6 +13,7 @@ from ccl_jax.runs.storage import formats
 _FORMAT_WITH_PATIENTS = 3
 _FORMAT_WITH_SPREADING = 4
 _FORMAT_WITH_KEPT_USERS = 8
+_FORMAT_WITH_SAMPLED_AGENTS = 8
 _FORMAT_WITH_MATRIX_AXES = 4
 _FORMAT_WITH_MANIFEST = 4
 _FORMAT_WITH_STRICT_FOLDERS = 5
@@ -67,6 +68,11 @@ def has_private_test_images(config: Config) -> bool:
 def keeps_users(config: Config) -> bool:
     """Whether the validation split leaves training images to every user, as the partition needs."""
     return config.partition in ("users", "sites") and _format(config) >= _FORMAT_WITH_KEPT_USERS
+
+
+def samples_agents(config: Config) -> bool:
+    """Whether a task may test only some of many agents. A run's earlier rows keep their meaning."""
+    return _format(config) >= _FORMAT_WITH_SAMPLED_AGENTS
 
 
 def rounds_crop_down(config: Config) -> bool:

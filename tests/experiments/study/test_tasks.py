@@ -287,6 +287,20 @@ def test_a_metric_on_own_data_is_refused_if_no_run_can_have_it(tuned_rate, made,
     assert made.configs == []
 
 
+def test_the_report_names_a_sample_of_agents_and_clients_without_an_agent(write):
+    outcome = outcome_of(write(PLAN), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
+    assert "sample of" not in page(outcome)
+    new = {"test_examples": 7, "evaluated_with": "consensus", "error": 1.5}
+    for record in outcome.records:
+        record |= {"sampled_agents": 9, "clients": {"new": new}}
+    assert_mentions(
+        page(outcome),
+        "local values cover a random sample of 9 agents",
+        "The consensus model is used for clients without an agent: new.",
+        "| 1.500 ± 0.000 |",
+    )
+
+
 def test_reports_and_paper_tables_say_what_their_intervals_omit(write, tmp_path):
     outcome = outcome_of(write(PLAN), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
     table_formats.write(outcome, tmp_path)
@@ -400,7 +414,7 @@ def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):
         assert final["summary"][key] == final["rows"][key][-1] == pytest.approx(stored[key], 1e-5)
     assert [metric["unit"] for metric in final["metrics"]] == ["days", "", ""]
     assert final["chance"]["own_r_worst"] == 0
-    assert list(final["clients"]) == ["a", "b", "c"] and final["clients"]["c"]["r"] is None
+    assert list(final["clients"]) == ["a", "b", "c", "d"] and final["clients"]["c"]["r"] is None
     assert {"data line", "task line"} <= final["inputs"].keys()
     # A gradient is three forward passes, each with one multiply-add for every example of a batch.
     assert final["cost"]["flops"] == 3 * 2 * 32
@@ -411,7 +425,7 @@ def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):
     assert_mentions(
         " ".join((FOLDER / "results.md").read_text().split()),
         "| method | runs | client a | client b | client c |",
-        "a: 6; b: 5; c: 1.",
+        "a: 6; b: 5; c: 1; d: 0.",
     )
 
 
