@@ -13,6 +13,7 @@ from ccl_jax.graphs import SpanningTree, shallowest_trees
 from ccl_jax.graphs.topology import Edges
 from ccl_jax.network import _timeline
 from ccl_jax.network._wires import Burst, Wires, nanoseconds
+from ccl_jax.network.traffic import all_reduce_rounds
 
 Times = Sequence[int]
 
@@ -198,9 +199,8 @@ class _Replay:
 
     def _all_reduce(self, column: int) -> None:
         if any(self._step.counts[column]) and self._agents > 1:
-            to_next = {agent: [(agent + 1) % self._agents] for agent in range(self._agents)}
-            hops = [to_next] * (2 * (self._agents - 1))
-            self._collective([(hops, self._step.sizes[column] / len(hops))])
+            size = self._step.sizes[column] / all_reduce_rounds(self._agents)
+            self._now = self._wires.all_reduce(self._now, size)
 
     def _through_hub(self, column: int, hub: int) -> None:
         counts = self._step.counts[column]

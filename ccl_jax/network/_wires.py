@@ -7,6 +7,9 @@ that starts from the same relative times as an earlier one has the same result.
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
+
+from ccl_jax.network import _ring
 from ccl_jax.network.speeds import Rates
 
 NANOSECONDS = 10**9
@@ -61,3 +64,18 @@ class Wires:
             self.downlinks[receiver] = start + nanoseconds(size / self._bandwidths[receiver])
             arrivals[number][receiver] = max(last_byte, self.downlinks[receiver])
         return arrivals
+
+    def all_reduce(self, ready: Sequence[int], size: float) -> list[int]:
+        """Sends the messages of a ring all-reduce, each of `size` bytes; returns when each agent ends."""
+        rates, agents = self._rates, len(ready)
+        links = [(sender, (sender + 1) % agents) for sender in range(agents)]
+        latencies = [nanoseconds(rates.latency_seconds(*link)) for link in links]
+        transfers = [nanoseconds(rates.transfer_seconds(*link, size)) for link in links]
+        starts = []
+        for (sender, receiver), latency, transfer in zip(links, latencies, transfers, strict=True):
+            received = self.downlinks[receiver] + nanoseconds(size / self._bandwidths[receiver])
+            starts.append(max(ready[sender], self.uplinks[sender], received - transfer - latency))
+        arrivals = _ring.last_arrivals(*np.array([starts, latencies, transfers], float)).tolist()
+        for (sender, receiver), latency, arrival in zip(links, latencies, arrivals, strict=True):
+            self.uplinks[sender], self.downlinks[receiver] = int(arrival) - latency, int(arrival)
+        return list(map(max, ready, self.downlinks))

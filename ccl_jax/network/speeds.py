@@ -80,7 +80,7 @@ class Rates:
         """Returns the bandwidth of the path between two agents, which may be infinite."""
         return float(self.links.bandwidth_mbps[sender, receiver]) * _BYTES_PER_MEGABIT
 
-    def transfer_seconds(self, sender: int, receiver: int, size: int) -> float:
+    def transfer_seconds(self, sender: int, receiver: int, size: float) -> float:
         """Returns the time to transmit `size` bytes if nothing else is sent, without the latency."""
         ends = self.bytes_per_second[[sender, receiver]].tolist()
         return size / min(*ends, self.link_bytes_per_second(sender, receiver))

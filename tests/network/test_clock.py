@@ -1,6 +1,7 @@
 """The modelled time, against values that are worked out by hand."""
 
 import json
+import time
 
 import jax
 import jax.numpy as jnp
@@ -9,7 +10,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax import Clock, Faults, Speeds, algorithms, graphs
-from ccl_jax.network import Network
+from ccl_jax.network import Network, _wires
 
 MEGABYTE = 250_000  # In float32 values. At 8 Mbit/s, it takes one second.
 
@@ -61,7 +62,7 @@ def test_a_receiver_with_little_bandwidth_takes_its_messages_one_after_another()
 def test_a_slow_agent_delays_only_those_that_its_messages_have_reached():
     traffic = traffic_of(gossip, graphs.make("chain", 5), Speeds([10, 1, 1, 1, 1]), steps=3)
     clock = Clock().after(traffic)
-    finished = [(clock.origin + time) / 1e9 for time in clock.position.agents]
+    finished = [(clock.origin + x) / 1e9 for x in clock.position.agents]
     assert finished == [30, 21, 12, 3, 3]
 
 
@@ -177,3 +178,44 @@ def test_the_clock_follows_the_messages_of_an_unregistered_algorithm():
 def test_a_step_without_speeds_says_how_to_get_a_time():
     with pytest.raises(ValueError, match=r"Pass speeds=ccl_jax\.Speeds"):
         Clock().after(train("dsgd", graphs.make("ring", 4), speeds=None))
+
+
+def ring_message_by_message(ready, seconds_per_message, latency):
+    """Returns when each agent ends an all-reduce; link i leads from agent i to agent i + 1."""
+    now, sent = np.array(ready), np.zeros(len(ready))
+    for _ in range(2 * (len(ready) - 1)):
+        sent = np.maximum(now, sent) + seconds_per_message
+        now = np.maximum(now, np.roll(sent + latency, 1))
+    return now
+
+
+@pytest.mark.parametrize("agents", [2, 3, 7, 40])
+def test_an_all_reduce_of_unequal_agents_takes_as_long_as_its_single_messages(agents):
+    rng = np.random.default_rng(agents)
+    for _ in range(30):
+        # With few distinct values, several links are equally slow.
+        bandwidth = rng.integers(1, rng.choice([2, 4, 1000]), agents)
+        latency_ms = rng.uniform(0, rng.choice([1, 500]), (agents, agents))
+        rates = Speeds(0, bandwidth, latency_ms).for_agents(agents)
+        ready = rng.exponential(rng.choice([0.1, 30]), agents).round(3)
+        wires = _wires.Wires(rates, [0] * agents, [0] * agents)
+        ends = wires.all_reduce([round(1e9 * x) for x in ready], size=125_000)
+
+        transfers = 1 / np.minimum(bandwidth, np.roll(bandwidth, -1))
+        latencies = np.diagonal(np.roll(latency_ms, -1, axis=1)) / 1e3
+        expected = ring_message_by_message(ready, transfers, latencies)
+        # Each of up to 78 hops is rounded to nanoseconds.
+        np.testing.assert_allclose(np.array(ends) / 1e9, expected, rtol=0, atol=1e-7)
+
+
+def test_an_all_reduce_of_many_agents_is_not_replayed_message_by_message():
+    agents = 1000
+    speeds = Speeds(bandwidth_mbps=np.linspace(8, 80, agents), latency_ms=1)
+    ring = graphs.make("ring", agents)
+    traffic = traffic_of(lambda comm, x: comm.average(x), ring, speeds, steps=1, values=agents)
+    start = time.process_time()
+    modelled = Clock().after(traffic).seconds
+    # The two million messages would take over ten seconds.
+    assert time.process_time() - start < 1
+    # Each of the 1,998 hops takes the latency, and at most 4 microseconds for its 4 bytes.
+    assert 1.998 < modelled < 1.998 * 1.004
