@@ -119,6 +119,8 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
         params: PyTree, state: FedAvgState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, FedAvgState, None]:
         comm.postpone_exchange()
+        if (is_sampled := _sample(comm, clients)) is not None:
+            comm.used_gradients = is_sampled[comm.ids]
         return params, state, None
 
     def update(
@@ -128,7 +130,7 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
         trained = trees.axpy(-lr, updates, params)
         weights = clients.weights(comm.agents, trees.sum_type(params))
 
-        is_sampled = _sample(comm, clients.sample_size(comm.agents))
+        is_sampled = _sample(comm, clients)
         if is_sampled is not None:
             weights = jnp.where(is_sampled, weights, 0)
             trained, local = trees.where_agent(
@@ -146,8 +148,9 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
     return base.Algorithm(init, communicate, update, models=models)
 
 
-def _sample(comm: Round, count: int) -> jax.Array | None:
+def _sample(comm: Round, clients: Clients) -> jax.Array | None:
     """Returns whether each of all agents is a client of this round; None if all of them are."""
+    count = clients.sample_size(comm.agents)
     if count == comm.agents:
         return None
     has_sent_messages = comm.traffic().messages.shape[1] > 0

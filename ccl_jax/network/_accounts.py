@@ -37,6 +37,7 @@ class Accounts:
         self._operations: list[_timeline.Operation] = []
         self._resent_rounds: list[jax.Array] = []
         self._seconds: jax.Array | None = None
+        self._takes_part: jax.Array | bool = True
         # By name, the size and count of each message that an exact average has replaced.
         self._unsent: dict[str, tuple[int, jax.Array]] = {}
 
@@ -98,9 +99,16 @@ class Accounts:
         hub: int | None,
         when: jax.Array | bool,
         is_active: jax.Array,
+        senders: jax.Array | None,
     ) -> jax.Array:
         """Counts an average through a hub, or else as an all-reduce; returns whether it takes place."""
-        self._counter.collective(all_reduce_rounds(self._agents) if hub is None else 2, when)
+        rounds = all_reduce_rounds(self._agents) if hub is None else 2
+        if senders is None:
+            self._counter.collective(rounds, when)
+        else:
+            has_clients = senders.at[hub].set(False).any()
+            self._counter.collective(rounds, has_clients & when)
+            self._takes_part = senders[self._ids] | ~jnp.asarray(when)
         takes_place = is_active & jnp.asarray(when)
         column = self._ledger.enter(size, jnp.where(takes_place, messages, 0))
         self._operations.append(
@@ -162,8 +170,9 @@ class Accounts:
             [first_hop % network.topology.rounds, *self._resent_rounds]
         )
         seconds = None if self._seconds is None else self._stack([self._seconds])[0]
+        works = conditions.online & self._takes_part
         timeline = _timeline.Timeline(
-            program, graph_round, conditions.online, conditions.late, tuple(resent_rounds), seconds
+            program, graph_round, works, conditions.late, tuple(resent_rounds), seconds
         )
         return traffic._replace(timeline=timeline)
 

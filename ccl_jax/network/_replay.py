@@ -115,7 +115,7 @@ class _Replay:
 
     def finish(self) -> tuple[int, Position]:
         """Returns the result of `replay`."""
-        # An offline agent keeps pace with the others, so that it does not return in their past.
+        # An idle agent keeps pace with the others, so that it does not return in their past.
         online = [time for time, x in zip(self._now, self._step.online, strict=True) if x]
         origin = min(online or self._now)
 
@@ -209,10 +209,11 @@ class _Replay:
             return
         hops = [{client: [hub] for client in clients}, {hub: clients}]
         self._collective([(hops, self._step.sizes[column])])
-        # A client that was not sampled has no work to finish, however slow it is.
-        times = self._now
+        # A client that joins the next round must first download the model. The downloads that were
+        # counted stand in for its own, so it does not start before they have ended.
+        end = max(self._now[client] for client in clients)
         self._now = [
-            time if count else times[hub] for time, count in zip(times, counts, strict=True)
+            time if count else max(time, end) for time, count in zip(self._now, counts, strict=True)
         ]
 
     def _tree_sum(self, operation: _timeline.TreeSum) -> None:

@@ -14,7 +14,7 @@ from ccl_jax.network.speeds import Rates
 
 @dataclasses.dataclass(frozen=True)
 class Compute:
-    """Every agent computes for its `seconds_per_step`."""
+    """Every agent that is online computes for its `seconds_per_step`."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -111,7 +111,7 @@ class Timeline:
     Attributes:
       program: The operations.
       graph_round: The round of a time-varying graph in which the step begins.
-      online: Whether each agent is online.
+      online: Whether each agent works in this step, which offline and unsampled agents do not.
       late: Whether each agent sends stale messages.
       resent_rounds: For each sum that can drop messages, the rounds that sending them again took.
       seconds: The duration of an asynchronous step, which has no operations to replay; otherwise None.

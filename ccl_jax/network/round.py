@@ -72,8 +72,8 @@ class Round:
         `[agents, ...]`. An algorithm's update may replace them by their mean.
       matrix_axes: A function that returns the result of `ccl_jax.matrix_axes` for the model; None
         outside a training step. Compression also uses it, to find stacked and fused weights.
-      used_gradients: `[agents]` bool, the agents whose gradients an asynchronous update has used; None
-        in a synchronous step, which uses all of them.
+      used_gradients: `[agents]` bool, the agents whose gradients the algorithm uses, if it is
+        asynchronous or samples clients; otherwise None. The metrics omit the batches of the others.
 
     Example:
       >>> comm = ccl_jax.network.Network(ccl_jax.graphs.make("ring", 4)).round(0)
@@ -403,7 +403,8 @@ class Round:
           over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
             with the most neighbours, which answers with the mean.
           senders: With `over_hub`, `[N]` bool, the agents that take part; by default, all. The values
-            of the others count as 0. They get the mean, but no message from or to them is counted.
+            of the others count as 0. They get the mean, but no message from or to them is counted,
+            and they spend no modelled time on computing.
 
         Raises:
           ValueError: If `senders` is passed without `over_hub`, or at sites.
@@ -412,6 +413,7 @@ class Round:
             raise ValueError(
                 "Round.average accepts senders only with a server. Pass over_hub=True."
             )
+        senders = None if senders is None else jnp.asarray(senders, bool)
         if senders is not None and self._network.sites:
             raise ValueError(
                 "Sites cannot sample clients, because every site takes part in every average. Remove "
@@ -434,7 +436,7 @@ class Round:
             self._network.check_all_reduce()
             size = all_reduce_bytes(size, self.agents)
         self._network.sizes["mean of all agents"] = size
-        when = self._accounts.average(size, messages, hub, when, self.active)
+        when = self._accounts.average(size, messages, hub, when, self.active, senders)
         return trees.where(when, self._mean(terms, when), tree)
 
     def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:

@@ -83,8 +83,8 @@ class StepMetrics(NamedTuple):
         `loss_fn`, it holds that loss. The properties `loss` and `mean_loss` handle empty batches.
       losses: The feature losses that were computed, by name and without their weights, each
         `[agents]`. CCL's are "model_variant" and "data_variant".
-      samples: `[agents]` int32, the number of samples in the batch, without padding. It is 0 if an
-        asynchronous agent has not completed a gradient in this step.
+      samples: `[agents]` int32, the number of samples in the batch, without padding. It is 0 if the
+        agent is offline, is not sampled, or is asynchronous and has not completed a gradient.
       correct: `[agents]` int32, the number of correctly classified samples; 0 with a `loss_fn`.
       online: `[agents]` bool, False for an agent that was offline.
       taken: `[agents]` bool, False if the trainer skipped the step because it was not finite.
@@ -392,7 +392,10 @@ def make_step(
                 algorithm, grads, cross_grads, algorithm_state, comm
             )
 
-        model_state, kept = _skip_empty_batches(samples, aux, known.own_stats, state.kept)
+        trains = samples > 0
+        if comm.used_gradients is not None:
+            trains &= comm.used_gradients
+        model_state, kept = _skip_idle_agents(trains, aux, known.own_stats, state.kept)
         kept |= class_counts
         statistics = batch_statistics.select(
             model_state, batch_statistics.updated_leaves(model, *shapes)
@@ -403,14 +406,15 @@ def make_step(
         params, algorithm_state = phases.update(
             algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
         )
-        changed = {k: x for k, x in comm.statistics.items() if x is not statistics.get(k)}
-        model_state = batch_statistics.insert(model_state, changed)
 
         metrics = _report(grads, aux, samples, comm, lr)
+        # An asynchronous algorithm knows only after its update which gradients it has used.
         if (used := comm.used_gradients) is not None:
             old = (known.own_stats, {name: state.kept[name] for name in kept})
             model_state, kept = trees.where_agent(used, (model_state, kept), old)
             metrics = _counting_only(used, metrics)
+        changed = {k: x for k, x in comm.statistics.items() if x is not statistics.get(k)}
+        model_state = batch_statistics.insert(model_state, changed)
         new_state = TrainState(
             step=state.step + 1,
             params=params,
@@ -497,12 +501,12 @@ def _dropout_keys(state: TrainState, comm: Round) -> jax.Array:
     return jax.vmap(jax.random.fold_in, (None, 0))(key, comm.ids)
 
 
-def _skip_empty_batches(
-    samples: jax.Array, aux: Seen, model_state: PyTree, kept: dict[str, PyTree]
+def _skip_idle_agents(
+    trains: jax.Array, aux: Seen, model_state: PyTree, kept: dict[str, PyTree]
 ) -> tuple[PyTree, dict[str, PyTree]]:
-    """The new model state and loss state; an agent whose batch is all padding keeps the old ones."""
+    """Returns the new model state and loss state; an agent that does not train keeps the old ones."""
     old = (model_state, {name: kept[name] for name in aux.kept})
-    return trees.where_agent(samples > 0, (aux.model_state, aux.kept), old)
+    return trees.where_agent(trains, (aux.model_state, aux.kept), old)
 
 
 def _report(
@@ -526,7 +530,7 @@ def _report(
 
 
 def _counting_only(used: jax.Array, metrics: StepMetrics) -> StepMetrics:
-    """Reports an empty batch for each agent whose gradient an asynchronous step has not used."""
+    """Reports an empty batch for each agent whose gradient the algorithm has not used."""
     names = ("cross_entropy", "losses", "samples", "correct", "gradient_norm", "aux", "weight")
     values = {name: getattr(metrics, name) for name in names}
     return metrics._replace(**trees.where_agent(used, values, optax.tree.zeros_like(values)))

@@ -145,6 +145,33 @@ def test_the_samples_depend_on_the_seed_and_not_on_the_devices():
     assert_all_agents_have(state.params, reference(samples, SIZES)[0][-1])
 
 
+def test_the_time_and_the_counters_cover_only_the_sampled_clients():
+    # The hub is the slowest client, and is also the server of the rounds that do not sample it.
+    seconds_per_step, latency = np.array([7.0, 1.0, 2.0, 3.0]), 0.25
+    speeds = ccl_jax.Speeds(seconds_per_step, latency_ms=1000 * latency)
+    init, step = make_step({"clients_per_round": 1}, speeds=speeds)
+    step, state = jax.jit(step), init(START, INPUTS[:1], np.zeros(3, np.float32))
+    clock, expected, clients = ccl_jax.Clock(), 0.0, []
+    for _ in range(16):
+        start, rounds = state, 0
+        for number in range(LOCAL_STEPS):
+            state, metrics = step(state, BATCH)
+            clock, rounds = clock.after(metrics.traffic), rounds + int(metrics.traffic.rounds[0])
+            if number == 0:
+                (client,) = clients_that_trained([state])[0]
+                has_new_statistics = (state.model_state != start.model_state).any(axis=1)
+                assert np.flatnonzero(has_new_statistics).tolist() == [client]
+                loss = squared_error(INPUTS[client] @ start.params[client], TARGETS[client])
+                assert metrics.mean_loss == pytest.approx(float(loss), abs=TOLERANCE)
+            assert metrics.samples.tolist() == [2 * (k == client) for k in range(AGENTS)]
+        # A client downloads the model, trains and uploads. The hub sends nothing to itself.
+        assert rounds == (2 if client else 0)
+        expected += LOCAL_STEPS * seconds_per_step[client] + rounds * latency
+        assert clock.seconds == expected
+        clients.append(client)
+    assert set(clients) == set(range(AGENTS))
+
+
 def test_all_subsets_are_equally_likely():
     network = Network(STAR, local_steps=2)
     draw = jax.jit(jax.vmap(lambda step: network.round(step).sample_agents(2)))
