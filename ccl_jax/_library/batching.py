@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import _messages, ranges
@@ -42,35 +43,54 @@ class Batch(NamedTuple):
 
 
 @jax.tree_util.register_pytree_node_class
-class SubsampledBatch(Batch):
-    """A `Batch` that holds a random subset of each agent's examples, with scaled weights as its mask.
-
-    It still unpacks into three values. The step needs the attribute to give a `loss_fn` the mask that
-    it would receive without the subsampling.
+class AnnotatedBatch(Batch):
+    """A `Batch` with facts about its examples that only some steps need. It unpacks into three values.
 
     Attributes:
-      origin: The mask of the whole batches, `[agents, batch, ...]`, and the positions of the examples
-        in them, `[agents, subset]`.
+      origin: If the batch holds a random subset of each agent's examples, with scaled weights as its
+        mask: the mask of the whole batches, `[agents, batch, ...]`, and the positions of the examples in
+        them, `[agents, subset]`. A `loss_fn` then gets the mask that it would get without subsampling.
+      spare: If some agents have fewer samples than an epoch has steps: a mask that marks the first
+        example of each empty batch, on which FedAvg lets the agent train.
     """
 
-    origin: tuple[Any, Any]
+    origin: tuple[Any, Any] | None = None
+    spare: Any = None
 
     @classmethod
-    def of(cls, batch: Iterable[Any], origin: tuple[Any, Any]) -> "SubsampledBatch":
-        """Adds the origin to the inputs, labels and mask of a batch."""
+    def of(
+        cls, batch: Iterable[Any], origin: tuple[Any, Any] | None, spare: Any = None
+    ) -> "AnnotatedBatch":
+        """Adds the attributes to the inputs, labels and mask of a batch."""
         result = cls(*batch)
-        result.origin = origin
+        result.origin, result.spare = origin, spare
         return result
 
-    def _replace(self, **changes: Any) -> "SubsampledBatch":
-        return self.of(Batch(*self)._replace(**changes), self.origin)
+    def with_spare_examples(self) -> "AnnotatedBatch":
+        """Returns the batch in which the spare examples enter the loss."""
+        if self.spare is None:
+            return self
+
+        def adding_spare(mask: Any) -> jax.Array:
+            return jnp.asarray(mask).at[:, 0].max(self.spare[:, 0].astype(mask.dtype))
+
+        origin = self.origin and (adding_spare(self.origin[0]), self.origin[1])
+        return self.of((self.inputs, self.labels, adding_spare(self.mask)), origin)
+
+    def _replace(self, **changes: Any) -> "AnnotatedBatch":
+        # A new mask may empty a batch on purpose.
+        spare = None if "mask" in changes else self.spare
+        return self.of(Batch(*self)._replace(**changes), self.origin, spare)
 
     def tree_flatten(self) -> tuple[tuple[Any, ...], None]:
-        return (*self, self.origin), None
+        return (*self, self.origin, self.spare), None
 
     @classmethod
-    def tree_unflatten(cls, _: None, children: Sequence[Any]) -> "SubsampledBatch":
-        return cls.of(children[:3], children[3])
+    def tree_unflatten(cls, _: None, children: Sequence[Any]) -> "AnnotatedBatch":
+        return cls.of(children[:3], *children[3:])
+
+
+SubsampledBatch = AnnotatedBatch  # The name by which sites build their subsets.
 
 
 @_messages.python_names()
@@ -92,6 +112,10 @@ def batches(
     batches, each spreads its samples evenly over the epoch, so that every step represents all the
     data. All batches have the same shape: they are padded with samples of the same agent, repeated if
     necessary. Their mask is False: they enter batch statistics, but their losses are ignored.
+
+    An agent with fewer samples than an epoch has steps has some empty batches. "fedavg" with weights or
+    sampling then trains on the first example of the padding, so that the agent keeps its weight. This
+    needs the batch as it was returned, or changed by `batch._replace(inputs=...)` or `jax.tree.map`.
 
     Args:
       inputs: The training inputs: an array or a pytree of arrays `[samples, ...]`, of any dtype.
@@ -141,19 +165,28 @@ def batches(
     if min(sizes) < batch_size:
         warn_about_ignored_labels(labels, weights)
 
+    has_empty_batches = shards.sizes.min() < shuffler.steps
+
+    def batch_at(epoch: int, position: int, rows: np.ndarray, is_real: np.ndarray) -> Batch:
+        mask, origin, spare = weighted_mask(rows, is_real, weights), None, None
+        if has_empty_batches:
+            spare = weighted_mask(rows, feeds.filled(is_real) & ~is_real, weights)[:, : max(sizes)]
+        if min(sizes) < batch_size:
+            rows, scaled, positions = site_batches.subsample(
+                rows, mask, range(len(sizes)), sizes, seed=seed, epoch=epoch, position=position
+            )
+            mask, origin = scaled, (mask, positions)
+        batch = select(inputs, labels, rows, mask)
+        return (
+            batch if origin is None and spare is None else AnnotatedBatch.of(batch, origin, spare)
+        )
+
     def iterate() -> Iterator[Batch]:
         # The trainer counts epochs from 1.
         for epoch in range(start_epoch + 1, start_epoch + epochs + 1):
             order = zip(*shuffler.rows_and_mask(epoch), strict=True)
             for position, (rows, is_real) in enumerate(order):
-                mask = weighted_mask(rows, is_real, weights)
-                if min(sizes) == batch_size:
-                    yield select(inputs, labels, rows, mask)
-                    continue
-                chosen, scaled, positions = site_batches.subsample(
-                    rows, mask, range(len(sizes)), sizes, seed=seed, epoch=epoch, position=position
-                )
-                yield SubsampledBatch.of(select(inputs, labels, chosen, scaled), (mask, positions))
+                yield batch_at(epoch, position, rows, is_real)
 
     return iterate()
 

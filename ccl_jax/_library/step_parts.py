@@ -19,10 +19,10 @@ from ccl_jax._library import (
     step_warnings,
     subsampled_loss,
 )
-from ccl_jax._library.batching import Batch, SubsampledBatch
+from ccl_jax._library.batching import AnnotatedBatch, Batch
 from ccl_jax._library.parameters import Layout
 from ccl_jax._library.sharding import ShardedStep
-from ccl_jax.algorithms import Algorithm, Method, is_asynchronous, optimizers
+from ccl_jax.algorithms import Algorithm, Method, has_server_model, is_asynchronous, optimizers
 from ccl_jax.losses import needs
 from ccl_jax.network import Network, OutlineNetwork, device_blocks, events
 from ccl_jax.privacy import PrivateBatch
@@ -184,6 +184,8 @@ class StepParts:
           frozen: The frozen parameters, without an agents axis.
           batch: The batches of these agents.
         """
+        if isinstance(batch, AnnotatedBatch) and has_server_model(self.algorithm):
+            batch = batch.with_spare_examples()
         stacked = _stacked_batch(batch, agents, self.objective)
         model_state, inputs = trees.shapes_of_one((state.model_state, stacked.images))
         variables = (layout.shapes, model_state)
@@ -197,7 +199,7 @@ class StepParts:
             gossip_batch_stats=self.gossip_batch_stats,
             agents_at_once=self.agents_at_once,
         )
-        if isinstance(batch, SubsampledBatch):
+        if isinstance(batch, AnnotatedBatch) and batch.origin is not None:
             stacked = self._as_subset(stacked, batch.origin, variables)
         new_state, metrics = step(state, stacked)
         if len(batch) > 2 and batch[2] is not None:

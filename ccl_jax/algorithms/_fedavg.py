@@ -115,14 +115,6 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
         clients.check_agents(comm.agents)
         return FedAvgState(direction.init(params), trees.copy(params))
 
-    def communicate(
-        params: PyTree, state: FedAvgState, comm: Round, lr: jax.Array
-    ) -> tuple[PyTree, FedAvgState, None]:
-        comm.postpone_exchange()
-        if (is_sampled := _sample(comm, clients)) is not None:
-            comm.used_gradients = is_sampled[comm.ids]
-        return params, state, None
-
     def update(
         grads: PyTree, params: PyTree, state: FedAvgState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, FedAvgState]:
@@ -145,7 +137,27 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
     def models(params: PyTree, state: FedAvgState) -> PyTree:
         return state.server
 
-    return base.Algorithm(init, communicate, update, models=models)
+    return base.Algorithm(init, _StartOfStep(clients), update, models=models)
+
+
+def has_server_model(algorithm: base.Algorithm) -> bool:
+    """Returns whether an algorithm is the result of `with_server_model`."""
+    return isinstance(algorithm.communicate, _StartOfStep)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _StartOfStep:
+    """The algorithm's `communicate`, which sends nothing, but announces the clients that train."""
+
+    clients: Clients
+
+    def __call__(
+        self, params: PyTree, state: FedAvgState, comm: Round, lr: jax.Array
+    ) -> tuple[PyTree, FedAvgState, None]:
+        comm.postpone_exchange()
+        if (is_sampled := _sample(comm, self.clients)) is not None:
+            comm.used_gradients = is_sampled[comm.ids]
+        return params, state, None
 
 
 def _sample(comm: Round, clients: Clients) -> jax.Array | None:

@@ -75,11 +75,6 @@ def diloco(
         )
         return DilocoState(inner.init(params, comm), trees.copy(params), zeros, samples)
 
-    def communicate(
-        params: PyTree, state: DilocoState, comm: Round, lr: jax.Array
-    ) -> tuple[PyTree, DilocoState, None]:
-        return params, state, None
-
     def update(
         grads: PyTree, params: PyTree, state: DilocoState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, DilocoState]:
@@ -95,4 +90,15 @@ def diloco(
         averaged = DilocoState(inner_state, common, momentum, jnp.zeros_like(samples))
         return trees.where(comm.active, (common, averaged), (params, local))
 
-    return base.Algorithm(init, communicate, update)
+    return base.Algorithm(init, _communicate, update)
+
+
+def is_diloco(algorithm: base.Algorithm) -> bool:
+    """Returns whether an algorithm is a result of `diloco`."""
+    return algorithm.communicate is _communicate
+
+
+def _communicate(
+    params: PyTree, state: DilocoState, comm: Round, lr: jax.Array
+) -> tuple[PyTree, DilocoState, None]:
+    return params, state, None

@@ -17,6 +17,15 @@ PADDING = -1
 """The index that stands for no sample. Lower indices are also padding; see `as_filler`."""
 
 
+class FilledPartition(Partition):
+    """A partition for which a `Shuffler` fills each empty batch with one sample; see `filled`."""
+
+
+def filled(mask: np.ndarray) -> np.ndarray:
+    """Returns the mask `[..., batch]` of a `Shuffler`, with one sample in each batch that was empty."""
+    return mask | (np.arange(mask.shape[-1]) == 0)
+
+
 def as_filler(indices: Any) -> Any:
     """Encodes samples that fill a batch without entering the loss. This is its own inverse."""
     return PADDING - 1 - indices
@@ -61,13 +70,15 @@ def order_of_agent(
     else:
         # Without the random offset, all very small agents would train in the same steps.
         bounds = (np.arange(steps + 1) * size + rng.integers(steps)) // steps
-    positions = bounds[:-1, None] + np.arange(batch_size)
-    return shuffled[positions % size], positions < bounds[1:, None]
+    lengths, columns = np.diff(bounds)[:, None], np.arange(batch_size)
+    # The padding of empty batches cycles through the samples, so that `filled` uses all of them.
+    starts = np.where(lengths, bounds[:-1, None], np.arange(steps)[:, None])
+    return shuffled[(starts + columns) % size], columns < lengths
 
 
 @dataclasses.dataclass(frozen=True)
 class Shuffler:
-    """A `feeds.Sampler` that uses every sample once per epoch.
+    """A `feeds.Sampler` that uses every sample once per epoch, except in a `FilledPartition`.
 
     Attributes:
       partition: The samples of each agent.
@@ -105,7 +116,7 @@ class Shuffler:
                 sizes, agent, self.batch_size, epoch, self.seed, spread=self.spread
             )
             rows[:, agent] = shard[positions]
-        return rows, mask
+        return rows, filled(mask) if isinstance(self.partition, FilledPartition) else mask
 
     def indices(self, epoch: int, agents: slice | Sequence[int]) -> np.ndarray:
         """Returns `[steps, agents, batch]` int32 positions in the training set; padding is negative."""

@@ -21,9 +21,11 @@ import numpy as np
 from ccl_jax.data import images
 from ccl_jax.data._order import (  # noqa: F401 (public names of this module)
     PADDING,
+    FilledPartition,
     Shuffler,
     as_filler,
     epoch_indices,
+    filled,
     order_of_agent,
     smaller_batch,
     steps_per_epoch,

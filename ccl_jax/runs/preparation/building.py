@@ -20,6 +20,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
     _parts,
+    _small_agents,
     in_memory,
     provenance,
     python_objects,
@@ -145,13 +146,14 @@ def build_with_objects(
     checksums = provenance.checksums(config, data, network.topology, weights)
     if identity := kind.identity(config, dataset.num_classes):
         checksums["pretrained"] = identity
+    algorithm, data = _small_agents.make_algorithm(config, objects, data, steps)
     run = Run(
         config,
         directory,
         data,
         plan,
         network,
-        objects.make_algorithm(config, steps, data.partition.sizes.tolist()),
+        algorithm,
         model,
         objective,
         schedule,
@@ -191,7 +193,7 @@ def _build_task(
         objective = dataclasses.replace(objective, class_weights=weights)
     if config.final_merge:
         make_merge(network.topology, plan, network.speeds)  # Raises where models cannot be merged.
-    algorithm = objects.make_algorithm(config, steps, data.partition.sizes.tolist())
+    algorithm, data = _small_agents.make_algorithm(config, objects, data, steps)
     parts = (algorithm, network, objective, schedule)
     return Run(
         config,
@@ -238,12 +240,13 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
     data = run_data.with_privacy(config, dataclasses.replace(data, batch_size=config.batch_size))
     steps = data.steps_per_epoch
     network, objective, schedule = _parts.make_parts_for(config, data, steps, run.plan, Objects())
+    algorithm, data = _small_agents.make_algorithm(config, Objects(), data, steps)
     return dataclasses.replace(
         run,
         config=config,
         data=data,
         network=network,
-        algorithm=Objects().make_algorithm(config, steps, data.partition.sizes.tolist()),
+        algorithm=algorithm,
         objective=objective,
         schedule=schedule,
         steps=steps * config.epochs,
@@ -258,9 +261,10 @@ def with_epoch_steps(run: Run, steps: Fraction) -> Run:
     network, objective, schedule = _parts.make_parts(
         config, objects, run.objective.num_classes, steps, run.plan.blocks
     )
+    algorithm, data = _small_agents.make_algorithm(config, objects, run.data, steps)
     warmup_steps = objective.lambda_warmup_steps
     changes: dict[str, Any] = {
-        "algorithm": objects.make_algorithm(config, steps, run.partition.sizes.tolist()),
+        "algorithm": algorithm,
         "objective": dataclasses.replace(run.objective, lambda_warmup_steps=warmup_steps),
         "network": network,
         "schedule": schedule,
@@ -270,7 +274,7 @@ def with_epoch_steps(run: Run, steps: Fraction) -> Run:
     )
     return dataclasses.replace(
         run,
-        data=dataclasses.replace(run.data, period_steps=steps),
+        data=dataclasses.replace(data, period_steps=steps),
         steps=int(steps * config.epochs),
         task=task,
         shared_seen=vars(run).get("seen", run.shared_seen),

@@ -20,6 +20,9 @@ _FORMAT_WITH_STRICT_FOLDERS = 5
 _FORMAT_WITH_CHECKED_FOLDERS = 6
 _FORMAT_WITH_DISJOINT_SITES = 7
 _FORMAT_WITH_PIECES = 7
+_FORMAT_WITH_FILLED_BATCHES = 8
+_FORMAT_WITH_NAMED_LINKS = 8
+_FORMAT_WITH_MERGES_IN_BUDGET = 8
 
 
 def layout(config: Config) -> Layout:
@@ -104,6 +107,21 @@ def traces_matrix_axes(config: Config) -> bool:
 def compresses_pieces(config: Config) -> bool:
     """Whether gossip compresses stacked layers separately. A restarted site must repeat its messages."""
     return _format(config) >= _FORMAT_WITH_PIECES
+
+
+def fills_empty_batches(config: Config) -> bool:
+    """Whether very small agents take all local steps of FedAvg and DiLoCo."""
+    return _format(config) >= _FORMAT_WITH_FILLED_BATCHES
+
+
+def matches_link_names(config: Config) -> bool:
+    """Whether the names in a table of links refer to the clients, instead of being numbered by row."""
+    return _format(config) >= _FORMAT_WITH_NAMED_LINKS
+
+
+def budgets_merges(config: Config) -> bool:
+    """Whether the number of steps within `budget_seconds` allows for the time of merging."""
+    return _format(config) >= _FORMAT_WITH_MERGES_IN_BUDGET
 
 
 def _format(config: Config) -> int:
