@@ -8,19 +8,21 @@ can have several one-way messages under way, each in its own slot.
 A compiled step computes one gradient for every agent. It then takes the events in the order of their
 times, up to the first one that needs a gradient that was begun during this step.
 
-Times are int32 ticks after the last event of the previous step. Integers keep ties exact, and the
-rounding does not depend on the processor.
+Times are ticks after the last event of the previous step; see `_ticks`.
 """
 
 import dataclasses
+import functools
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import randomness
+from ccl_jax.network._event_queue import EventQueue
+from ccl_jax.network._ticks import NEVER, Scale, Times
 from ccl_jax.network.setup import Setup
 from ccl_jax.network.speeds import Speeds
 
@@ -32,10 +34,7 @@ CANNOT_WAIT = (
     "--lambda_m, --lambda_d, other feature losses and --gossip_batch_stats."
 )
 
-_NEVER = 2**31 - 1
-# The longest duration has at most this many digits, and a step ends before it reaches the horizon.
-_DIGITS = 8
-_HORIZON = 2**30
+_TIMES = ("gradient_at", "timer_at", "arrival_at", "sends_until", "free_at")
 
 # A step may end early without changing the order of events. This limit is seldom reached.
 _MAX_EVENTS_PER_AGENT = 8
@@ -60,9 +59,9 @@ class Agenda(NamedTuple):
     """The events that are under way. Arrays are `[N]` and int32, unless stated otherwise.
 
     Attributes:
-      gradient_at: When the agent's gradient is complete, or `_NEVER` if the agent is idle.
+      gradient_at: When the agent's gradient is complete, or `NEVER` if the agent is idle.
       timer_at: When its timer requests the next contact. It is not used without a period.
-      arrival_at: `[N, slots]`, when each of its contacts ends, or `_NEVER` if the slot is empty.
+      arrival_at: `[N, slots]`, when each of its contacts ends, or `NEVER` if the slot is empty.
       sends_until: When it has sent its last message.
       free_at: When it can receive another message.
       peer: `[N, slots]`, the other end of each contact.
@@ -71,6 +70,7 @@ class Agenda(NamedTuple):
       has_message: Bool, whether a message has arrived since its last gradient began.
       depth: The longest chain of messages that has reached it, minus the longest of all agents.
       sent_depth: `[N, slots]`, its `depth` when each contact started.
+      laps: By name, the laps of the five times; None if the run needs none.
     """
 
     gradient_at: jax.Array
@@ -84,6 +84,29 @@ class Agenda(NamedTuple):
     has_message: jax.Array
     depth: jax.Array
     sent_depth: jax.Array
+    laps: Times | None = None
+
+    @property
+    def times(self) -> Times:
+        """The ticks of the five times, by name."""
+        return {name: getattr(self, name) for name in _TIMES}
+
+    def put(self, where: Any, when: jax.Array, **values: Any) -> "Agenda":
+        """Sets the entries `where` of some arrays; see `_put`."""
+        changed = {name: _put(getattr(self, name), where, when, x) for name, x in values.items()}
+        return self._replace(**changed)
+
+    def schedule(
+        self, where: Any, when: jax.Array, now: jax.Array, **durations: jax.Array
+    ) -> "Agenda":
+        """Like `put`, but sets times to the ends of durations that begin now."""
+        agenda = self.put(where, when, **{name: now + x[..., 0] for name, x in durations.items()})
+        if self.laps is None:
+            return agenda
+        laps = {
+            name: _put(self.laps[name], where, when, x[..., 1]) for name, x in durations.items()
+        }
+        return agenda._replace(laps={**self.laps, **laps})
 
 
 class Event(NamedTuple):
@@ -125,24 +148,34 @@ class Events(NamedTuple):
 
 
 class _Progress(NamedTuple):
-    """The carry of the loop over a step's events; `has_begun` marks gradients of this step."""
+    """The carry of the loop over a step's events.
+
+    Attributes:
+      has_begun: `[N]` bool, the agents that have begun a gradient in this step.
+      upcoming: The time, kind, priority and agent of the next event.
+      bounds: The state of the `EventQueue`.
+    """
 
     agenda: Agenda
     now: jax.Array
     has_begun: jax.Array
     result: Events
+    upcoming: jax.Array
+    bounds: jax.Array
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Scheduler:
-    """The durations of all activities in ticks, and the functions that order them.
+    """The durations of all activities, and the functions that order them.
+
+    A duration has a last axis with its ticks and its laps, which the shapes below omit.
 
     Attributes:
       pattern: When agents communicate and compute.
       key: The key from which the peers and the phases of the timers are drawn.
       neighbors: `[N, degree]`, the agents that each one can contact, followed by padding.
       degrees: `[N]`, their number.
-      seconds_per_tick: The unit of all durations.
+      scale: The unit of all durations.
       compute: `[N]`, the duration of a gradient.
       transfer: `[N, degree]`, the time to send a message, at the rate of the slower end.
       receiving: `[N]`, the time for which a message takes up an agent's bandwidth.
@@ -155,12 +188,12 @@ class Scheduler:
     key: jax.Array
     neighbors: jax.Array
     degrees: jax.Array
-    seconds_per_tick: float
+    scale: Scale
     compute: jax.Array
     transfer: jax.Array
     receiving: jax.Array
     contact: jax.Array
-    period: int
+    period: jax.Array
     slots: int
 
     @classmethod
@@ -187,22 +220,20 @@ class Scheduler:
         shortest_interval = max(period or compute.min(), transfer[is_edge].min())
         slots = min(1 + math.ceil(latency.max() / shortest_interval), _MAX_SLOTS)
         longest = max(compute.max(), contact.max(), period)
-        tick = 10.0 ** (math.ceil(math.log10(longest)) - _DIGITS)
-
-        def in_ticks(seconds: np.ndarray, at_least: int = 0) -> jax.Array:
-            return jnp.asarray(np.maximum(np.round(seconds / tick), at_least), jnp.int32)
-
+        waits = (contact if pattern.mutual else transfer).min(axis=1, where=is_edge, initial=np.inf)
+        shortest = _shortest_cycle(pattern, compute, waits, period)
+        scale = Scale.between(shortest if network.resolves_fast_agents else longest, longest)
         return cls(
             pattern,
             jax.random.fold_in(jax.random.key(network.noise_seed), int(randomness.Stream.EVENTS)),
             jnp.asarray(neighbors),
             jnp.asarray(is_edge.sum(axis=1), jnp.int32),
-            tick,
-            in_ticks(compute, at_least=1),
-            in_ticks(transfer),
-            in_ticks(size / rates.bytes_per_second),
-            in_ticks(contact),
-            max(round(period / tick), 1),
+            scale,
+            scale.durations(compute, at_least=1),
+            scale.durations(transfer),
+            scale.durations(size / rates.bytes_per_second),
+            scale.durations(contact),
+            scale.durations(period, at_least=1),
             1 if pattern.mutual else slots,
         )
 
@@ -211,11 +242,12 @@ class Scheduler:
         agents = jnp.arange(len(self.compute), dtype=jnp.int32)
         zeros, by_slot = jnp.zeros_like(agents), jnp.zeros((len(agents), self.slots), jnp.int32)
         phase_key = jax.random.fold_in(self.key, len(agents))
-        phases = jax.random.randint(phase_key, agents.shape, 0, self.period, jnp.int32)
-        return Agenda(
-            gradient_at=self.compute,
-            timer_at=self.period + phases,
-            arrival_at=jnp.full_like(by_slot, _NEVER),
+        ticks, laps = self.period
+        draw = functools.partial(jax.random.randint, shape=agents.shape, minval=0, dtype=jnp.int32)
+        agenda = Agenda(
+            gradient_at=self.compute[:, 0],
+            timer_at=ticks + draw(phase_key, maxval=ticks),
+            arrival_at=jnp.full_like(by_slot, NEVER),
             sends_until=zeros,
             free_at=zeros,
             peer=by_slot + agents[:, None],
@@ -225,6 +257,11 @@ class Scheduler:
             depth=zeros,
             sent_depth=by_slot,
         )
+        if not self.scale.has_laps:
+            return agenda
+        timer_laps = laps + draw(jax.random.fold_in(phase_key, 1), maxval=laps + 1)
+        first = {"gradient_at": self.compute[:, 1], "timer_at": timer_laps}
+        return agenda._replace(laps=jax.tree.map(jnp.zeros_like, agenda.times) | first)
 
     def draw_edge(self, agent: jax.Array, contact: jax.Array) -> jax.Array:
         """Returns the position among its neighbours of the peer of an agent's n-th contact."""
@@ -239,99 +276,114 @@ class Scheduler:
         unused = Event(numbers, numbers, numbers, numbers, jnp.zeros((capacity, 2), bool))
         empty = Events(unused, zero, nobody, jnp.zeros(agents, jnp.int32), zero, jnp.float32(0))
 
-        def continues(carry: tuple[_Progress, tuple[jax.Array, ...]]) -> jax.Array:
-            progress, (time, kind, agent) = carry
+        def continues(progress: _Progress) -> jax.Array:
+            time, kind, _, agent = progress.upcoming
             needs_new_gradient = self.pattern.uses_gradient(kind) & progress.has_begun[agent]
-            return ~needs_new_gradient & (progress.result.length < capacity) & (time < _HORIZON)
+            has_room = (progress.result.length < capacity) & (time < self.scale.horizon)
+            return has_room & ~needs_new_gradient
 
-        def take_event(
-            carry: tuple[_Progress, tuple[jax.Array, ...]],
-        ) -> tuple[_Progress, tuple[jax.Array, ...]]:
-            progress = self._take(carry[0], *carry[1])
-            return progress, self._next(progress.agenda, progress.now)
+        agenda, idle_seconds = self._skip_idle_time(agenda)
+        queue = self._queue(agenda, zero)
+        start = _Progress(agenda, zero, nobody, empty, *queue.first(queue.start()))
+        agenda, now, _, result, *_ = jax.lax.while_loop(continues, self._take, start)
 
-        start = (_Progress(agenda, zero, nobody, empty), self._next(agenda, zero))
-        (agenda, now, _, result), _ = jax.lax.while_loop(continues, take_event, start)
+        # Times and depths count from the end of the step, so that they never overflow.
         rounds = agenda.depth.max()
-        # A division by a whole number rounds correctly, unlike a multiplication by 1e-8.
-        seconds = now.astype(jnp.float32) / np.float32(1 / self.seconds_per_tick)
-        return result._replace(rounds=rounds, seconds=seconds), _move_origin(agenda, now, rounds)
-
-    def _next(self, agenda: Agenda, now: jax.Array) -> tuple[jax.Array, ...]:
-        """Returns the time, the kind and the agent of the next event."""
-        has_timers = self.pattern.period is not None
-        requested = agenda.timer_at if has_timers else agenda.gradient_at
-        peers = jnp.take_along_axis(self.neighbors, agenda.next_edge[:, None], axis=1)[:, 0]
-        send_at = jnp.maximum(jnp.maximum(requested, now), agenda.free_at[peers])
-        send_at = jnp.maximum(
-            send_at, agenda.free_at if self.pattern.mutual else agenda.sends_until
+        times, laps = self.scale.from_origin(agenda.times, agenda.laps, now)
+        agenda = agenda._replace(
+            **times, laps=laps, depth=agenda.depth - rounds, sent_depth=agenda.sent_depth - rounds
         )
-        send_at = jnp.where(agenda.arrival_at.max(axis=1) == _NEVER, send_at, _NEVER)
-        update_at = agenda.gradient_at if has_timers else jnp.full_like(send_at, _NEVER)
-        times = jnp.stack([agenda.arrival_at.min(axis=1), update_at, send_at])
-        kind = times.min(axis=1).argmin().astype(jnp.int32)
-        time = times.min()
-        priorities = jnp.where(kind == SEND, requested, 0)
-        agent = jnp.where(times[kind] == time, priorities, _NEVER).argmin().astype(jnp.int32)
-        return time, kind, agent
+        return result._replace(
+            rounds=rounds, seconds=idle_seconds + self.scale.seconds(now)
+        ), agenda
 
-    def _take(
-        self, progress: _Progress, now: jax.Array, kind: jax.Array, agent: jax.Array
-    ) -> _Progress:
-        """Returns the progress after an event."""
-        agenda, result = progress.agenda, progress.result
-        everyone = jnp.arange(len(self.compute), dtype=jnp.int32)
-        updates = (everyone == agent) & self.pattern.uses_gradient(kind)
-        agenda = agenda._replace(gradient_at=jnp.where(updates, _NEVER, agenda.gradient_at))
-        branches = [self._arrive, lambda agenda, *_: agenda, self._send]
+    def _skip_idle_time(self, agenda: Agenda) -> tuple[Agenda, jax.Array]:
+        """If all events lie beyond the horizon, moves towards them; also returns the seconds skipped."""
+        if agenda.laps is None:
+            return agenda, jnp.float32(0)
+        is_idle = self._queue(agenda, jnp.int32(0)).start()[:, 0].min() >= self.scale.horizon
+        ticks = jnp.where(is_idle, jnp.int32(self.scale.horizon), 0)
+        whole_laps = jnp.where(is_idle, self.scale.fewest_laps(agenda.times, agenda.laps), 0)
+        times, laps = self.scale.from_origin(agenda.times, agenda.laps, ticks, whole_laps)
+        return agenda._replace(**times, laps=laps), self.scale.seconds(ticks, whole_laps)
+
+    def _queue(self, agenda: Agenda, now: jax.Array) -> EventQueue:
+        first_event = functools.partial(self._first_event, agenda, now)
+        return EventQueue(len(self.compute), jax.vmap(first_event))
+
+    def _first_event(self, agenda: Agenda, now: jax.Array, agent: jax.Array) -> jax.Array:
+        """Returns the time, the kind, the priority and the agent of an agent's next event."""
+        has_timers = self.pattern.period is not None
+        requested = (agenda.timer_at if has_timers else agenda.gradient_at)[agent]
+        peer = self.neighbors[agent, agenda.next_edge[agent]]
+        own_end = (agenda.free_at if self.pattern.mutual else agenda.sends_until)[agent]
+        send_at = jnp.maximum(
+            jnp.maximum(requested, now), jnp.maximum(agenda.free_at[peer], own_end)
+        )
+        arrivals = agenda.arrival_at[agent]
+        arrive_at, send_at = arrivals.min(), jnp.where(arrivals.max() == NEVER, send_at, NEVER)
+        update_at = agenda.gradient_at[agent] if has_timers else NEVER
+        time = jnp.minimum(jnp.minimum(arrive_at, update_at), send_at)
+        kind = jnp.where(time == arrive_at, ARRIVE, jnp.where(time == update_at, UPDATE, SEND))
+        return jnp.stack(
+            [time, kind, jnp.where(kind == SEND, requested, 0), agent], dtype=jnp.int32
+        )
+
+    def _take(self, progress: _Progress) -> _Progress:
+        """Returns the progress after the next event, which changes only the entries of two agents."""
+        agenda, result, (now, kind, _, agent) = progress.agenda, progress.result, progress.upcoming
         arrivals = agenda.arrival_at[agent]
         slot = jnp.where(kind == ARRIVE, arrivals.argmin(), arrivals.argmax()).astype(jnp.int32)
-        agenda = jax.lax.switch(kind, branches, agenda, now, agent, slot)
-        peer = agenda.peer[agent, slot]
+        edge = agenda.next_edge[agent]
+        peer = jnp.where(kind == SEND, self.neighbors[agent, edge], agenda.peer[agent, slot])
+        pair, updates = jnp.stack([agent, peer]), self.pattern.uses_gradient(kind)
 
-        begins = agenda.gradient_at == _NEVER
+        is_idle = jnp.array([updates, False]) | (agenda.gradient_at[pair] == NEVER)
+        begins = is_idle & jnp.array([True, peer != agent])
         if self.pattern.waits_for_message:
-            begins &= agenda.has_message
-        agenda = agenda._replace(
-            gradient_at=jnp.where(begins, now + self.compute, agenda.gradient_at),
-            has_message=agenda.has_message & ~begins,
-        )
+            receives = (kind == ARRIVE) & jnp.array([self.pattern.mutual, True])
+            begins &= agenda.has_message[pair] | receives
+        event = Event(kind, agent, peer, slot, begins)
 
-        event = Event(
-            kind, agent, peer, slot, jnp.stack([begins[agent], begins[peer] & (peer != agent)])
-        )
-        senders = (everyone == agent) | ((everyone == peer) & self.pattern.mutual)
+        agenda = self._send(self._arrive(agenda, event), event, now)
+        agenda = agenda.put(agent, updates, gradient_at=NEVER)
+        agenda = agenda.schedule(pair, begins, now, gradient_at=self.compute[pair])
+        agenda = agenda.put(pair, begins, has_message=False)
+
+        senders = pair if self.pattern.mutual else agent
         result = result._replace(
             events=jax.tree.map(lambda xs, x: xs.at[result.length].set(x), result.events, event),
             length=result.length + 1,
-            updated=result.updated | updates,
-            sent=result.sent + (senders & (kind == SEND)).astype(jnp.int32),
+            updated=_put(result.updated, agent, updates, True),
+            sent=result.sent.at[senders].add((kind == SEND).astype(jnp.int32)),
         )
-        return _Progress(agenda, now, progress.has_begun | begins, result)
+        has_begun = _put(progress.has_begun, pair, begins, True)
+        queue = self._queue(agenda, now)
+        upcoming, bounds = queue.first(queue.after_event(progress.bounds, pair))
+        return _Progress(agenda, now, has_begun, result, upcoming, bounds)
 
-    def _send(self, agenda: Agenda, now: jax.Array, agent: jax.Array, slot: jax.Array) -> Agenda:
+    def _send(self, agenda: Agenda, event: Event, now: jax.Array) -> Agenda:
+        """Starts the contact, if the event is a `SEND`."""
+        kind, agent, peer, slot, _ = event
+        sends, receivers = kind == SEND, self._receivers(agent, peer)
         edge, contacts = agenda.next_edge[agent], agenda.contacts[agent] + 1
-        peer = self.neighbors[agent, edge]
-        receivers = self._receivers(agent, peer)
-        return agenda._replace(
-            timer_at=agenda.timer_at.at[agent].set(now + self.period),
-            arrival_at=agenda.arrival_at.at[agent, slot].set(now + self.contact[agent, edge]),
-            sends_until=agenda.sends_until.at[agent].set(now + self.transfer[agent, edge]),
-            free_at=agenda.free_at.at[receivers].set(now + self.receiving[receivers]),
-            peer=agenda.peer.at[agent, slot].set(peer),
-            contacts=agenda.contacts.at[agent].set(contacts),
-            next_edge=agenda.next_edge.at[agent].set(self.draw_edge(agent, contacts)),
-            sent_depth=agenda.sent_depth.at[agent, slot].set(agenda.depth[agent]),
-        )
+        next_edge = jax.lax.cond(sends, self.draw_edge, lambda *_: jnp.int32(0), agent, contacts)
+        transfer, contact = self.transfer[agent, edge], self.contact[agent, edge]
+        agenda = agenda.schedule(agent, sends, now, timer_at=self.period, sends_until=transfer)
+        agenda = agenda.schedule((agent, slot), sends, now, arrival_at=contact)
+        agenda = agenda.schedule(receivers, sends, now, free_at=self.receiving[receivers])
+        agenda = agenda.put((agent, slot), sends, peer=peer, sent_depth=agenda.depth[agent])
+        return agenda.put(agent, sends, contacts=contacts, next_edge=next_edge)
 
-    def _arrive(self, agenda: Agenda, now: jax.Array, agent: jax.Array, slot: jax.Array) -> Agenda:
-        receivers = self._receivers(agent, agenda.peer[agent, slot])
-        depth = agenda.sent_depth[agent, slot] + len(receivers)
-        return agenda._replace(
-            arrival_at=agenda.arrival_at.at[agent, slot].set(_NEVER),
-            has_message=agenda.has_message.at[receivers].set(True),
-            depth=agenda.depth.at[receivers].max(depth),
+    def _arrive(self, agenda: Agenda, event: Event) -> Agenda:
+        """Ends the contact, if the event is an `ARRIVE`."""
+        kind, agent, peer, slot, _ = event
+        arrives, receivers = kind == ARRIVE, self._receivers(agent, peer)
+        depth = jnp.maximum(
+            agenda.depth[receivers], agenda.sent_depth[agent, slot] + len(receivers)
         )
+        agenda = agenda.put((agent, slot), arrives, arrival_at=NEVER)
+        return agenda.put(receivers, arrives, has_message=True, depth=depth)
 
     def _receivers(self, agent: jax.Array, peer: jax.Array) -> jax.Array:
         return jnp.stack([peer, agent] if self.pattern.mutual else [peer])
@@ -372,18 +424,23 @@ def check_network(network: Setup) -> None:
         )
 
 
-def _move_origin(agenda: Agenda, now: jax.Array, rounds: jax.Array) -> Agenda:
-    """Counts times from `now` and depths from `rounds`, so that they never overflow."""
+def _put(array: jax.Array, where: Any, when: jax.Array, value: Any) -> jax.Array:
+    """Sets the entries of some agents, or of an (agent, slot), but only those for which `when` holds.
 
-    def from_now(times: jax.Array) -> jax.Array:
-        return jnp.where(times == _NEVER, _NEVER, jnp.maximum(times - now, -_HORIZON))
+    For a `jax.lax.cond`, XLA would copy the entries of all agents.
+    """
+    agents, *slot = where if isinstance(where, tuple) else (where,)
+    return array.at[jnp.where(when, agents, len(array)), *slot].set(value, mode="drop")
 
-    return agenda._replace(
-        gradient_at=from_now(agenda.gradient_at),
-        timer_at=from_now(agenda.timer_at),
-        arrival_at=from_now(agenda.arrival_at),
-        sends_until=from_now(agenda.sends_until),
-        free_at=from_now(agenda.free_at),
-        depth=agenda.depth - rounds,
-        sent_depth=agenda.sent_depth - rounds,
-    )
+
+def _shortest_cycle(
+    pattern: Pattern, compute: np.ndarray, waits: np.ndarray, period: float
+) -> float:
+    """Returns the shortest time in which any agent repeats an event.
+
+    `waits` is the shortest time for which a contact holds up each agent's next one.
+    """
+    if pattern.period is None:
+        return float(np.maximum(compute, waits).min())
+    between_contacts = max(period, waits.min())
+    return between_contacts if pattern.waits_for_message else min(between_contacts, compute.min())

@@ -75,6 +75,9 @@ class Setup(TalkSettings):
         without compression, or exact averages with compression or faults.
     """
 
+    # False only for stored runs whose asynchronous events are counted in ticks of the slowest agent.
+    resolves_fast_agents = True
+
     @_messages.python_names(_messages.LIBRARY_SPELLINGS)
     def __init__(
         self,

@@ -104,7 +104,7 @@ def test_ad_psgd_equals_the_event_loop(network, graph):
 )
 def test_gossip_learning_equals_the_event_loop(network, merge):
     def reference(setting, gradients, scheduler):
-        tick = Fraction(1, round(1 / scheduler.seconds_per_tick))
+        tick = Fraction(1, round(1 / scheduler.scale.seconds_per_tick))
         timers = [ticks * tick for ticks in scheduler.start().timer_at.tolist()]
         period = 2 * np.median(setting.compute)
         return event_loop.gossip_learning(setting, gradients, merge, timers, period)

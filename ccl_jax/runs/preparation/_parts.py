@@ -16,7 +16,7 @@ from ccl_jax.runs.preparation import (
     run_data,
 )
 from ccl_jax.runs.preparation.python_objects import Objects
-from ccl_jax.runs.storage.stored_rules import compresses_pieces
+from ccl_jax.runs.storage.stored_rules import compresses_pieces, resolves_fast_agents
 from ccl_jax.training import assemble, schedules
 from ccl_jax.training.objective import LossSettings
 
@@ -90,6 +90,7 @@ def make_parts(
         compresses_pieces=compresses_pieces(config),
         **settings.values(config, TalkSettings),
     )
+    network.resolves_fast_agents = resolves_fast_agents(config)
     schedule = objects.schedule or schedules.make(
         config.schedule, config.lr, int(steps * config.epochs), int(steps * config.warmup_epochs)
     )

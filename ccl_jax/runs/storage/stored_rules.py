@@ -21,6 +21,7 @@ _FORMAT_WITH_CHECKED_FOLDERS = 6
 _FORMAT_WITH_DISJOINT_SITES = 7
 _FORMAT_WITH_PIECES = 7
 _FORMAT_WITH_FILLED_BATCHES = 8
+_FORMAT_WITH_LAPS = 8
 _FORMAT_WITH_NAMED_LINKS = 8
 _FORMAT_WITH_MERGES_IN_BUDGET = 8
 
@@ -122,6 +123,11 @@ def matches_link_names(config: Config) -> bool:
 def budgets_merges(config: Config) -> bool:
     """Whether the number of steps within `budget_seconds` allows for the time of merging."""
     return _format(config) >= _FORMAT_WITH_MERGES_IN_BUDGET
+
+
+def resolves_fast_agents(config: Config) -> bool:
+    """Whether the unit of time in an asynchronous run's state also depends on its fastest agent."""
+    return _format(config) >= _FORMAT_WITH_LAPS
 
 
 def _format(config: Config) -> int:
