@@ -8,15 +8,31 @@ import numpy as np
 import pytest
 
 import ccl_jax
-from ccl_jax import Config
-from ccl_jax.runs import _periods
+from ccl_jax import Config, tasks
+from ccl_jax.runs import _budget, _periods
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.preparation import _parts, python_objects
 from ccl_jax.runs.reporting.console import Reporter
+from ccl_jax.runs.storage import formats
 
 CONFIG = Config(
     agents=4, partition="iid", train_samples=256, test_samples=100, batch_size=16, epochs=2
 ).replace(algorithm="dsgd", devices=1, quiet=True, figures=False)
+
+
+@pytest.fixture(autouse=True)
+def line():
+    """Registers a task that compiles quickly."""
+    x = np.linspace(-1, 1, 256, dtype=np.float32)[:, None]
+
+    @tasks.register(
+        "line", model=lambda w, x: x @ w, params=x[0], loss_fn=lambda z, y: (z - y) ** 2
+    )
+    def read(data_dir):
+        return tasks.TaskData((x, x[:, 0]), (x, x[:, 0]))
+
+    yield
+    del tasks.REGISTRY["line"]
 
 
 def test_a_budget_sets_the_steps_and_the_schedule():
@@ -39,6 +55,41 @@ def test_no_step_of_the_budget_is_lost_to_the_epochs():
     result = ccl_jax.train(config, save=False)
     assert [row["step"] for row in result.history] == list(range(1, 20, 2))
     assert result["modelled_seconds"] == 9.5
+
+
+@pytest.mark.parametrize(
+    "changes, steps, seconds",
+    [
+        # A gossip step takes 0.1 + 0.1 s, and a step with an all-reduce 0.1 + 6 * 0.1 s.
+        ({"merge_at": 2}, 22, 11 * 0.2 + 11 * 0.7),
+        ({"merge_at": 2, "final_merge": True}, 20, 10 * 0.2 + 10 * 0.7 + 0.6),
+        ({"final_merge": True, "local_steps": 2}, 62, 62 * 0.1 + 31 * 0.1 + 0.6),
+    ],
+)
+def test_merging_is_part_of_the_budget(changes, steps, seconds):
+    config = CONFIG.replace(seconds_per_step=0.1, latency_ms=100, budget_seconds=10, **changes)
+    result = ccl_jax.train(config.replace(task="line", eval_every=2), save=False)
+    assert result["steps"] == steps
+    assert result["modelled_seconds"] == pytest.approx(seconds)
+
+
+def test_a_run_of_an_earlier_release_keeps_its_epochs_if_its_time_is_now_modelled_otherwise(
+    tmp_path, monkeypatch
+):
+    config = CONFIG.replace(task="line", seconds_per_step=1, budget_seconds=40, epochs=4)
+    config = config.replace(workdir=str(tmp_path), chunk_steps=1)
+
+    def interrupt(self, step):
+        if step == 26:
+            signal.raise_signal(signal.SIGTERM)
+
+    with monkeypatch.context() as patch, pytest.raises(Stopped):
+        patch.setattr(Reporter, "step", interrupt)
+        patch.setattr(formats, "FORMAT", 7)
+        ccl_jax.train(config)
+    monkeypatch.setattr(_budget, "_steps_within", lambda *_: 12)
+    resumed = ccl_jax.train(config.replace(resume=True))
+    assert [row["step"] for row in resumed.history] == [10, 20, 30, 40]
 
 
 def test_periods_continue_through_the_epochs_of_the_data():

@@ -84,7 +84,7 @@ def make_parts(
         seed=config.seed,
         gossip_batch_stats=config.gossip_batch_stats,
         devices=blocks,
-        average_from=None if config.merge_at is None else int(steps * (config.merge_at - 1)),
+        average_from=None if config.merge_at is None else first_exact_step(config, steps),
         sites=sites,
         speeds=config.speeds(),
         compresses_pieces=compresses_pieces(config),
@@ -95,6 +95,12 @@ def make_parts(
         config.schedule, config.lr, int(steps * config.epochs), int(steps * config.warmup_epochs)
     )
     return network, objective, schedule
+
+
+def first_exact_step(config: Config, steps: int | Fraction) -> int:
+    """Returns the step, counted from 0, with which the epoch `merge_at` begins."""
+    assert config.merge_at is not None
+    return int(steps * (config.merge_at - 1))
 
 
 def make_topology(config: Config) -> Topology:

@@ -28,7 +28,7 @@ from ccl_jax.runs.preparation import (
     task_data,
     task_model,
 )
-from ccl_jax.runs.preparation._parts import make_topology  # noqa: F401 (a public name of this module)
+from ccl_jax.runs.preparation._parts import first_exact_step, make_topology  # noqa: F401 (re-exported)
 from ccl_jax.runs.preparation._run import Run, step_memory  # noqa: F401 (public names of this module)
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
