@@ -12,6 +12,8 @@ from ccl_jax.network.traffic import Traffic
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.network import _events as events  # noqa: F401
+from ccl_jax.network import _link_file as link_file  # noqa: F401
+from ccl_jax.network import _link_table as link_table  # noqa: F401
 from ccl_jax.network import _replay as replay  # noqa: F401
 from ccl_jax.network import _timeline as timeline  # noqa: F401
 from ccl_jax.network._custom_compressor import CustomCompressor  # noqa: F401

@@ -1,26 +1,23 @@
-"""Reads a CSV file with the latency, and optionally the bandwidth, of each link.
+"""The latency and the bandwidth of each link, and the agents to which the rows of a table refer.
 
-    a,b,latency_ms,gbit_per_s
-    Oregon,Virginia,33.5,0.79
-
-The first two columns are the ends of a link. They are agent numbers from 0, or names, which are numbered
-in the order in which they first appear. A row applies to both directions, unless the other direction
-has its own row.
+The ends of a link are agent numbers from 0, or names. The name of a client stands for the agent that
+holds its data. If no name is that of a client, the names are numbered in the order in which they first
+appear. A row applies to both directions, unless the other direction has its own row.
 """
 
-import csv
 import math
+import unicodedata
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax import ranges
+from ccl_jax.network import _link_file
 
-# The factors that convert a column to one-way milliseconds, and to Mbit/s.
-_LATENCY_COLUMNS = {"latency_ms": 1.0, "delay_ms": 1.0, "round_trip_ms": 0.5}
-_BANDWIDTH_COLUMNS = {"bandwidth_mbps": 1.0, "gbit_per_s": 1000.0}
+Clients = Mapping[str, Sequence[int]]
+"""For the name of each client, the agents that hold its data."""
+
+_MOST_LISTED = 20
 
 
 class LinkTable(NamedTuple):
@@ -31,25 +28,23 @@ class LinkTable(NamedTuple):
       bandwidth_mbps: `[sender, receiver]`, the bandwidth; infinite if only the agents limit it.
       source: The name of the table in messages.
       names: The name of each agent, if the table uses names.
-      is_ambiguous: Whether the column's name leaves open if it holds round trips.
+      remarks: The assumptions about the table that a user should check.
     """
 
     latency_ms: np.ndarray
     bandwidth_mbps: np.ndarray
     source: str = "latency_ms"
     names: tuple[str, ...] = ()
-    is_ambiguous: bool = False
+    remarks: tuple[str, ...] = ()
 
     def describe(self) -> str:
         """Returns how the table was interpreted, as the end of a sentence; it may be empty."""
         facts = []
         if np.isfinite(self.bandwidth_mbps).any():
             facts.append(f"{self.source} also limits the bandwidth of each link")
-        if self.is_ambiguous:
-            facts.append("if the column delay_ms holds round trips, rename it to round_trip_ms")
         if self.names:
-            facts.append(f"agents 0 to {len(self.names) - 1} are {', '.join(self.names)}")
-        return "".join(f"; {fact}" for fact in facts)
+            facts.append(f"agents 0 to {len(self.names) - 1} are {_listed(self.names)}")
+        return "".join(f"; {fact}" for fact in (*facts, *self.remarks))
 
     def describe_missing(self, sender: int, receiver: int) -> str:
         """Returns the error message for a link that is used, but not listed."""
@@ -60,100 +55,104 @@ class LinkTable(NamedTuple):
         )
 
 
-def read(path: str, agents: int) -> LinkTable:
-    """Reads the table of a run with so many agents, or raises ValueError."""
-    header, rows = _read_rows(path)
-    latency_column, bandwidth_column = _find_columns(path, header)
-    numbers, names = _number_agents(path, [end for row in rows.values() for end in row[:2]], agents)
+def read(path: str, agents: int, clients: Clients | None = None) -> LinkTable:
+    """Reads the table of a run with so many agents and these named clients, or raises ValueError."""
+    rows, remarks = _link_file.read(path)
+    ends = tuple(dict.fromkeys(end for row in rows for end in row.ends))
+    are_numbers = all(map(_is_whole_number, ends))
+    names: tuple[str, ...] = ()
+    if are_numbers and max(map(float, ends)) < agents:
+        numbers = {end: int(float(end)) for end in ends}
+        if any(list((clients or {}).get(str(k), [k])) != [k] for k in numbers.values()):
+            remarks.append("the numbers in the table are those of agents, not the names of clients")
+    elif clients and (numbers := _agents_of_clients(path, ends, agents, clients)):
+        by_agent = {agent: end for end, agent in numbers.items()}
+        names = tuple(by_agent[agent] for agent in range(agents))
+    else:
+        _check_count(path, ends, agents, are_numbers)
+        numbers, names = {end: number for number, end in enumerate(ends)}, ends
+        if clients:
+            remarks.append(
+                f"none of these is the name of a client ({_listed(list(clients))}), so they are "
+                "numbered in the order of the table"
+            )
 
     links: dict[tuple[int, int], tuple[float, float]] = {}
-    for line, row in rows.items():
-        where, cells = f"{path}, line {line}", dict(zip(header[2:], row[2:], strict=True))
-        latency_ms = _number(where, latency_column, cells, ranges.NOT_NEGATIVE)
-        latency_ms *= _LATENCY_COLUMNS[latency_column]
-        bandwidth_mbps = math.inf
-        if bandwidth_column is not None and cells[bandwidth_column]:
-            bandwidth_mbps = _number(where, bandwidth_column, cells, ranges.POSITIVE)
-            bandwidth_mbps *= _BANDWIDTH_COLUMNS[bandwidth_column]
+    for line, (one, other), latency_ms, bandwidth_mbps in rows:
         values = (latency_ms, bandwidth_mbps)
-        if links.setdefault((numbers[row[0]], numbers[row[1]]), values) != values:
+        if links.setdefault((numbers[one], numbers[other]), values) != values:
             raise ValueError(
-                f"{where}: The link from {row[0]} to {row[1]} is already listed with other values. "
-                "Remove one of the two rows."
+                f"{path}, line {line}: The link from {one} to {other} is already listed with other "
+                "values. Remove one of the two rows."
             )
 
     shape = (agents, agents)
     empty = np.full(shape, math.nan), np.full(shape, math.inf)
-    table = LinkTable(*empty, path, names, is_ambiguous=latency_column == "delay_ms")
+    table = LinkTable(*empty, path, names, tuple(remarks))
     reversed_links = {link[::-1]: values for link, values in links.items()}
     for link, values in (reversed_links | links).items():
         table.latency_ms[link], table.bandwidth_mbps[link] = values
     return table
 
 
-def _read_rows(path: str) -> tuple[list[str], dict[int, list[str]]]:
-    """Returns the header, and the other rows by their line numbers."""
-    try:
-        lines = Path(path).read_text("utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
-        raise ValueError(
-            f"latency_ms is {path!r}, which is neither a number nor a readable file ({reason}). Pass "
-            "one number, or for different latencies a CSV file with the columns a, b and latency_ms."
-        ) from None
-    lines = ["" if line.lstrip().startswith("#") else line for line in lines]
-    delimiter = max(",;\t", key=next(filter(str.strip, lines), "").count)
-    rows = {
-        line: [cell.strip() for cell in row]
-        for line, row in enumerate(csv.reader(lines, delimiter=delimiter), 1)
-        if any(cell.strip() for cell in row)
-    }
-    if len(rows) < 2:
-        raise ValueError(f"{path} lists no links. Write a header and one row per link.")
-    header = [name.lower() for name in rows.pop(min(rows))]
-    for line, row in rows.items():
-        if len(row) != len(header):
-            raise ValueError(
-                f"{path}, line {line} has {len(row)} values, but the header has {len(header)}. Give "
-                "every row a value in each column."
-            )
-    return header, rows
-
-
-def _find_columns(path: str, header: Sequence[str]) -> tuple[str, str | None]:
-    """Returns the names of the latency column and of the optional bandwidth column."""
-    latency = [name for name in header[2:] if name in _LATENCY_COLUMNS]
-    bandwidth = [name for name in header[2:] if name in _BANDWIDTH_COLUMNS]
-    if len(latency) != 1 or len(bandwidth) > 1 or len(header) != 3 + len(bandwidth):
-        raise ValueError(
-            f"{path} has the columns {', '.join(header)}. Use two columns for the ends of a link, then "
-            "latency_ms or round_trip_ms, and optionally bandwidth_mbps or gbit_per_s."
+def _agents_of_clients(
+    path: str, ends: Sequence[str], agents: int, clients: Clients
+) -> dict[str, int]:
+    """Returns the agent of each name in a table; nothing if none is the name of a client."""
+    by_spelling: dict[str, list[int]] = {}
+    for name, holders in clients.items():
+        by_spelling.setdefault(_spelling(name), []).extend(holders)
+    found = {end: clients.get(end) or by_spelling.get(_spelling(end), ()) for end in ends}
+    if not any(found.values()):
+        return {}
+    listed = {agent for holders in found.values() for agent in holders}
+    missing = [name for name, holders in clients.items() if listed.isdisjoint(holders)]
+    if unknown := [end for end, holders in found.items() if not holders]:
+        problem = f"names {_listed(unknown)}, but no agent trains on a client of that name"
+        fix = (
+            f"Use the clients' names; the table lacks {_listed(missing)}"
+            if missing
+            else "Remove those rows"
         )
-    return latency[0], next(iter(bandwidth), None)
-
-
-def _number_agents(
-    path: str, ends: Sequence[str], agents: int
-) -> tuple[dict[str, int], tuple[str, ...]]:
-    """Returns the agent at each end of a link, and the agents' names if the ends are not numbers."""
-    names = tuple(dict.fromkeys(ends))
-    if all(map(_is_agent_number, names)):
-        numbers = {name: int(float(name)) for name in names}
-        if (largest := max(numbers.values())) >= agents:
-            raise ValueError(
-                f"{path} lists agent {largest}, but there are {agents} agents. Number them from 0 to "
-                f"{agents - 1}, or change the number of agents."
-            )
-        return numbers, ()
-    if len(names) != agents:
+        raise ValueError(f"{path} {problem}. {fix}.")
+    if shared := [end for end, holders in found.items() if len(holders) > 1]:
         raise ValueError(
-            f"{path} names {len(names)} agents ({', '.join(names)}), but the run has {agents}. Use "
-            f"{len(names)} agents, or list the links of exactly {agents}."
+            f"{path} names {_listed(shared)}, but several agents hold the data of each. Set "
+            f"--agents={len(clients)}, or write agent numbers from 0 in the table."
         )
-    return {name: number for number, name in enumerate(names)}, names
+    if missing:
+        raise ValueError(
+            f"{path} has no links of {_listed(missing)}. Add the links of every client."
+        )
+    if (count := len(set(map(_spelling, ends)))) > agents:
+        raise ValueError(
+            f"{path} names {count} clients, but they are divided among {agents} agents. Set "
+            f"--agents={len(clients)}, or write agent numbers from 0 in the table."
+        )
+    return {end: holders[0] for end, holders in found.items()}
 
 
-def _is_agent_number(text: str) -> bool:
+def _check_count(path: str, ends: Sequence[str], agents: int, are_numbers: bool) -> None:
+    if are_numbers:
+        raise ValueError(
+            f"{path} lists agent {max(map(float, ends)):.0f}, but there are {agents} agents. Number "
+            f"them from 0 to {agents - 1}, or change the number of agents."
+        )
+    if len(ends) != agents:
+        raise ValueError(
+            f"{path} names {len(ends)} agents ({_listed(ends)}), but the run has {agents}. Use "
+            f"{len(ends)} agents, or list the links of exactly {agents}."
+        )
+
+
+def _spelling(name: str) -> str:
+    """Returns a form that is equal for "São Paulo" and "sao_paulo", and for "007" and "7.0"."""
+    if _is_whole_number(name):
+        return f"{float(name):.0f}"
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", name.casefold())))
+
+
+def _is_whole_number(text: str) -> bool:
     """NumPy and pandas often write whole numbers as 2.0 or 2.000e+00."""
     try:
         return float(text).is_integer() and float(text) >= 0
@@ -161,11 +160,6 @@ def _is_agent_number(text: str) -> bool:
         return False
 
 
-def _number(where: str, column: str, cells: Mapping[str, str], allowed: ranges.Range) -> float:
-    try:
-        value = float(cells[column])
-    except ValueError:
-        value = math.nan
-    if not allowed.holds(value):
-        raise ValueError(f"{where}: {column} is {cells[column]!r}; it must be {allowed.allowed}.")
-    return value
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MOST_LISTED:,} more" if len(names) > _MOST_LISTED else ""
+    return ", ".join(names[:_MOST_LISTED]) + more

@@ -30,7 +30,8 @@ class Speeds:
       bandwidth_mbps: The rate in Mbit/s at which an agent can send, and at which it can receive at the
         same time. It is one value, or a sequence with one value per agent.
       latency_ms: The one-way latency of a message in milliseconds. It is one value, a matrix
-        `[sender, receiver]` with NaN for missing links, or the path of a CSV file of links.
+        `[sender, receiver]` with NaN for missing links, or the path of a CSV file or spreadsheet
+        of links. Names in such a table are numbered in the order in which they first appear.
 
     Example:
       >>> speeds = ccl_jax.Speeds(seconds_per_step=[0.1, 0.1, 1.0], bandwidth_mbps=8, latency_ms=20)
@@ -128,6 +129,8 @@ def _per_agent(name: str, given: Any, agents: int, allowed: ranges.Range) -> np.
 
 
 def _links(latency_ms: Any, agents: int) -> _link_table.LinkTable:
+    if isinstance(latency_ms, _link_table.LinkTable):  # The trainer has matched its names.
+        return latency_ms
     if isinstance(latency_ms, str | os.PathLike):
         return _link_table.read(os.fspath(latency_ms), agents)
     values = np.asarray(latency_ms, float)

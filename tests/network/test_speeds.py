@@ -1,5 +1,6 @@
 """Reads the speeds of agents and the tables of links."""
 
+import openpyxl
 import pytest
 
 from ccl_jax import Speeds, graphs
@@ -34,6 +35,32 @@ def test_floats_are_agent_numbers_and_comments_and_blank_bandwidths_are_allowed(
     assert "rename it to round_trip_ms" in rates.describe()
 
 
+@pytest.mark.parametrize(
+    "text, encoding",
+    [
+        ("note,latency_ms,b,id,a\nnew,12.5,Köln,7,Oslo\n,1.125,Bern,8,Köln\n", "utf-8"),
+        ("site 1,site 2,Latency (ms),note\nOslo,Köln,12.5,x\nKöln,Bern,1.125\n", "cp1252"),
+        ("sep=;\r\na;b;latency_ms;\r\nOslo;Köln;12,5;\r\nKöln;Bern;1,125;\r\n", "utf-8-sig"),
+        ('Ping, May\n\n,a,b,latency_ms\n0,Oslo,Köln,"12,5"\n1,Köln,Bern,"1,125",\n', "utf-8"),
+        ("to\tfrom\tlatency_ms\rKöln\tOslo\t12.5\rBern\tKöln\t1.125\r", "utf-16"),
+    ],
+)
+def test_a_table_is_read_as_spreadsheets_save_it(tmp_path, text, encoding):
+    (file := tmp_path / "links.csv").write_bytes(text.encode(encoding))
+    links = Speeds(latency_ms=file).for_agents(3).links
+    assert links.names == ("Oslo", "Köln", "Bern")
+    assert (links.latency_ms[1, 0], links.latency_ms[1, 2]) == (12.5, 1.125)
+
+
+def test_a_workbook_is_read(tmp_path):
+    book = openpyxl.Workbook()
+    for row in [["Measured in May"], [], ["a", "b", "round_trip_ms", "note"], [0, 1, 25.5, "new"]]:
+        book.active.append(row)
+    book.save(file := tmp_path / "links.xlsx")
+    rates = Speeds(latency_ms=file).for_agents(2)
+    assert rates.links.latency_ms[1, 0] == 12.75 and "are ignored: note" in rates.describe()
+
+
 def test_a_link_of_the_graph_must_be_listed_before_training(tmp_path):
     (file := tmp_path / "links.csv").write_text("a,b,latency_ms\n0,1,10\n1,2,20\n")
     Network(graphs.make("chain", 3), speeds=Speeds(latency_ms=file))
@@ -46,7 +73,12 @@ def test_a_link_of_the_graph_must_be_listed_before_training(tmp_path):
     [
         ("", "lists no links"),
         ("0,1,10\n1,2,20\n", "has the columns 0, 1, 10"),
-        ("a,b,latency_ms,jitter\n0,1,10,2\n", "has the columns a, b, latency_ms, jitter"),
+        ("a,b,latency_ms,Mbit/s\n0,1,10,2\n", "has the columns a, b, latency_ms, mbit_s"),
+        ("x,y,z,latency_ms\n0,1,2,10\n", "Use the columns a and b for the ends"),
+        ("a,b,latency_ms,\n0,1,10,5,\n", "line 2 has 5 values"),
+        ('a,b,latency_ms\n0,1,"1,250"\n', "could separate thousands or decimals"),
+        ("a;b;latency_ms\n0;1;1.250\n1;2;7,5\n", "line 2: latency_ms is '1.250', in which"),
+        ("a,b,latency_ms\n0,1,5\n,2,5\n", "line 3: An end of the link is empty"),
         ("a,b,latency_ms\n0,1\n", "line 2 has 2 values"),
         ("a,b,latency_ms\n0,1,\n", "line 2: latency_ms is ''"),
         ("a,b,latency_ms\n0,1,-3\n", "it must be a number >= 0"),

@@ -12,9 +12,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Network
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import (
-    run_data,
-)
+from ccl_jax.runs.preparation import _speeds, run_data
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage.stored_rules import compresses_pieces, resolves_fast_agents
 from ccl_jax.training import assemble, schedules
@@ -29,7 +27,7 @@ def make_parts_for(
     # A simulation of sites computes as they do, so that it is equal to the bit where devices are alike.
     sites = not data.location.shares_models
     network, objective, schedule = make_parts(
-        config, objects, dataset.num_classes, steps, plan.blocks, sites
+        config, objects, dataset.num_classes, steps, plan.blocks, sites, data
     )
     weights = class_weights(config.class_weights, dataset.class_names, data.class_totals)
     return (
@@ -46,10 +44,12 @@ def make_parts(
     steps: int | Fraction = 1,
     blocks: int = 1,
     sites: bool = False,
+    data: run_data.Data | None = None,
 ) -> tuple[Network, training.Objective, optax.Schedule]:
     """What depends neither on images nor on devices, checked to fit the method and each other.
 
     There are `steps` in an epoch, and `blocks` of agents, which may be at `sites` that keep their data.
+    Without the `data`, whose clients a table of links may name, the result only serves as a check.
     """
     if sites and config.speeds() is not None:
         raise ValueError(
@@ -86,7 +86,7 @@ def make_parts(
         devices=blocks,
         average_from=None if config.merge_at is None else first_exact_step(config, steps),
         sites=sites,
-        speeds=config.speeds(),
+        speeds=_speeds.of(config, data),
         compresses_pieces=compresses_pieces(config),
         **settings.values(config, TalkSettings),
     )

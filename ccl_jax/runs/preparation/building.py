@@ -185,7 +185,7 @@ def _build_task(
 
     num_classes = initial.num_classes or 0
     network, objective, schedule = _parts.make_parts(
-        config, objects, num_classes, steps, plan.blocks
+        config, objects, num_classes, steps, plan.blocks, data=data
     )
     if config.class_weights is not None:
         classes = list(map(str, range(num_classes)))
@@ -259,7 +259,7 @@ def with_epoch_steps(run: Run, steps: Fraction) -> Run:
     """Returns the same run with epochs of so many steps on average, and with schedules to match."""
     config, objects = run.config, run.objects
     network, objective, schedule = _parts.make_parts(
-        config, objects, run.objective.num_classes, steps, run.plan.blocks
+        config, objects, run.objective.num_classes, steps, run.plan.blocks, data=run.data
     )
     algorithm, data = _small_agents.make_algorithm(config, objects, run.data, steps)
     warmup_steps = objective.lambda_warmup_steps

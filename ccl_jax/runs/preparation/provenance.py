@@ -30,9 +30,10 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.launcher import without_password
 from ccl_jax.models import pretrained
 from ccl_jax.names import shortest_ends
-from ccl_jax.network import Speeds, compression
+from ccl_jax.network import compression
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
+from ccl_jax.runs.preparation import _speeds
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.storage import formats
@@ -163,8 +164,8 @@ def checksums(
         "split": (*content, *held, sizes),
         "graph": _arrays_of_graph(topology),
     }
-    if isinstance(config.latency_ms, str):
-        links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
+    if isinstance(config.latency_ms, str) and (speeds := _speeds.of(config, data)):
+        links = speeds.for_agents(config.agents).links
         arrays["links"] = (links.latency_ms, links.bandwidth_mbps)
     if isinstance(dataset, Dataset):
         arrays["images"] = (dataset.train_images, dataset.test_images)

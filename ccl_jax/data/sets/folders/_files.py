@@ -7,9 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ccl_jax import spreadsheets
 from ccl_jax.data import _heic, dicom
 from ccl_jax.data.sets.file_names import File, composed, is_hidden, part_of, pillow_suffixes
-from ccl_jax.data.sets.formats import spreadsheets
 
 # What can list images and labels, also with .gz behind it; and what usually lies beside images.
 _TABLES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", ".parquet")

@@ -4,6 +4,7 @@ import dataclasses
 import re
 from collections.abc import Collection, Sequence
 
+from ccl_jax import spreadsheets
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of, words
 from ccl_jax.data.sets.folders import (
@@ -22,7 +23,6 @@ from ccl_jax.data.sets.folders._settings import (
     NAMES,
 )
 from ccl_jax.data.sets.folders._tables import Rows
-from ccl_jax.data.sets.formats import spreadsheets
 
 _FEWEST_STUDIES = 5  # Fewer folders in a short table may be classes.
 

@@ -5,9 +5,10 @@ import io
 import pathlib
 from collections.abc import Callable, Sequence
 
+from ccl_jax import spreadsheets
 from ccl_jax.data.sets.folders import _columns
 from ccl_jax.data.sets.folders._settings import Layout
-from ccl_jax.data.sets.formats import csv_files, spreadsheets
+from ccl_jax.data.sets.formats import csv_files
 
 _HEAD_ROWS = 50
 

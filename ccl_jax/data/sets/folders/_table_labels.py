@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from ccl_jax import spreadsheets
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, part_of, words
@@ -14,7 +15,7 @@ from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
 from ccl_jax.data.sets.folders._offers import Message, Offer, offer
 from ccl_jax.data.sets.folders._settings import Layout
-from ccl_jax.data.sets.formats import csv_files, spreadsheets
+from ccl_jax.data.sets.formats import csv_files
 
 _ONE_HOT = "one-hot columns"
 _YES = {"1", "1.0", "true", "yes"}

@@ -9,10 +9,11 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ccl_jax import spreadsheets
 from ccl_jax.data.sets.file_names import composed, suffixes
 from ccl_jax.data.sets.folders import _columns, _lookup, _sheets
 from ccl_jax.data.sets.folders._settings import Layout
-from ccl_jax.data.sets.formats import csv_files, spreadsheets
+from ccl_jax.data.sets.formats import csv_files
 
 Rows = list[list[str]]
 

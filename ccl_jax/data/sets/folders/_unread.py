@@ -2,6 +2,7 @@
 
 import re
 
+from ccl_jax import spreadsheets
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import File, part_of, words
 from ccl_jax.data.sets.folders import _files, _roles, _skipping, _tables
@@ -9,7 +10,6 @@ from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._manifest import TRAIN, Manifest
 from ccl_jax.data.sets.folders._offers import Message, offer
 from ccl_jax.data.sets.folders._settings import NONE
-from ccl_jax.data.sets.formats import spreadsheets
 
 # The reader cannot inspect these formats, so it cannot rule out any content.
 _OPAQUE = (".mat", ".npy", ".npz", ".pkl", ".pickle", ".h5", ".hdf5")

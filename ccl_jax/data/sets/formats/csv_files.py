@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ccl_jax import _text
 from ccl_jax.data.sets.file_names import composed, suffixes
 from ccl_jax.data.sets.formats.archives import read_bytes
 
@@ -97,23 +98,12 @@ def _head(lines: Sequence[str], separator: str, by_line: bool) -> tuple[list[lis
 def read_text(path: pathlib.Path) -> str:
     """The text of a file, gzipped or not, with `\\n` behind each line."""
     # Lines that end in a carriage return alone are Excel's "CSV (Macintosh)".
-    return composed(_decode(path)[0]).replace("\r\n", "\n").replace("\r", "\n")
+    return composed(_text.decode(read_bytes(path))[0]).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def is_unicode(path: pathlib.Path) -> bool:
     """Whether a file says by its bytes which letters it has, as one of a code page does not."""
-    return _decode(path)[1]
-
-
-def _decode(path: pathlib.Path) -> tuple[str, bool]:
-    """The text by its byte-order mark, else as UTF-8, else by the code page of western Windows."""
-    content = read_bytes(path)
-    if content.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return content.decode("utf-16", errors="replace"), True
-    try:
-        return content.decode("utf-8-sig"), True
-    except UnicodeDecodeError:
-        return content.decode("cp1252", errors="replace"), False
+    return _text.decode(read_bytes(path))[1]
 
 
 def _is_header(cells: Sequence[str]) -> bool:

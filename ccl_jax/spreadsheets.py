@@ -2,13 +2,12 @@
 
 import pathlib
 import posixpath
+import unicodedata
 import zipfile
 from typing import NamedTuple
 from xml.etree import ElementTree
 
 import python_calamine
-
-from ccl_jax.data.sets.file_names import composed
 
 SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 """Apple's .numbers cannot be read, and gets an error that asks for a CSV file."""
@@ -91,7 +90,7 @@ def _cell_text(value: object) -> str:
     # Spreadsheets store all numbers as floats, but patient 7 must not become 7.0.
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
-    return composed(str(value)).strip()
+    return unicodedata.normalize("NFC", str(value)).strip()
 
 
 def _uncomputed_formulas(path: pathlib.Path) -> dict[str, list[Position]]:

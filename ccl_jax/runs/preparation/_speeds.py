@@ -1,0 +1,40 @@
+"""The speeds of a run, with the names in its table of links matched to the clients of its data."""
+
+import dataclasses
+from typing import Any
+
+import numpy as np
+
+from ccl_jax.network import Speeds, link_file, link_table
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation.run_data import Data
+from ccl_jax.runs.storage.stored_rules import matches_link_names
+
+_BY_NAME = ("users", "sites")
+
+
+def of(config: Config, data: Data | None) -> Speeds | None:
+    """Returns the speeds. Without the data, a table that may need them is only checked for its form."""
+    speeds = config.speeds()
+    may_have_names = config.task is not None or config.partition in _BY_NAME
+    if speeds is None or not isinstance(config.latency_ms, str) or not may_have_names:
+        return speeds
+    if data is None:
+        link_file.read(config.latency_ms)
+        return dataclasses.replace(speeds, latency_ms=0.0)
+    clients = _agents_by_client(data) if matches_link_names(config) else {}
+    table: Any = link_table.read(config.latency_ms, config.agents, clients)
+    return dataclasses.replace(speeds, latency_ms=table)
+
+
+def _agents_by_client(data: Data) -> dict[str, list[int]]:
+    """Returns the agents that hold the examples of each named client, site or user."""
+    if "agent_by_client" in data.report:
+        return {name: [agent] for name, agent in data.report["agent_by_client"].items()}
+    agents: dict[str, list[int]] = {}
+    if (users := getattr(data.dataset, "users", None)) is not None:
+        for agent, shard in enumerate(data.partition.indices):
+            for name in np.unique(users[shard]).tolist():
+                text = name.decode(errors="replace") if isinstance(name, bytes) else str(name)
+                agents.setdefault(text, []).append(agent)
+    return agents
