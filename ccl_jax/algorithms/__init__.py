@@ -58,7 +58,7 @@ from ccl_jax.algorithms._soap import soap
 # For other packages of this project; not part of the public API.
 from ccl_jax.algorithms._asynchronous import is_asynchronous  # noqa: F401
 from ccl_jax.algorithms._exact import ExactUpdate  # noqa: F401
-from ccl_jax.algorithms._fedavg import has_server_model  # noqa: F401
+from ccl_jax.algorithms._fedavg import clients_per_round, has_server_model  # noqa: F401
 from ccl_jax.algorithms._matrix_axes import MatrixAxes  # noqa: F401
 from ccl_jax.algorithms._matrix_options import FLATTEN  # noqa: F401
 from ccl_jax.algorithms._matrix_options import without_model as matrix_options_without_model  # noqa: F401

@@ -98,8 +98,16 @@ class Clients:
 
 def check(topology: Topology, hyperparameters: Mapping[str, Any]) -> None:
     """Refuses hyperparameters that do not fit the number of agents."""
-    options = {field.name: hyperparameters[field.name] for field in dataclasses.fields(Clients)}
-    Clients(**options).check_agents(topology.agents)
+    _clients_of(hyperparameters).check_agents(topology.agents)
+
+
+def clients_per_round(hyperparameters: Mapping[str, Any], agents: int) -> int:
+    """Returns the number of clients that `fedavg` samples with these hyperparameters."""
+    return _clients_of(hyperparameters).sample_size(agents)
+
+
+def _clients_of(hyperparameters: Mapping[str, Any]) -> Clients:
+    return Clients(*(hyperparameters.get(field.name) for field in dataclasses.fields(Clients)))
 
 
 def with_server_model(direction: optax.GradientTransformation, clients: Clients) -> base.Algorithm:

@@ -2,8 +2,8 @@
 
 A record has the rounds and the bytes until each evaluation, but not the single messages. An exchange is
 therefore rebuilt as rounds of equal messages to all neighbours, the computation, and the sum or average
-over all agents if the algorithm has one. Offline agents and sampled clients count only by the bytes that
-they save.
+over all agents if the algorithm has one. Offline agents count only by the bytes that they save, and
+sampled clients are drawn anew.
 """
 
 import itertools
@@ -26,8 +26,8 @@ from experiments.study.records import Record
 
 Collective = Literal["trees", "hub", "ring"]
 
-# The times do not repeat with stragglers, or while some agents keep gaining on others. The second half
-# of so many exchanges then gives the pace. A collective holds the agents together, and costs far more.
+# The times do not repeat with stragglers or sampling, or while some agents keep gaining on others. The
+# second half of so many exchanges then gives the pace. A collective of all agents holds them together.
 _MOST_EXCHANGES = 256
 _MOST_COLLECTIVES = 8
 
@@ -46,6 +46,7 @@ class Exchange(NamedTuple):
       collective: The way in which all agents compute a sum or an average, if they do.
       sum_bytes: The size of that sum.
       resent_rounds: The rounds that dropped messages add to a sum along trees; None if none can drop.
+      clients: The number of agents that are sampled for an average through a hub; None for all.
     """
 
     steps: float
@@ -56,6 +57,7 @@ class Exchange(NamedTuple):
     collective: Collective | None = None
     sum_bytes: int = 0
     resent_rounds: int | None = None
+    clients: int | None = None
 
 
 class Pace(NamedTuple):
@@ -99,6 +101,17 @@ def rebuild(record: Record, topology: Topology) -> Iterator[tuple[Exchange, floa
             more = round(each_rounds) - (own_rounds if each_rounds >= own_rounds else 1)
             exchange = Exchange(steps / count, collective=collective)
             yield _with_sum(exchange, record, topology, max(more, 0), mean_bytes), count
+
+
+def rebuild_sampled(record: Record, agents: int, clients: int) -> Iterator[tuple[Exchange, float]]:
+    """Like `rebuild`, for FedAvg with so many clients in each round."""
+    steps, local_steps = record["rows"]["step"], records.value(record, "local_steps")
+    # A client uploads and downloads the model, unless it is the hub.
+    messages = max(1, steps[-1] // local_steps) * 2 * clients * (agents - 1) / agents
+    size = round(agents * record["summary"]["bytes_sent_per_agent"] / messages)
+    exchange = Exchange(local_steps, collective="hub", sum_bytes=size, clients=clients)
+    for before, after in itertools.pairwise([0, *steps]):
+        yield exchange, (after - before) / local_steps
 
 
 def _collective(record: Record, topology: Topology) -> Collective | None:
@@ -171,12 +184,17 @@ def pace(exchange: Exchange, topology: Topology, rates: Rates) -> Pace:
     origin, position = 0, replay.Position.start(topology.agents)
     seconds = [0.0]
     visited: dict[tuple[int, replay.Position], int] = {}
-    for done in range(_MOST_COLLECTIVES if exchange.collective else _MOST_EXCHANGES):
+    samples = exchange.clients is not None
+    for done in range(
+        _MOST_COLLECTIVES if exchange.collective and not samples else _MOST_EXCHANGES
+    ):
         graph_round = done % topology.rounds
         first = visited.setdefault((graph_round, position), done)
-        if first < done and not probability:
+        if first < done and not (probability or samples):
             break
         late = tuple((generator.random(topology.agents) < probability).tolist())
+        if exchange.clients is not None:
+            step = _with_sample(step, generator.permutation(topology.agents) < exchange.clients)
         moved, position = replay.replay(step._replace(graph_round=graph_round, late=late), position)
         origin += moved
         seconds.append(Clock(origin, position).seconds)
@@ -219,6 +237,14 @@ def _step(exchange: Exchange, topology: Topology, rates: Rates) -> replay.Step:
         late=(False,) * agents,
         resent_rounds=(exchange.resent_rounds or 0,),
     )
+
+
+def _with_sample(step: replay.Step, is_sampled: np.ndarray) -> replay.Step:
+    """Returns a step that ends with an average through a hub, in which only some agents take part."""
+    messages = is_sampled.astype(int)
+    messages[_degrees(step.program.topology).argmax()] = 1
+    counts = (step.counts[0], tuple(messages.tolist()))
+    return step._replace(counts=counts, online=tuple(is_sampled.tolist()))
 
 
 def _tree_sum(exchange: Exchange, topology: Topology) -> tuple[timeline.TreeSum, list[int]]:

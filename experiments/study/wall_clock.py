@@ -7,7 +7,7 @@ the run's exchanges; see `_exchange`.
 import math
 import os
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ccl_jax import algorithms, compat, graphs
@@ -15,6 +15,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Speeds
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.network.speeds import Rates
+from ccl_jax.runs import preparation
 from experiments.study import _exchange, _paths, inputs, records
 from experiments.study.plan import Job
 from experiments.study.records import Record
@@ -136,7 +137,7 @@ class Timer:
             return [math.nan] * len(rows["step"])
         topology, rates = self._topology(record), self._rates_of(record)
         times, seconds, done = [], 0.0, 0.0
-        for exchange, count in _exchange.rebuild(record, topology):
+        for exchange, count in self._exchanges(record, topology):
             key = exchange, topology, rates
             if key not in self._paces:
                 self._paces[key] = _exchange.pace(*key)
@@ -164,6 +165,16 @@ class Timer:
             "summary": record["summary"] | {"modelled_seconds": times[-1]},
         }
 
+    def _exchanges(
+        self, record: Record, topology: Topology
+    ) -> Iterator[tuple[_exchange.Exchange, float]]:
+        if records.value(record, "algorithm") == "fedavg":
+            hyperparameters = self._configs[record["id"]].hyperparameters()
+            clients = algorithms.clients_per_round(hyperparameters, topology.agents)
+            if clients < topology.agents:
+                return _exchange.rebuild_sampled(record, topology.agents, clients)
+        return _exchange.rebuild(record, topology)
+
     def _setting(self, record: Record, name: str) -> Any:
         """Returns a setting that can name a file, with the folder in which the plan has found it."""
         located, written = getattr(self._configs[record["id"]], name), records.value(record, name)
@@ -188,9 +199,18 @@ class Timer:
         if speeds.gflops is not None:
             seconds = record["cost"]["flops"] / (1e9 * speeds.gflops)
             speeds = speeds._replace(gflops=None, seconds_per_step=seconds)
-        if (speeds, agents) not in self._rates:
-            self._rates[speeds, agents] = Speeds(**speeds.stated()).for_agents(agents)
-        return self._rates[speeds, agents]
+        config = self._configs[record["id"]].replace(latency_ms=speeds.latency_ms)
+        # The agent of a client that a table names depends on the run's data and seed.
+        needs_data = preparation.may_name_clients(config)
+        key = (speeds, agents, record["id"] if needs_data else None)
+        if key not in self._rates:
+            stated = speeds.stated()
+            if needs_data:
+                run = preparation.build(config.replace(seeds=1, workdir=None, resume=False))
+                assert run.network.rates is not None
+                stated["latency_ms"] = run.network.rates.links
+            self._rates[key] = Speeds(**stated).for_agents(agents)
+        return self._rates[key]
 
     def _check_files(self, record: Record) -> None:
         """Raises ValueError if a graph or a table that the replay reads is not the one of the run."""

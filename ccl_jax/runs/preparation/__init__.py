@@ -10,6 +10,7 @@ known_problems              warnings about settings that train badly
 """
 
 from ccl_jax import _lazy
+from ccl_jax.runs.preparation._speeds import may_name_clients  # noqa: F401
 from ccl_jax.runs.preparation._workdir import as_begun, check_directory, more_epochs, new_workdir
 from ccl_jax.runs.preparation.building import (
     Run,

@@ -13,12 +13,18 @@ from ccl_jax.runs.storage.stored_rules import matches_link_names
 _BY_NAME = ("users", "sites")
 
 
+def may_name_clients(config: Config) -> bool:
+    """Returns whether a run has a table of links whose meaning may depend on its data."""
+    has_clients = config.task is not None or config.partition in _BY_NAME
+    return has_clients and isinstance(config.latency_ms, str)
+
+
 def of(config: Config, data: Data | None) -> Speeds | None:
     """Returns the speeds. Without the data, a table that may need them is only checked for its form."""
     speeds = config.speeds()
-    may_have_names = config.task is not None or config.partition in _BY_NAME
-    if speeds is None or not isinstance(config.latency_ms, str) or not may_have_names:
+    if not may_name_clients(config):
         return speeds
+    assert speeds is not None and isinstance(config.latency_ms, str)
     if data is None:
         link_file.read(config.latency_ms)
         return dataclasses.replace(speeds, latency_ms=0.0)

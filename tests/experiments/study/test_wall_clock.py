@@ -97,6 +97,32 @@ def test_a_record_without_a_time_gets_that_of_the_clock(case):
     assert rebuilt == pytest.approx([clocks[35].seconds, clocks[70].seconds], rel=tolerance)
 
 
+def test_a_round_of_fedavg_waits_only_for_its_sampled_client():
+    config = Config(agents=4, algorithm="fedavg", topology="star", hparam=("clients_per_round=1",))
+    # In three of four rounds, the client is not the hub, and two messages of 1 MB take 2 s.
+    run = run_of(config, [4000], [6000], [3000 * 10**6], mean_bytes=1500 * 10**6)
+    (total,) = seconds(run, seconds_per_step="7,1,2,3", bandwidth_mbps=8, latency_ms=0)
+    # The pace is the mean of 128 rounds, whose standard error is 0.13 s.
+    assert total / 4000 == pytest.approx((7 + 3 + 4 + 5) / 4, abs=0.4)
+
+
+def test_the_names_in_an_assumed_table_are_those_of_the_clients(tmp_path):
+    x = np.ones((30, 1), np.float32)
+
+    @ccl_jax.tasks.register("abc", model=lambda w, x: x @ w, params=x[0], loss_fn=jnp.multiply)
+    def read(data_dir):
+        return ccl_jax.tasks.TaskData((x, x[:, 0]), (x, x[:, 0]), np.repeat(["a", "b", "c"], 10))
+
+    (links := tmp_path / "links.csv").write_text("a,b,latency_ms\nc,b,900\nc,a,100\nb,a,100\n")
+    run = run_of(Config(task="abc", agents=3, topology="star", devices=1), [10], [10], [80])
+    try:
+        assert seconds(run, latency_ms=str(links), seconds_per_step=0) == pytest.approx(
+            [1], rel=1e-3
+        )
+    finally:
+        del ccl_jax.tasks.REGISTRY["abc"]
+
+
 def test_a_long_run_is_extrapolated():
     run = run_of(Config(agents=4), [10**8], [10**8], [2 * 10**6 * 10**8])
     # 0.2 s at 10 GFLOP/s, 10 ms, and two messages of 1 MB at 100 Mbit/s.
