@@ -53,7 +53,7 @@ class EventQueue:
             key = self._search(block)
             return (key != bound).any(), key, bounds.at[block].set(key)
 
-        start = (jnp.bool_(True), bounds[0], bounds)
+        start: tuple[jax.Array, ...] = (jnp.bool_(True), bounds[0], bounds)
         _, key, bounds = jax.lax.while_loop(lambda carry: carry[0], correct, start)
         return key, bounds
 

@@ -93,7 +93,9 @@ class Agenda(NamedTuple):
 
     def put(self, where: Any, when: jax.Array, **values: Any) -> "Agenda":
         """Sets the entries `where` of some arrays; see `_put`."""
-        changed = {name: _put(getattr(self, name), where, when, x) for name, x in values.items()}
+        changed: dict[str, Any] = {
+            name: _put(getattr(self, name), where, when, x) for name, x in values.items()
+        }
         return self._replace(**changed)
 
     def schedule(
