@@ -66,7 +66,7 @@ class Wires:
         return arrivals
 
     def all_reduce(self, ready: Sequence[int], size: float) -> list[int]:
-        """Sends the messages of a ring all-reduce, each of `size` bytes; returns when each agent ends."""
+        """Runs a ring all-reduce with messages of `size` bytes, and returns when each agent ends."""
         rates, agents = self._rates, len(ready)
         links = [(sender, (sender + 1) % agents) for sender in range(agents)]
         latencies = [nanoseconds(rates.latency_seconds(*link)) for link in links]
