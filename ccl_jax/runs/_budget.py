@@ -146,13 +146,18 @@ def _continuing_checkpoint(fitter: Fitter, steps: int) -> int:
             return steps
         progress = saved.progress(saved.choose("last"))
     epochs, finished = fitter.run.config.epochs, progress.epoch - 1
+    local_steps, start = fitter.run.config.local_steps, progress.step - progress.position
+
+    def shortest_run(epoch: int, end: int) -> int:
+        """Returns the fewest steps, in whole exchanges, with which an epoch lasts until `end`."""
+        return math.ceil(Fraction(end * epochs, epoch * local_steps)) * local_steps
+
     # The epoch under way has at least one more step.
-    steps = max(steps, math.ceil(Fraction((progress.step + 1) * epochs, progress.epoch)))
+    steps = max(steps, shortest_run(progress.epoch, progress.step + 1))
     if not finished:
         return steps
-    start = progress.step - progress.position
-    fewest, too_many = (math.ceil(Fraction(x * epochs, finished)) for x in (start, start + 1))
-    return min(max(steps, fewest), too_many - 1)
+    longest = shortest_run(finished, start + 1) - local_steps
+    return min(max(steps, shortest_run(finished, start)), longest)
 
 
 def _make_dry_run(fitter: Fitter) -> Callable[[int], Traffic]:
