@@ -78,7 +78,7 @@ def from_optax(
 
 
 def _from_transformation(
-    choice: str | optax.GradientTransformation, gossip_rate: base.GossipRate, **options: Any
+    choice: str | optax.GradientTransformation, gossip_rate: base.GossipRate, /, **options: Any
 ) -> base.Algorithm:
     """Gossip, then each agent adds its optimizer's update, multiplied by the step's learning rate."""
     for_step = _named_optimizers.make(choice, options)

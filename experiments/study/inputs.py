@@ -20,7 +20,7 @@ from ccl_jax import tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
-from ccl_jax.network import Speeds
+from ccl_jax.network import Speeds, link_file
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import provenance, run_data
@@ -232,7 +232,13 @@ def _graph(config: Config) -> Parts:
 
 
 def _links(config: Config) -> Parts:
-    assert config.latency_ms is not None
+    assert isinstance(config.latency_ms, str)
+    rows, _ = link_file.read(config.latency_ms)
+    numbers = set(map(str, range(config.agents)))
+    if preparation.may_name_clients(config) and any(set(row.ends) - numbers for row in rows):
+        # The agent of a client depends on the data and the seed, so the names themselves count.
+        named = sorted((row.ends, row.latency_ms, row.bandwidth_mbps) for row in rows)
+        return {"named links": digest(named)}
     links = Speeds(latency_ms=config.latency_ms).for_agents(config.agents).links
     return {"links": digest([links.latency_ms.tolist(), links.bandwidth_mbps.tolist()])}
 

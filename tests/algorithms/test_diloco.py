@@ -43,3 +43,8 @@ def test_it_equals_the_published_algorithm(float64, default_promotion, hyperpara
         common += update
         np.testing.assert_allclose(state.params, [common] * 3, atol=1e-12)
     assert rounds == [0, 0, 2] * 3
+
+
+def test_a_gossip_rate_is_refused():
+    with pytest.raises(ValueError, match="gossip_rate"):
+        algorithms.create("diloco", gossip_rate=0.5)

@@ -132,6 +132,7 @@ def check_counters(run, summary, rows):
         assert run.objective.weights or sent == rounds == 0
 
     sizes = run.partition.sizes
+    is_weighted = any(text.startswith("weighting") for text in config.hparam)
     has_usual_epochs = not (config.budget_seconds or config.steps_per_epoch or config.dp_epsilon)
     if has_usual_epochs:
         assert summary["steps"] == config.epochs * np.ceil(sizes.max() / config.batch_size)
@@ -139,7 +140,10 @@ def check_counters(run, summary, rows):
         seen = summary["samples_seen_per_agent"]
         assert seen <= summary["steps"] * np.minimum(sizes, config.batch_size).mean()
         if has_usual_epochs and everyone_trains(config):
-            assert seen == pytest.approx(config.epochs * sizes.mean())
+            expected = config.epochs * sizes
+            if config.algorithm == "diloco" or (config.algorithm == "fedavg" and is_weighted):
+                expected = np.maximum(expected, summary["steps"])  # No batch stays empty.
+            assert seen == pytest.approx(expected.mean())
 
 
 def check_clock(run, summary):

@@ -20,6 +20,7 @@ from experiments.study import (
     command,
     figure_files,
     figures,
+    inputs,
     plan,
     ranking,
     records,
@@ -389,6 +390,17 @@ def test_a_record_without_the_test_loss_is_repeated_only_if_the_plan_needs_it(
         made.record = record
         command.run(catalogue.load(write(fields + IMAGES)), tmp_path)
         assert len(made.configs) == count
+
+
+def test_the_names_in_a_table_of_links_are_an_input():
+    def checksums(*rows):
+        Path("links.csv").write_text("\n".join(["a,b,latency_ms", *rows]))
+        config = Config(task="line", agents=3, latency_ms="links.csv")
+        return inputs.of(config)["table links.csv (agents=3)"]
+
+    first = checksums("101,102,5", "102,103,80")
+    assert checksums("102,103,80", "101,102,5") == first
+    assert checksums("103,102,5", "102,101,80") != first
 
 
 def test_the_code_of_a_task_is_an_input():
