@@ -47,4 +47,4 @@ def test_it_equals_the_published_algorithm(float64, default_promotion, hyperpara
 
 def test_a_gossip_rate_is_refused():
     with pytest.raises(ValueError, match="gossip_rate"):
-        algorithms.create("diloco", gossip_rate=0.5)
+        ccl_jax.algorithms.create("diloco", gossip_rate=0.5)
