@@ -3,7 +3,7 @@
 
     python3 run.py                       compares five methods on handwritten digits
     python3 run.py digits --agents=4     compares three methods; with flags, "digits" is optional
-    python3 run.py test                  runs the quick tests; further arguments go to pytest
+    python3 run.py test                  runs the quick tests, or pytest with any further arguments
     python3 run.py test --all            runs all tests, in environments of their own under .ci
     python3 run.py solar                 trains a detector at eleven sites with photographs of their own
     python3 run.py cifar10 --epochs=5    runs experiments/cifar10.py; so do the names of the others
@@ -148,7 +148,7 @@ def main() -> None:
     install(python, {"test": "[test]", "solar": "[elpv]"}.get(name, ""))
     if testing:
         os.chdir(HERE)
-        flags = flags or ["-m", "not slow and not integration"]
+        flags = flags or ["@tests/quick.txt"]
     what = "pytest" if testing else f"experiments.{name}"
     os.execv(str(python), [str(python), "-m", what, *flags])
 

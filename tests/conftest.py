@@ -116,14 +116,6 @@ def eps(request):
         yield float(jax.numpy.finfo(request.param).eps)
 
 
-# These tests take three fifths of the time, because each compiles and trains whole runs.
-INTEGRATION = (
-    *("tests/devices/", "tests/experiments/", "tests/fine_tuning/", "tests/released/"),
-    *("tests/combinations/", "tests/runs/", "tests/sites/", "tests/test_examples.py"),
-)
-QUICK_END_TO_END = ("tests/experiments/parity/", "tests/experiments/test_mains.py")
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kills", type=int, default=1, help="how often test_kill.py kills each of its runs"
@@ -158,12 +150,8 @@ def pytest_pycollect_makeitem():
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Orders the tests, and marks integration tests by their paths."""
-    # The folder with the longest files comes first. Otherwise one worker would finish it alone.
+    """Starts with the folder of the longest files, which one worker would otherwise finish alone."""
     items.sort(key=lambda item: item.path.parent.name != "training")
-    for item in items:
-        if item.nodeid.startswith(INTEGRATION) and not item.nodeid.startswith(QUICK_END_TO_END):
-            item.add_marker(pytest.mark.integration)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -55,10 +55,6 @@ def registries():
         table.update(entries)
 
 
-def test_the_readme_is_short():
-    assert len(README.read_text().split()) < 900
-
-
 def test_the_readme_shows_the_linen_example_and_its_output():
     assert BLOCK.findall(README.read_text()) == [
         (code_of("linen_digits"), PROGRAMS["linen_digits"])

@@ -69,7 +69,6 @@ def run(installed, tmp_path_factory):
     return run
 
 
-@pytest.mark.integration
 def test_holds_the_packages_and_their_data_and_nothing_else(installed):
     assert sorted(path.name for path in installed.iterdir()) == [
         "ccl_jax",
@@ -101,7 +100,6 @@ def test_says_what_it_is(installed):
     assert sum("extra ==" not in each for each in said.get_all("Requires-Dist")) == count
 
 
-@pytest.mark.integration
 def test_the_wheel_is_what_runs(run, installed):
     code = "import ccl_jax, experiments; print(ccl_jax.__file__, experiments.__file__)"
     _, out, err = run("-c", code)
@@ -120,7 +118,6 @@ def test_lists(run):
     assert code == 0 and (run.folder / "topologies.png").is_file(), err
 
 
-@pytest.mark.integration
 def test_digits(run):
     flags = ["--epochs=2", "--agents=2", "--batch_size=256", "--devices=1"]
     code, out, err = run("-m", "experiments.digits", *flags)
@@ -140,14 +137,12 @@ def test_a_study_of_ones_own(run):
     assert (run.folder / out.strip()).is_file()
 
 
-@pytest.mark.integration
 def test_presets_come_along(run):
     code, out, err = run("-m", "experiments.presets")
     assert code == 0 and {"quick", "cifar10/ring16/0.1", "small/ccl"} <= set(out.split()), err
     assert "\ndpa2026/fmnist-ring16-0.1/qg-dsgdm " in out
 
 
-@pytest.mark.integration
 def test_all_is_written_into_the_present_folder(run, installed):
     """The tests above leave nothing in the package but what Python compiles."""
     new = {path for path in installed.rglob("*") if path.name != "__pycache__"} - run.before

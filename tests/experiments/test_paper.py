@@ -44,7 +44,6 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.integration
 def test_it_estimates_trains_resumes_and_recomputes(run, tmp_path):
     code, out, _ = run("--row=digits", "--seeds=0")
     assert code == 0 and re.search(r"^digits +2 +\d+ s$", out, re.MULTILINE)

@@ -69,7 +69,6 @@ def test_exactly_the_dense_kernels_stay_factored():
     assert names == ["dense", "transposed"]
 
 
-@pytest.mark.integration
 @pytest.mark.slow_except("digits-cnn-options2-cpu")
 @pytest.mark.parametrize(
     ("name", "options", "platform"),

@@ -55,9 +55,9 @@ def changed(tmp_path, config=None, drop=(), steps=None, arrays=None):
 @pytest.mark.parametrize(
     "name, terms",
     [
-        pytest.param("ring5_lenet5_qg_ccl", 5, marks=pytest.mark.integration),
-        pytest.param("ring5_lenet5_dsgdm_mv", 5, marks=pytest.mark.integration),
-        pytest.param("full4_lenet5_dsgdm", 5, marks=pytest.mark.integration),
+        ("ring5_lenet5_qg_ccl", 5),
+        ("ring5_lenet5_dsgdm_mv", 5),
+        ("full4_lenet5_dsgdm", 5),
         # No final parameters are recorded.
         pytest.param("ring4_resnet20_qg_ccl", 4, marks=pytest.mark.slow),
     ],

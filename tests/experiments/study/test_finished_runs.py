@@ -31,7 +31,6 @@ def test_a_method_that_needs_real_losses_or_layers_has_a_cost(registries, write,
     assert "not measured" in methods.details(algorithms.get(name))
 
 
-@pytest.mark.integration
 def test_a_run_survives_a_failed_count_and_its_repetition_wins(
     write, tmp_path, monkeypatch, capsys
 ):

@@ -102,7 +102,6 @@ def reported_accuracy(*flags):
     return float(next(csv.DictReader((FOLDER / "table.csv").read_text().splitlines()))["mean"])
 
 
-@pytest.mark.integration
 def test_changed_labels_are_trained_again_and_both_records_stay_usable(train):
     train()
     save("own.npz", flipped=True)
