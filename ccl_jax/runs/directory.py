@@ -26,6 +26,9 @@ from ccl_jax.runs.storage import formats
 # What a lock answers that somebody else holds.
 BUSY = (errno.EWOULDBLOCK, errno.EAGAIN, errno.EACCES)
 
+# The descriptors of the locks that this process holds.
+_locks: set[int] = set()
+
 
 class RunDirectory:
     """One run's files."""
@@ -113,7 +116,7 @@ class RunDirectory:
                 f"{self.path} is not writable ({error.strerror}). Choose another --workdir; to "
                 "resume a run, copy its directory there first."
             ) from error
-        with file:
+        with file, _not_inherited(file.fileno()):
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
@@ -218,6 +221,28 @@ class RunDirectory:
             partial = self.path / f".{name}.partial"
             write_through(partial, text)
             partial.replace(self.path / name)
+
+
+@contextlib.contextmanager
+def _not_inherited(descriptor: int) -> Iterator[None]:
+    """Keeps forked processes, such as the workers of a pool, from holding a lock on a file."""
+    _locks.add(descriptor)
+    try:
+        yield
+    finally:
+        _locks.discard(descriptor)
+        with contextlib.suppress(OSError):  # A new child may not have dropped its copy yet.
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def _drop_inherited_locks() -> None:
+    """The descriptors are redirected instead of closed, because file objects still own them."""
+    while _locks:
+        with Path(os.devnull).open() as null:
+            os.dup2(null.fileno(), _locks.pop(), inheritable=False)
+
+
+os.register_at_fork(after_in_child=_drop_inherited_locks)
 
 
 @contextlib.contextmanager

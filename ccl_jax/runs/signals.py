@@ -37,6 +37,9 @@ _how_to_resume = ""
 _received = 0
 _before: dict[int, Any] = {}
 
+# The signal mask that a thread had before it began to fork.
+_forking = threading.local()
+
 
 def _catch(number: int, frame: object) -> None:
     global _received
@@ -47,6 +50,35 @@ def _catch(number: int, frame: object) -> None:
         signal.signal(number, signal.default_int_handler if ignored else _before[number])
 
 
+def _is_catching() -> bool:
+    return any(signal.getsignal(number) == _catch for number in STOP)
+
+
+def _block_during_fork() -> None:
+    """Python discards a signal that reaches a child before `_restore_in_child` has run."""
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP) if _is_catching() else None
+
+
+def _unblock_after_fork() -> None:
+    if (mask := getattr(_forking, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _restore_in_child() -> None:
+    """A forked worker has no run to save, and its pool waits until SIGTERM has ended it."""
+    if _is_catching():
+        for number, usual in _before.items():
+            if signal.getsignal(number) == _catch:
+                signal.signal(number, usual)
+        signal.set_wakeup_fd(-1)  # Otherwise `leaving` would end the parent.
+    _unblock_after_fork()
+
+
+os.register_at_fork(
+    before=_block_during_fork, after_in_parent=_unblock_after_fork, after_in_child=_restore_in_child
+)
+
+
 @contextlib.contextmanager
 def stop_signals() -> Iterator[Callable[[], int]]:
     """Catches the signals of `STOP`, so that a run can save before it leaves.
@@ -54,7 +86,8 @@ def stop_signals() -> Iterator[Callable[[], int]]:
     A second SIGTERM or SIGINT acts as usual. Outside of the main thread nothing is caught. What is
     ignored stays so, as SIGHUP under nohup; but for SIGINT, which shells ignore for all that they start
     in the background. Within this context another one catches the same signals: one may come when a run
-    has nothing more to stop, but others follow.
+    has nothing more to stop, but others follow. A process that is forked inside the context gets the
+    original handlers.
 
     What it yields returns the number of the signal received, or 0.
     """
@@ -62,7 +95,7 @@ def stop_signals() -> Iterator[Callable[[], int]]:
     if threading.current_thread() is not threading.main_thread():
         yield lambda: 0
         return
-    if any(signal.getsignal(number) == _catch for number in STOP):
+    if _is_catching():
         yield lambda: _received
         return
     _received = 0
