@@ -16,7 +16,7 @@ from cryptography import x509
 from ccl_jax.sites._transport import authority, identity, node, site_file
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.proxy import Proxy, ProxyError
+from ccl_jax.sites._transport.proxy import LoginError, Proxy, ProxyError
 from ccl_jax.sites._transport.site_file import Entry
 
 _TIMEOUT_SECONDS = 5
@@ -50,9 +50,11 @@ def explain(site: Node, neighbor: int) -> str:
     if problem := identity.validity_problem(other.name, other.certificate):
         return problem
     dials = node.dials(site.entries, site.site, neighbor)
+    if site.login_error is not None and site.proxy_for(other) is not None:
+        return str(site.login_error)
     if other.address is not None:
         try:
-            if problem := _handshake_problem(own, site.key, other, site.proxy):
+            if problem := _handshake_problem(own, site.key, other, site.proxy_for(other)):
                 return problem
         except ProxyError as error:
             if dials:
@@ -74,21 +76,25 @@ def explain(site: Node, neighbor: int) -> str:
     )
 
 
-def check_proxy(site: Node) -> None:
-    """Raises ValueError if the site's proxy is unreachable, or refuses to connect it to a neighbour."""
+def check_proxy(site: Node, has_begun: bool = False) -> None:
+    """Raises ValueError if the site's proxy is unreachable, or refuses to connect it to a neighbour.
+
+    Work that `has_begun` waits for its proxy, as for a neighbour, unless the login is rejected.
+    """
     if site.proxy is None:
         return
-    dialed = [other for other in site.process.links if node.dials(site.entries, site.site, other)]
-    if not dialed:
+    dialed = [site.entries[x] for x in site.process.links if node.dials(site.entries, site.site, x)]
+    if not dialed and not has_begun:
         raise ValueError(
             "--proxy has no effect, because the neighbours dial this site. If it cannot accept "
             "connections, remove its address from the site file at all sites. Otherwise remove --proxy."
         )
-    for other in dialed:
+    for other in filter(site.proxy_for, dialed):
         try:
-            site.proxy.tunnel(site.entries[other].address or "", _TIMEOUT_SECONDS).close()
+            site.proxy.tunnel(other.address or "", _TIMEOUT_SECONDS).close()
         except ProxyError as error:
-            raise ValueError(str(error)) from None
+            if isinstance(error, LoginError) or not has_begun:
+                raise ValueError(str(error)) from None
         except OSError:  # The neighbour may start later.
             continue
 

@@ -25,7 +25,7 @@ import grpc
 from ccl_jax.sites._transport import identity, site_file
 from ccl_jax.sites._transport.frames import MAX_FRAME_BYTES, Kind, Refused
 from ccl_jax.sites._transport.link import Link
-from ccl_jax.sites._transport.proxy import Proxy
+from ccl_jax.sites._transport.proxy import LoginError, Proxy
 from ccl_jax.sites._transport.session import BEAT_SECONDS, Process, Session
 from ccl_jax.sites._transport.site_file import Entry
 
@@ -72,6 +72,9 @@ class Node(contextlib.AbstractContextManager["Node"]):
       listen: The HOST:PORT to listen on. The default is the port of its address, on all interfaces.
       proxy: The proxy through which it dials. Proxies in environment variables are ignored.
 
+    Attributes:
+      login_error: Set once the proxy has rejected the login, which is then never repeated.
+
     Raises:
       ValueError: If neither end of an edge has an address, if TLS cannot tell two certificates apart,
         or if the port is in use.
@@ -88,6 +91,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
     ) -> None:
         self.entries, self.site, self.key, self.process = entries, site, key, process
         self._listen, self.proxy = listen, proxy
+        self.login_error: LoginError | None = None
         self._server: grpc.Server | None = None
         self._is_closing = threading.Event()
         self._sessions: set[Session] = set()
@@ -126,6 +130,11 @@ class Node(contextlib.AbstractContextManager["Node"]):
             # A write to a dead connection cannot be cancelled, and ends only with its socket.
             self._server.stop(grace=1).wait(timeout=5)
 
+    def proxy_for(self, entry: Entry) -> Proxy | None:
+        """Returns the proxy through which a site is dialled, or None if it is dialled directly."""
+        is_used = self.proxy and entry.address and self.proxy.is_used_for(entry.address)
+        return self.proxy if is_used else None
+
     def dial(self, entry: Entry, link: Link, timeout_seconds: float | None = None) -> Session:
         """Opens one connection to a site, and returns its session when it has ended or failed."""
         credentials = grpc.ssl_channel_credentials(
@@ -134,7 +143,8 @@ class Node(contextlib.AbstractContextManager["Node"]):
             certificate_chain=identity.to_pem(self.entries[self.site].certificate),
         )
         session = self._new_session(link, entry, entry.address or "")
-        route = self.proxy.grpc_options if self.proxy else [("grpc.enable_http_proxy", 0)]
+        proxy = self.proxy_for(entry)
+        route = proxy.grpc_options if proxy else [("grpc.enable_http_proxy", 0)]
         options = [*_OPTIONS, *route]
         with grpc.secure_channel(f"dns:///{entry.address}", credentials, options) as channel:
             self._channels.add(channel)
@@ -146,8 +156,9 @@ class Node(contextlib.AbstractContextManager["Node"]):
         return session
 
     def _keep_dialing(self, neighbor: int) -> None:
-        while not self._is_closing.is_set():
-            self.dial(self.entries[neighbor], self.process.links[neighbor])
+        entry = self.entries[neighbor]
+        while not self._is_closing.is_set() and not (self.login_error and self.proxy_for(entry)):
+            self.dial(entry, self.process.links[neighbor])
             self._is_closing.wait(_REDIAL_SECONDS)
 
     def _trusted(self) -> list[Entry]:
@@ -218,8 +229,12 @@ class Node(contextlib.AbstractContextManager["Node"]):
             for frame in frames:
                 session.handle(frame)
         except grpc.RpcError as error:
-            if isinstance(error, grpc.Call) and "larger than max" in (error.details() or ""):
+            details = (error.details() or "") if isinstance(error, grpc.Call) else ""
+            if "larger than max" in details:
                 session.reject(Refused(f"a frame above the limit of {MAX_FRAME_BYTES:,} bytes"))
+            elif self.proxy is not None and "proxy returned response code 407" in details:
+                self.login_error = self.proxy.login_error()
+                self.process.failure = ValueError(str(self.login_error))
         finally:
             session.close()
             self._sessions.discard(session)

@@ -5,8 +5,11 @@ contains the password.
 """
 
 import base64
+import contextlib
 import dataclasses
 import http.client
+import ipaddress
+import os
 import socket
 import urllib.parse
 from typing import Any
@@ -19,6 +22,10 @@ _HIDDEN_PASSWORD = "***"
 
 class ProxyError(OSError):
     """The proxy cannot be used. The message states the problem and the remedy."""
+
+
+class LoginError(ProxyError):
+    """The proxy rejects the credentials. Further attempts could lock the user's account."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,6 +50,23 @@ class Proxy:
                 ("grpc.http_connect_headers", f"Proxy-Authorization:{self.authorization}")
             )
         return options
+
+    def is_used_for(self, target: str) -> bool:
+        """Whether HOST:PORT is dialled through this proxy.
+
+        gRPC always dials the hosts in no_proxy directly, so this follows its rules.
+        """
+        host, _ = site_file.split_address(target)
+        listed = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy", ""))
+        return not any(_matches(host, entry.strip()) for entry in listed.split(",") if entry)
+
+    def login_error(self) -> LoginError:
+        """Returns the error for the HTTP status 407."""
+        problem = "rejects the" if self.authorization else "requires a"
+        return LoginError(
+            f"The proxy at {self.address} {problem} user name and password. Pass them as "
+            "--proxy=http://USER:PASSWORD@HOST:PORT; only basic authentication is supported."
+        )
 
     def tunnel(self, target: str, timeout_seconds: float) -> socket.socket:
         """Returns a connection to HOST:PORT, for the diagnosis of failures.
@@ -85,11 +109,7 @@ class Proxy:
 
     def _check_status(self, status: int, target: str) -> None:
         if status == http.HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-            problem = "rejects the" if self.authorization else "requires a"
-            raise ProxyError(
-                f"The proxy at {self.address} {problem} user name and password. Pass them as "
-                "--proxy=http://USER:PASSWORD@HOST:PORT; only basic authentication is supported."
-            )
+            raise self.login_error()
         if status >= http.HTTPStatus.INTERNAL_SERVER_ERROR:
             raise OSError(0, f"the proxy reports status {status}")
         if status != http.HTTPStatus.OK:
@@ -98,6 +118,14 @@ class Proxy:
                 "Ask its administrator to allow CONNECT to that address, or let that site listen on "
                 "port 443."
             )
+
+
+def _matches(host: str, entry: str) -> bool:
+    """Whether an entry of no_proxy is a suffix of the host, or a network that contains it."""
+    with contextlib.suppress(ValueError):
+        if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
+            return True
+    return host.lower().endswith(entry.lower())
 
 
 def parse(url: Any) -> Proxy:

@@ -162,6 +162,7 @@ class JointSum:
     def _wait_for_neighbors(self, patience_seconds: float) -> bool:
         """Offers the stored sum; returns False if the patience runs out before all have stored it."""
         node = self._make_node(Activity.WAITING)
+        diagnosis.check_proxy(node, has_begun=True)
         process, began = node.process, time.monotonic()
         neighbors = [link.name for link in process.links.values()]
         note_at = began + _NOTE_SECONDS

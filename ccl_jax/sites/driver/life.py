@@ -90,8 +90,7 @@ class Site:
           prepare: Returns the compiled task for the sites with these entries of the roster.
         """
         self._own = own
-        if self._record is None:  # A run that has begun waits for its proxy, as for a neighbour.
-            diagnosis.check_proxy(self.node)
+        diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         self._directory.path.mkdir(parents=True, exist_ok=True)
         self._log_start()
         with self.node:
@@ -205,6 +204,7 @@ class Site:
     @contextlib.contextmanager
     def _after_end(self, summary: Summary, result: Result) -> Iterator[Ending]:
         """Opens the node of a finished site, which needs no messages and has none logged."""
+        diagnosis.check_proxy(self.node, has_begun=True)
         self._log_start()
         process, steps = self.node.process, summary["steps"]
         for link in process.links.values():
