@@ -123,6 +123,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     only_otherwise |= {
         "STOP",
         "FAILED",
+        "NOTED",
         "validation",
         "best validation",
         "best model",

@@ -12,7 +12,8 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   outages        the time for which a neighbour has held up training
   roster         the facts about all sites, which are forwarded along the edges
   stop_requests  the step at which the sites end a run early
-  handover       the stored sums that a site offers to a neighbour at an earlier stage
+  failures       the reason why a site leaves, which is passed on to the others
+  handover       the stages of a program, and what a site offers to a neighbour at an earlier one
   comparison     the differences between the settings of two sites
   session        the protocol of one connection
   node           one site's gRPC server and clients

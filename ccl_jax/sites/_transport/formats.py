@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from ccl_jax.sites._transport import frames, packing, payloads
+from ccl_jax.sites._transport import failures, frames, packing, payloads
 from ccl_jax.sites._transport.frames import Refused
 
 Buffer = bytes | memoryview
@@ -125,7 +125,7 @@ class Arrays:
         allows = self.allows_non_finite
         if allows is True or all(np.isfinite(x).all() for x in arrays) or (allows and allows()):
             return arrays
-        raise Refused("a non-finite value")
+        raise Refused(failures.NON_FINITE)
 
 
 def _size_of(specs: Sequence[Spec]) -> int:

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from ccl_jax.sites._transport import payloads
+from ccl_jax.sites._transport import failures, payloads
 
 CHUNK_BYTES = 1 << 20
 """The largest chunk of a message. `Session` uses smaller ones on slow links."""
@@ -48,6 +48,7 @@ class Kind(enum.IntEnum):
     TIMES = 14
     ALIVE = 15
     SUM = 16
+    NOTED = 17
 
 
 # The fields of control frames and their types.
@@ -76,7 +77,8 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.FINISHED: {"step": int, "slot": int, "has_heard": bool},
     Kind.LIMIT: {"size": int},
     Kind.STOP: {"attempt": int, "step": int},
-    Kind.FAILED: {"site": str},
+    Kind.FAILED: {"site": str, "message": str, "is_final": bool},
+    Kind.NOTED: {},
     Kind.ALIVE: {"size": int},
     Kind.SUM: {"text": str, "is_last": bool},
     Kind.PING: {},
@@ -195,7 +197,7 @@ def decode_json(data: bytes | bytearray) -> Any:
 
     def finite(text: str) -> float:
         if not abs(number := float(text)) < float("inf"):
-            raise Refused("a non-finite value")
+            raise Refused(failures.NON_FINITE)
         return number
 
     try:

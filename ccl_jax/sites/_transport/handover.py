@@ -1,14 +1,19 @@
-"""Hands a finished sum to a neighbour that lacks it, at whatever stage this site is by then.
+"""Relates neighbours that are at different stages of their program, and hands over what one lacks.
 
-A site's program can compute several sums and train, and opens a new node for each of these stages.
-Neighbours therefore meet at different stages, above all after a restart. Each HELLO names the sender's
-`Stage`, which never changes while its node is open, so both ends of a connection draw the same
-conclusion. Only sites at the same stage use their link. A handover thus does not disturb training.
+A site's program can compute several sums and runs, in one directory or in several, and opens a new node
+for each of these stages. Neighbours therefore meet at different stages, if one is slow or was restarted.
+Each HELLO names the sender's `Stage`. Both ends of a connection decide by the same two HELLOs, so they
+draw the same conclusion. Only sites at the same stage use their link, so a handover does not disturb
+training.
+
+A site that has passed its neighbour's stage waits for it. If the neighbour lacks the result of that
+stage, the site offers it; see `driver.history`. If the site has no result either, the neighbour learns
+that it has left.
 """
 
 import enum
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from ccl_jax.sites._transport import frames
@@ -34,12 +39,42 @@ class Stage(NamedTuple):
       label: The label of the sum that the site computes or waits for; "" in training.
       checksums: The checksum of each sum that it has stored, by label.
       has_trained: Whether it has finished a run, which its neighbours may still be ending.
+      call: The name of its call within the run directory.
+      id: The identifier that all sites have for this call; "" if the site does not know it yet.
+      has_result: Whether it has stored the result of this call.
+      is_leaving: Whether it only stays to announce a failure.
+      confirmed: The neighbours that have told it that they have stored this result too.
+      past: By the identifier of each earlier call, whether it can offer the result.
+      finished_here: The identifiers of the earlier calls with a result in the same directory, by name.
     """
 
     activity: str
     label: str
     checksums: dict[str, str]
     has_trained: bool
+    call: str
+    id: str
+    has_result: bool
+    is_leaving: bool
+    confirmed: list[str]
+    past: dict[str, bool]
+    finished_here: dict[str, str]
+
+    def earlier_call(self, other: "Stage") -> str | None:
+        """Returns the identifier of the other site's call, if this site has been through it."""
+        id = other.id
+        if not id and other.activity == Activity.TRAINING:  # It may have lost its directory.
+            id = self.finished_here.get(other.call, "")
+        return id if id in self.past and id not in other.past else None
+
+    def has_passed(self, other: "Stage", name: str) -> bool:
+        """Whether this site, which has the given name, has nothing more to do at the other's stage."""
+        if self.earlier_call(other) is not None:
+            return True
+        # A new process may have no history, but it must not join a run that is over.
+        if name in other.confirmed:
+            return self.id != other.id or not self.has_result
+        return other.is_leaving and self.id != other.id
 
     def lacks_sum_of(self, other: "Stage") -> bool:
         """Whether this site computes a sum that the other has stored."""
@@ -52,12 +87,15 @@ class Stage(NamedTuple):
 
     def will_move_on(self, other: "Stage") -> bool:
         """Whether this site may yet reach the stage of the other."""
-        is_ending_run = self.activity == Activity.TRAINING and other.has_trained
+        is_behind = not other.finished_here or any(
+            id not in self.past for id in other.finished_here.values()
+        )
+        is_ending_run = self.activity == Activity.TRAINING and other.has_trained and is_behind
         return is_ending_run or self.activity == Activity.WAITING
 
 
-_WITHOUT_SUMS = Stage(Activity.TRAINING, "", {}, False)
-_STAGE_TYPES: dict[str, type] = dict(zip(Stage._fields, (str, str, dict, bool), strict=True))
+_FIRST = Stage("training", "", {}, False, "", "", False, False, [], {}, {})
+_STAGE_TYPES: dict[str, type] = {name: type(value) for name, value in _FIRST._asdict().items()}
 
 
 class HandedOver(Exception):
@@ -69,7 +107,7 @@ class HandedOver(Exception):
 
 
 class Handover:
-    """The sums that a site offers, and its knowledge of those of its neighbours.
+    """The stage of a site, the sums that it offers, and the stages of its neighbours.
 
     Args:
       texts: The stored sums, by label.
@@ -79,7 +117,8 @@ class Handover:
       max_characters: The greatest length of the sum that this site computes.
 
     Attributes:
-      stage: The stage of this site.
+      call: See `Stage`, which also describes the next five attributes.
+      offer: Starts to offer an earlier result, given a neighbour's name and the call's identifier.
       peers: The last known stage of each neighbour, by name.
       transfers: By name, an event that is set when the last handover to a neighbour has ended.
     """
@@ -94,13 +133,20 @@ class Handover:
     ) -> None:
         self.texts, self.max_characters = texts or {}, max_characters
         checksums = {label: frames.checksum(text) for label, text in self.texts.items()}
-        self.stage = Stage(activity, label, checksums, has_trained)
+        self._fixed = (activity, label, checksums, has_trained)
+        self.call = self.id = ""
+        self.has_result = activity == Activity.WAITING
+        self.confirmed: set[str] = set()
+        self.past: dict[str, bool] = {}
+        self.finished_here: dict[str, str] = {}
+        self.offer: Callable[[str, str], None] = lambda neighbor, id: None
         self.peers: dict[str, Stage] = {}
         self.transfers: dict[str, threading.Event] = {}
 
-    def to_settings(self) -> dict[str, Any]:
-        """Returns the entries that a HELLO adds to the settings."""
-        return {} if self.stage == _WITHOUT_SUMS else {_SETTINGS_KEY: self.stage._asdict()}
+    def stage(self, is_leaving: bool) -> Stage:
+        """Returns the present stage of this site."""
+        present = (self.call, self.id, self.has_result, is_leaving, sorted(self.confirmed))
+        return Stage(*self._fixed, *present, self.past.copy(), self.finished_here)
 
     @property
     def is_sending(self) -> bool:
@@ -109,21 +155,28 @@ class Handover:
 
     def unconfirmed(self, neighbors: Iterable[str]) -> list[str]:
         """Returns the neighbours for which a site at the stage `WAITING` must still wait."""
-        peers = self.peers.copy()
-        holders = {name: x for name, x in peers.items() if self.stage.label in x.checksums}
+        _, label, checksums, _ = self._fixed
+        holders = [
+            x for x in list(self.peers.values()) if x.checksums.get(label) == checksums[label]
+        ]
         # The program continues with training, during which this site offers the sum as well.
-        if any(stage.activity == Activity.TRAINING for stage in holders.values()):
+        if any(stage.activity == Activity.TRAINING for stage in holders):
             return []
-        return [name for name in neighbors if name not in holders]
+        return [name for name in neighbors if name not in self.confirmed]
+
+
+def to_settings(stage: Stage) -> dict[str, Any]:
+    """Returns the entries that a HELLO adds to the settings."""
+    return {} if stage == _FIRST else {_SETTINGS_KEY: stage._asdict()}
 
 
 def stage_in(settings: Mapping[str, Any]) -> Stage:
     """Returns the stage of the neighbour that has sent these settings."""
-    if _SETTINGS_KEY not in settings:
-        return _WITHOUT_SUMS
-    if not frames.has_fields(settings[_SETTINGS_KEY], _STAGE_TYPES):
+    fields = settings.get(_SETTINGS_KEY, _FIRST._asdict())
+    is_valid = frames.has_fields(fields, _STAGE_TYPES)
+    if not is_valid or not all(type(id) is str for id in fields["finished_here"].values()):
         raise Refused("a HELLO frame with unexpected fields")
-    return Stage(**settings[_SETTINGS_KEY])
+    return Stage(**fields)
 
 
 def describe_other_sum(here: str, own: Stage, there: str, other: Stage) -> str | None:

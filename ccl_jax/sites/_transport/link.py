@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from ccl_jax.sites._transport import frames, payloads
+from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.formats import Format
 from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.outages import Outages
@@ -79,7 +80,8 @@ class Link:
         message that it can send; otherwise None.
       has_peer_finished: Whether the neighbour has ever announced that.
       has_peer_heard: Whether the neighbour knows that this site has finished.
-      failed_site: The site whose program has failed, if the neighbour has left for that reason.
+      failure: The reason why the neighbour leaves or has left, if it is known.
+      knows_failure: Whether the neighbour knows why this site leaves.
       result: The messages of the step `RESULT`, once this site has finished.
       has_sent_result: Whether the neighbour has fetched them.
       peer_limit_bytes: The size of the largest log that the neighbour can keep for this site.
@@ -108,7 +110,8 @@ class Link:
         self.peer_last_key: Key | None = None
         self.has_peer_finished = False
         self.has_peer_heard = False
-        self.failed_site: str | None = None
+        self.failure: Failure | None = None
+        self.knows_failure = False
         self.result: Sequence[Message] = ()
         self.has_sent_result = False
         self.peer_limit_bytes: float = math.inf
@@ -295,7 +298,7 @@ class Link:
             self.connection, self.next_to_send, self.peer_last_key = connection, None, None
             self.peer_view = None
             if connection.peer_instance != self.outages.instance:
-                self.failed_site = None
+                self.failure = None
             self.outages.connect(connection.peer_instance)
             self.timer.connect()
             self._inbox.clear()
@@ -356,6 +359,10 @@ class Link:
             self.has_peer_heard = has_heard
             self.outages.reset()
             self.changed.notify_all()
+
+    def note_informed(self) -> None:
+        """Records that the neighbour has answered a FAILED frame."""
+        self.knows_failure = True
 
     def measure(self, steps: int, step_names: Iterable[str]) -> list[float]:
         """Returns `LinkTimer.per_step`, and starts a new measurement of the latency."""

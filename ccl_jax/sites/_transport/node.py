@@ -95,6 +95,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
         self._server: grpc.Server | None = None
         self._is_closing = threading.Event()
         self._sessions: set[Session] = set()
+        self._stand_ins: dict[str, Process] = {}
         self._channels: set[grpc.Channel] = set()
         for neighbor in process.links:
             if entries[site].address is None and entries[neighbor].address is None:
@@ -129,6 +130,26 @@ class Node(contextlib.AbstractContextManager["Node"]):
         if self._server is not None:
             # A write to a dead connection cannot be cancelled, and ends only with its socket.
             self._server.stop(grace=1).wait(timeout=5)
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether the context has ended, or is ending."""
+        return self._is_closing.is_set()
+
+    @contextlib.contextmanager
+    def answering_as(self, process: Process, neighbor: str) -> Iterator[None]:
+        """Lets the process of an earlier call answer the next connections to one neighbour."""
+        process.links = {k: link for k, link in process.links.items() if link.name == neighbor}
+        if not process.links:
+            raise ValueError(f"{neighbor} was not a neighbour in that call.")
+        self._stand_ins[neighbor] = process
+        try:
+            yield
+        finally:
+            del self._stand_ins[neighbor]
+            for session in list(self._sessions):
+                if session.process is process:
+                    session.end()
 
     def proxy_for(self, entry: Entry) -> Proxy | None:
         """Returns the proxy through which a site is dialled, or None if it is dialled directly."""
@@ -217,9 +238,12 @@ class Node(contextlib.AbstractContextManager["Node"]):
 
     def _new_session(self, link: Link, entry: Entry, address: str) -> Session:
         peer = f"{address}, fingerprint {identity.fingerprint(entry.certificate)}"
-        session = Session(self.process, link, peer)
+        process = self._stand_ins.get(entry.name, self.process)
+        if process is not self.process:
+            (link,) = process.links.values()
+        session = Session(process, link, peer)
         self._sessions.add(session)
-        if self._is_closing.is_set():
+        if self.is_closing or process is not self._stand_ins.get(entry.name, self.process):
             session.end()
         return session
 

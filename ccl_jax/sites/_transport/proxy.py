@@ -19,6 +19,9 @@ from ccl_jax.sites._transport import authority, site_file
 # Saved flags and printed commands have this instead of the password; see `launcher.without_password`.
 _HIDDEN_PASSWORD = "***"
 
+# gRPC reads the first of these that is set.
+_NO_PROXY_VARIABLES = ("no_grpc_proxy", "no_proxy")
+
 
 class ProxyError(OSError):
     """The proxy cannot be used. The message states the problem and the remedy."""
@@ -57,7 +60,7 @@ class Proxy:
         gRPC always dials the hosts in no_proxy directly, so this follows its rules.
         """
         host, _ = site_file.split_address(target)
-        listed = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy", ""))
+        listed = next((os.environ[name] for name in _NO_PROXY_VARIABLES if name in os.environ), "")
         return not any(_matches(host, entry.strip()) for entry in listed.split(",") if entry)
 
     def login_error(self) -> LoginError:

@@ -14,7 +14,8 @@ ALIVE     is sent regularly, with the number of bytes that have arrived since th
 PING      is answered with PONG, to measure the link.
 TIMES     reports the time that a step takes at a site, and is forwarded.
 STOP      asks all sites to end the run at a step, and is forwarded.
-FAILED    announces that the sender leaves, because its program or that of another site has failed.
+FAILED    announces that the sender leaves, or that the receiver must, and why; see `failures`.
+NOTED     answers it.
 FINISHED  announces that the sender has saved its result.
 REFUSE    ends the connection, with a reason.
 BYE       ends it because the sender is interrupted or has failed.
@@ -31,9 +32,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, frames, handover, timing
+from ccl_jax.sites._transport import comparison, failures, frames, handover, timing
+from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
-from ccl_jax.sites._transport.handover import HandedOver, Handover, Stage
+from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover, Stage
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.stop_requests import StopRequest, StopRequests
@@ -70,6 +72,7 @@ class Process:
       stop_requests: The request to end the run early.
       times: The times that the sites have reported.
       failure: An error that ends this process, which the training thread raises.
+      departure: The reason why this process leaves, if the neighbours must learn of it.
       farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
       verdicts: The outcome of the last handshake by name: a problem, or None.
       instance: A random name of this process, which distinguishes a restart from a reconnection.
@@ -87,6 +90,7 @@ class Process:
     run: Mapping[str, Any] | None = None
     saved_step: int = 0
     failure: Exception | None = None
+    departure: Failure | None = None
     farewells: dict[str, int] = dataclasses.field(default_factory=dict)
     verdicts: dict[str, str | None] = dataclasses.field(default_factory=dict)
     instance: str = dataclasses.field(default_factory=lambda: secrets.token_hex(8))
@@ -108,6 +112,12 @@ class Process:
         """Sends a control frame on all current connections."""
         for session in self.connections():
             session.send(kind, **fields)
+
+    def depart(self, failure: Failure) -> None:
+        """Tells the neighbours why this site leaves. Only the first reason counts."""
+        if self.departure is None:
+            self.departure = failure
+            self.announce(Kind.FAILED, **failure._asdict())
 
     def request_stop(self, attempt: int, step: int) -> None:
         """Records a `StopRequest` of this site or of a neighbour, and forwards it if it is new."""
@@ -155,6 +165,7 @@ class Session:
         self._chunk_bytes = _FIRST_CHUNK_BYTES
         self._bytes_received = self._bytes_at_last_beat = self._silent_beats = 0
         self._sum: io.StringIO | None = None  # Set if the neighbour is going to hand over a sum.
+        self._stage = process.handover.stage(is_leaving=process.departure is not None)
         self.closed = threading.Event()
         self.peer_instance: str | None = None
         self.send(
@@ -162,9 +173,14 @@ class Session:
             instance=process.instance,
             uptime_ms=self._uptime_ms,
             is_check=process.is_check,
-            settings={**process.settings, **process.handover.to_settings()},
+            settings={**process.settings, **handover.to_settings(self._stage)},
             roster=process.roster.to_fields(),
         )
+
+    @property
+    def process(self) -> Process:
+        """The process that answers on this connection."""
+        return self._process
 
     def send(self, kind: Kind, **fields: Any) -> None:
         """Queues a control frame."""
@@ -191,6 +207,12 @@ class Session:
         """Ends the connection, and tells the neighbour why."""
         self._process.log(f"Refused {self._link.name}: {reason}")
         self.send(Kind.REFUSE, reason=reason, is_duplicate=is_duplicate)
+        self.end()
+
+    def expel(self, failure: Failure) -> None:
+        """Ends the connection, and makes the neighbour leave because of its own failure."""
+        self._process.log(f"Refused {self._link.name}: {failure.message}")
+        self.send(Kind.FAILED, **failure._asdict())
         self.end()
 
     def end(self) -> None:
@@ -275,6 +297,7 @@ class Session:
             Kind.PONG: self._link.note_pong,
             Kind.TIMES: self._process.report_times,
             Kind.FAILED: self._on_failed,
+            Kind.NOTED: self._link.note_informed,
             Kind.CREDIT: self._link.credit,
             Kind.FINISHED: self._link.note_finished,
             Kind.REFUSE: self._on_refuse,
@@ -327,17 +350,27 @@ class Session:
             f"Connected to {link.name} ({self._peer}), process {frames.printable(instance)}."
         )
         process.farewells.pop(link.name, None)
+        if process.departure is not None:
+            self.send(Kind.FAILED, **process.departure._asdict())
+            return
         self.send(Kind.ROSTER, **process.roster.to_fields())
         self.send_ready()
 
     def _meet(self, peer: Stage) -> bool:
         """Returns whether both sites are at the same stage, and otherwise deals with the connection."""
         process, name = self._process, self._link.name
-        own = process.handover.stage
+        own = self._stage
+        if own.has_passed(peer, process.name) or peer.has_passed(own, name):
+            process.handover.peers[name] = peer
+            self._meet_in_other_call(peer)
+            self.end()
+            return False
         if difference := handover.describe_other_sum(process.name, own, name, peer):
             self._end_because_of(difference)
             return False
         process.handover.peers[name] = peer
+        if own.activity == Activity.WAITING and own.label in peer.checksums:
+            process.handover.confirmed.add(name)
         if own.works_with(peer):
             return True
         if peer.lacks_sum_of(own):
@@ -349,6 +382,30 @@ class Session:
         else:
             self._end_because_of(handover.describe_other_stage(process.name, own, name, peer))
         return False
+
+    def _meet_in_other_call(self, peer: Stage) -> None:
+        """Acts on a neighbour that is in an earlier or a later call of the program."""
+        process, link, own = self._process, self._link, self._stage
+        if (id := own.earlier_call(peer)) is not None:
+            if peer.has_result:  # It is only slow, which does not count towards the patience.
+                link.outages.reset()
+            elif own.past[id] and not peer.is_leaving:
+                process.handover.offer(link.name, id)
+        if not peer.has_passed(own, link.name):
+            return
+        link.knows_failure = True
+        if (id := peer.earlier_call(own)) is None:
+            return
+        if not peer.past[id]:
+            # If each site has been through the other's call, one of them is trying it again.
+            is_final = not own.has_passed(peer, process.name)
+            link.failure = link.failure or failures.of_moving_on(link.name, is_final)
+            link.failure = link.failure._replace(is_final=is_final)
+        elif own.has_result:
+            link.has_peer_finished = link.has_peer_heard = True
+            process.handover.confirmed.add(link.name)
+        else:  # The neighbour is going to offer its result.
+            link.outages.reset()
 
     def _send_sum(self, label: str) -> None:
         process, name = self._process, self._link.name
@@ -407,8 +464,16 @@ class Session:
     def _on_alive(self, size: int) -> None:
         self._chunk_bytes = min(max(self._chunk_bytes, size), frames.CHUNK_BYTES)
 
-    def _on_failed(self, site: str) -> None:
-        self._link.failed_site = frames.printable(site, 200)
+    def _on_failed(self, site: str, message: str, is_final: bool) -> None:
+        process, link = self._process, self._link
+        failure = Failure(frames.printable(site, 200), frames.printable(message), is_final)
+        link.failure = failure
+        self.send(Kind.NOTED)
+        if is_final and site == process.name:
+            process.depart(failure)
+            process.failure = ConnectionError(failure.message)
+        elif process.departure is None:
+            process.warn(f"warning: {link.name} is stopping. {failure.message}")
 
     def _on_bye(self, signal: int) -> None:
         cause = "was interrupted" if signal else "has stopped after an error"

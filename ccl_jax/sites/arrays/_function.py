@@ -19,7 +19,7 @@ from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _garb
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
-from ccl_jax.sites.driver import absences, run_identity, step_times
+from ccl_jax.sites.driver import absences, earlier_results, history, run_identity, step_times
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
@@ -267,12 +267,14 @@ def train_at_site(
             _checks.check_labels(program, "validation data", validating.data.largest_label)
         try:
             with directory.lock():
+                call = history.Call(connection, directory, history.name_of_run(steps))
                 summary, final_state = _run(
-                    program, description, own_data, options, connection, directory, serve
+                    program, description, own_data, options, connection, call, serve
                 )
         except Stopped as stopped:
             stopped.args = (f"{stopped} Repeat the call to continue.",)
             raise
+        directory = earlier_results.directory_of(directory, steps)
         result = _task.read(program, directory, summary, final_state)
     if progress and (times := step_times.describe(summary)):
         SiteLog(None).note(times)
@@ -288,11 +290,12 @@ def _run(
     data: _data.SiteData,
     options: _task.Options,
     connection: Connection,
-    directory: RunDirectory,
+    call: history.Call,
     serves: bool,
 ) -> tuple[Summary, TrainState | None]:
     """Trains, resumes or serves a run. Returns its summary, and its final state if that is in memory."""
-    network, log = program.program.network, SiteLog(directory.path)
+    network, log = program.program.network, SiteLog(call.directory.path)
+    directory = earlier_results.directory_of(call.directory, options.steps)
     record, summary, change = None, None, None
     if (stored := _description.read(directory)) is not None:
         summary, extended_at = _earlier_end(directory, options.steps)
@@ -318,6 +321,7 @@ def _run(
         record=record,
         is_valid_facts=_data.is_valid_facts,
         has_common_state=program.has_common_state,
+        call=call,
     )
     with log.recording_errors():
         if serves:
@@ -331,10 +335,12 @@ def _run(
             task = _task.ArrayTask(program, data, options, names, site.neighbors, directory, log)
         if record is None:
             directory.write_json(_description.PROGRAM_FILE, description)
+        if (shorter := directory.summary()) is not None:
+            earlier_results.keep(directory, shorter, options.steps)
         with site.joined(own, task.for_sites):
             if stored is not None and change is not None:
                 # Local steps must not use a learning rate that the neighbours then refuse.
-                site.wait_for_agreement()
+                site.wait_for_agreement(task)
                 changes = [*stored.get("changes", []), change]
                 directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
                 listed = ", ".join(map(labels.of, changed))

@@ -19,4 +19,6 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   model_mean             the consensus model, without sending the arrays that sites share
   final_report, absences who took part in which steps
   joint_sum, stored_sums a sum over all sites outside of training, and its file
+  history                the earlier sums and runs of a program, which a neighbour may still need
+  earlier_results        the results of a run before it was extended
 """

@@ -89,6 +89,7 @@ class Ending:
     ) -> None:
         self._process, self._stop, self._note = process, stop, note
         self._links = list(process.links.values())
+        self._is_serving = False
         self._announced: dict[str, tuple[Any, ...]] = {}
         model_format = Arrays(tuple(map(Spec.of, result.model)))
         rest = {"report": result.report, "metrics": result.metrics}
@@ -99,6 +100,7 @@ class Ending:
         ]
         for link in self._links:
             link.result = messages
+        process.handover.has_result = True
 
     def stay(self, patience_seconds: float, is_restarted: bool = False) -> list[str]:
         """Waits for the neighbours, and returns the names of those that have not confirmed a result.
@@ -122,6 +124,7 @@ class Ending:
 
     def serve(self) -> list[str]:
         """Waits until a neighbour has fetched and saved the result; returns who has a result now."""
+        self._is_serving = True
         while not self._stop():
             is_done = any(link.has_sent_result and link.has_peer_finished for link in self._links)
             waiting = self._unsettled(patience_seconds=0)
@@ -142,6 +145,8 @@ class Ending:
         with link.changed:
             state = (link.connection, link.last_key, link.peer_last_key is not None)
             connection, (step, slot), has_heard = state
+            if has_heard and not self._is_serving:  # Otherwise it may have lost its result since.
+                self._process.handover.confirmed.add(link.name)
             if connection is not None and self._announced.get(link.name) != state:
                 self._announced[link.name] = state
                 connection.send(Kind.FINISHED, step=step, slot=slot, has_heard=has_heard)
@@ -155,7 +160,8 @@ def _is_settled(link: Link, patience_seconds: float) -> bool:
             return link.has_peer_heard or link.outages.exceed(
                 min(patience_seconds, _FAREWELL_SECONDS)
             )
-        return link.outages.exceed(patience_seconds)
+        has_left = link.failure is not None and link.failure.is_final
+        return has_left or link.outages.exceed(patience_seconds)
 
 
 def _is_valid_report(value: Any) -> bool:

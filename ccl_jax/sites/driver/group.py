@@ -14,6 +14,7 @@ view, and a site is in one view at a time. Two majorities share a site, so only 
 
 import dataclasses
 import itertools
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, NoReturn
@@ -21,6 +22,7 @@ from typing import Any, NamedTuple, NoReturn
 import networkx as nx
 
 from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.link import NEW_VIEW, Link
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites.driver.absences import History
@@ -177,9 +179,8 @@ class Group(Neighbors):
             if not awaited:
                 break
             self.check_before_start()
-            for link in () if self._gives_up else self.links.values():
-                if self._has_failed(link):
-                    self._leave_because_of(link)
+            if not self._gives_up or self.patience_seconds == math.inf:
+                self.check_for_failures()
             self._report_wait(awaited[0])
             time.sleep(_POLL_SECONDS)
         # An earlier process of this site may have sent other messages in the neighbours' view.
@@ -228,14 +229,19 @@ class Group(Neighbors):
             raise ConnectionError(self._explain_loss(link))
         if must_change or (is_overdue and self._gives_up):
             raise Regroup
-        if is_overdue and link.failed_site is not None:
+        if not link.is_dropped and not self._gives_up and self._has_failed(link):
+            self._raise_if_neighbor_finished()
             self._leave_because_of(link)
 
-    def _after_invalid_message(self, link: Link, problem: str) -> None:
+    def _after_invalid_message(self, link: Link, problem: str, failure: Failure) -> None:
         if not self._gives_up:
-            return super()._after_invalid_message(link, problem)
+            self.leave(failure)
         self._note(f"warning: {problem}, and was disconnected.")
         raise Regroup
+
+    @property
+    def _may_continue_without_sites(self) -> bool:
+        return self._gives_up
 
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))

@@ -6,13 +6,14 @@
 3. Each site stores the sum, and waits until its neighbours have stored it too.
 
 A site that has stored a sum never computes it again. At every later stage, including training, it hands
-the sum to any neighbour that asks for it; see `_transport.handover`.
+the sum to any neighbour that asks for it; see `_transport.handover` and `history`.
 """
 
 import contextlib
+import functools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import networkx as nx
@@ -22,7 +23,8 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import comparison, diagnosis, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites.driver import fingerprints, life, run_identity, stored_sums
+from ccl_jax.sites._transport.session import Process
+from ccl_jax.sites.driver import fingerprints, history, life, run_identity, stored_sums
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.run_identity import Entries
@@ -89,20 +91,30 @@ class JointSum:
         facts = {"layout": layout, "forms": forms, "problem": summands.problem}
         digest = f"{layout} {fingerprints.digest(summands.arrays)}"
         self._own = run_identity.OwnData(digest, facts, {}, connection)
+        self._call = history.Call(connection, directory, history.name_of_sum(label))
+        numbers = sum(x.size + 1 for x in summands.arrays)
+        max_characters = frames.MAX_FRAME_BYTES + _CHARACTERS_PER_NUMBER * numbers
+        # The history keeps this function, so it must not refer to the arrays.
+        self._new_node = functools.partial(
+            _new_node, connection, directory, log, graph, label, max_characters
+        )
 
     def result(self) -> list[np.ndarray]:
         """Returns the sum of each array, from the directory, from a neighbour, or newly computed."""
         directory, label = self._directory, self._label
         patience_seconds = self._connection.patience_seconds
         if (stored := stored_sums.read(directory, label)) is None:
-            stored = StoredSum(self._obtain(), self._own.digest, is_confirmed=False)
-            stored_sums.write(directory, label, stored)
+            with self._call.recording_failure():
+                stored = StoredSum(self._obtain(), self._own.digest, is_confirmed=False)
+                stored_sums.write(directory, label, stored)
             self._log.write(f"Stored the sum {label!r}.")
         else:
             self._check_stored(stored)
             self._log.note(f"Using the sum {label!r} that is stored in {directory.path}.")
             # The neighbours may have left long ago, so even an infinite patience must end.
             patience_seconds = min(patience_seconds, PATIENCE_SECONDS)
+        self._call.id = _id_of(stored.shared["entries"])
+        self._call.record_result(functools.partial(_offer_sum, self._new_node, self._call, label))
         if not stored.is_confirmed and self._wait_for_neighbors(patience_seconds):
             stored_sums.write(directory, label, stored._replace(is_confirmed=True))
         pairs = zip(stored.shared["sums"], self._summands.arrays, strict=True)
@@ -113,18 +125,24 @@ class JointSum:
         node = self._make_node(Activity.SUMMING)
         diagnosis.check_proxy(node)
         self._log.write(f"Starting the sum {self._label!r}.")
-        with node:
+        patience_seconds = self._connection.patience_seconds
+        neighbors = _AllSites(node, self._graph, patience_seconds, False, self._log.note)
+        with node, neighbors.delivering_failure():
             try:
-                return self._compute(node)
+                return self._compute(node, neighbors)
             except HandedOver as handed_over:
                 return self._accept(handed_over)
 
-    def _compute(self, node: Node) -> dict[str, Any]:
-        process, patience_seconds = node.process, self._connection.patience_seconds
-        neighbors = _AllSites(node, self._graph, patience_seconds, False, self._log.note)
+    def _compute(self, node: Node, neighbors: "_AllSites") -> dict[str, Any]:
+        process = node.process
+
+        def join(entries: Entries) -> None:
+            process.handover.id = _id_of(entries)
+            self._call.join(process.handover.id)
+
         if self._summands.problem:
-            neighbors.give_up(patience_seconds, ValueError(self._summands.problem))
-        start = Start(node, neighbors, self._own.entry, self._log.note)
+            neighbors.give_up(neighbors.patience_seconds, ValueError(self._summands.problem))
+        start = Start(node, neighbors, self._own.entry, self._log.note, join, self._call.absent)
         while not start.wait_until_ready(start.wait_for_entries(), {}):
             pass
         # An error below may close the node before the thread that received the roster forwards it.
@@ -132,6 +150,7 @@ class JointSum:
         roster = process.roster.agreed
         _check_facts(roster, self._names)
         self._check_joined(roster, "the other sites are computing")
+        join(roster)
 
         neighbors.start({})
         neighbors.begin_step(0)
@@ -140,7 +159,7 @@ class JointSum:
             time.sleep(_POLL_SECONDS)
         return {
             "sites": self._names,
-            "entries": [{key: entry[key] for key in _ENTRY_TYPES} for entry in roster],
+            "entries": _stored_entries(roster),
             "sums": [x.ravel().tolist() for x in sums],
         }
 
@@ -164,10 +183,9 @@ class JointSum:
         node = self._make_node(Activity.WAITING)
         diagnosis.check_proxy(node, has_begun=True)
         process, began = node.process, time.monotonic()
-        neighbors = [link.name for link in process.links.values()]
         note_at = began + _NOTE_SECONDS
         with node:
-            while unconfirmed := ", ".join(process.handover.unconfirmed(neighbors)):
+            while unconfirmed := ", ".join(_unconfirmed(process)):
                 if process.failure is not None:
                     raise process.failure
                 if time.monotonic() - began > patience_seconds and not process.handover.is_sending:
@@ -184,23 +202,9 @@ class JointSum:
         return True
 
     def _make_node(self, activity: Activity) -> Node:
-        numbers = sum(x.size + 1 for x in self._summands.arrays)
-        handover = Handover(
-            stored_sums.texts(self._directory),
-            activity,
-            self._label,
-            has_trained=(self._directory.path / "summary.json").exists(),
-            max_characters=frames.MAX_FRAME_BYTES + _CHARACTERS_PER_NUMBER * numbers,
-        )
-        edges = frames.checksum(sorted(map(sorted, self._graph.edges)))
-        settings = {
-            **fingerprints.versions(),
-            "program": "sum_over_sites",
-            "graph": comparison.fingerprint(edges, []),
-        }
-        return life.make_node(
-            self._connection, self._graph, settings, self._log, _is_valid_facts, handover
-        )
+        node = self._new_node(activity)
+        self._call.attach(node)
+        return node
 
     def _check_stored(self, stored: StoredSum) -> None:
         source = f"is stored in {self._directory.path}"
@@ -263,6 +267,57 @@ class _AllSites(Neighbors):
         if link.connection is None:
             reason = diagnosis.explain(self._node, neighbor)
         self._note(f"Waiting for {link.name} in a sum. {reason}")
+
+
+def _new_node(
+    connection: Connection,
+    directory: RunDirectory,
+    log: SiteLog,
+    graph: nx.Graph,
+    label: str,
+    max_characters: int,
+    activity: Activity,
+) -> Node:
+    has_trained = (directory.path / "summary.json").exists()
+    handover = Handover(stored_sums.texts(directory), activity, label, has_trained, max_characters)
+    edges = frames.checksum(sorted(map(sorted, graph.edges)))
+    settings = {
+        **fingerprints.versions(),
+        "program": "sum_over_sites",
+        "graph": comparison.fingerprint(edges, []),
+    }
+    return life.make_node(connection, graph, settings, log, _is_valid_facts, handover)
+
+
+def _offer_sum(
+    new_node: Callable[[Activity], Node], call: history.Call, label: str, node: Node, neighbor: str
+) -> None:
+    """Is a `history.Offer` for a stored sum, given the first three arguments."""
+    stored = stored_sums.read(call.directory, label)
+    if stored is None or _id_of(stored.shared["entries"]) != call.id:
+        raise ValueError(f"{call.directory.path} no longer holds the sum {label!r}.")
+    process = new_node(Activity.WAITING).process
+    call.describe_past(process.handover)
+    deadline = time.monotonic() + history.OFFER_SECONDS
+    with node.answering_as(process, neighbor):
+        while _unconfirmed(process) and not node.is_closing:
+            if time.monotonic() > deadline and not process.handover.is_sending:
+                return
+            time.sleep(_POLL_SECONDS)
+
+
+def _unconfirmed(process: Process) -> list[str]:
+    """Returns the neighbours that may still need the sum that this site has stored."""
+    links = process.links.values()
+    return process.handover.unconfirmed(link.name for link in links if link.failure is None)
+
+
+def _stored_entries(roster: Entries) -> list[dict[str, Any]]:
+    return [{key: entry[key] for key in _ENTRY_TYPES} for entry in roster]
+
+
+def _id_of(roster: Entries) -> str:
+    return frames.checksum(_stored_entries(roster))
 
 
 def _check_facts(roster: Entries, names: Sequence[str]) -> None:

@@ -2,14 +2,16 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import networkx as nx
 
 from ccl_jax.runs import signals
+from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.sites._transport import diagnosis, identity
+from ccl_jax.runs.storage import formats
+from ccl_jax.sites._transport import diagnosis, failures, frames, identity
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.handover import Handover
 from ccl_jax.sites._transport.link import REJOIN, Link
@@ -17,7 +19,14 @@ from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites._transport.timing import Reports
-from ccl_jax.sites.driver import absences, checkpoints, run_identity, stored_sums
+from ccl_jax.sites.driver import (
+    absences,
+    checkpoints,
+    earlier_results,
+    history,
+    run_identity,
+    stored_sums,
+)
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.ending import Ending, Result, read_result
@@ -27,7 +36,8 @@ from ccl_jax.sites.driver.run_identity import Entries, IsValid, OwnData, SiteRec
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
 from ccl_jax.sites.driver.task import Summary, Task
-from ccl_jax.sites.driver.training import Driver, may_change_batches
+from ccl_jax.sites.driver.training import Driver, may_change_batches, may_drop_neighbors
+from ccl_jax.training.divergence import Diverged
 from ccl_jax.version import __version__
 
 # An entry of summary.json, which is added when the site leaves.
@@ -46,6 +56,7 @@ class Site:
       record: The content of its site.json, if it resumes a run.
       is_valid_facts: Checks the facts that another site has sent about its data.
       has_common_state: The result of `recovery.has_common_state`.
+      call: The call of a program that may make several. A command makes only one.
 
     Attributes:
       node: Its server and clients.
@@ -63,6 +74,7 @@ class Site:
         record: SiteRecord | None,
         is_valid_facts: IsValid,
         has_common_state: bool,
+        call: history.Call | None = None,
     ) -> None:
         if connection.min_sites is not None and not has_common_state:
             raise ValueError(
@@ -70,12 +82,26 @@ class Site:
                 "diloco. Remove --min_sites; most gossip methods continue without a lost site anyway."
             )
         self._connection, self._directory, self._log = connection, directory, log
-        self._record = record
-        handover = Handover(stored_sums.texts(directory))
+        self._record, self._call = record, call
+        # A later call must be able to open this run again, without keeping its messages in memory.
+        self._reopen = functools.partial(
+            Site,
+            connection,
+            log=log,
+            graph=graph,
+            settings=settings,
+            is_valid_facts=is_valid_facts,
+            has_common_state=has_common_state,
+        )
+        handover = Handover(stored_sums.texts(call.directory if call else directory))
         self.node = make_node(connection, graph, settings, log, is_valid_facts, handover)
         self._roster = self.node.process.roster
         if record is not None:
             self._roster.agree(record.roster)
+            handover.id = self._id_of(record.roster)
+        if call is not None:
+            call.id = handover.id or call.id
+            call.attach(self.node)
         common = (self.node, graph, connection.patience_seconds, connection.is_temporary, log.note)
         self.neighbors = (
             Group(*common, connection.min_sites) if has_common_state else Neighbors(*common)
@@ -93,22 +119,31 @@ class Site:
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         self._directory.path.mkdir(parents=True, exist_ok=True)
         self._log_start()
-        with self.node:
+        with self.node, self.neighbors.delivering_failure():
             if self._record is None:
                 yield self._wait_for_start(prepare)
             else:
                 self._log.write(f"Resuming the run {self._roster.run_id}.")
                 yield prepare(self._record.roster)
 
-    def wait_for_agreement(self) -> None:
-        """Waits inside `joined` for all neighbours to have this site's settings, if all are required."""
+    def wait_for_agreement(self, task: Task) -> None:
+        """Waits inside `joined` until the neighbours that training needs have this site's settings."""
         if self._connection.min_sites is None:
-            self.neighbors.wait_until_connected()
+            self.neighbors.wait_until_connected(may_drop_neighbors(task))
 
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
-        directory, roster = self._directory, self._roster
         self._check_batch_size(task)
+        recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
+        with recording, self._announcing_errors():
+            summary = self._train(task)
+        absent = set(summary.get("sites_without_result", ()))
+        absent -= self.node.process.handover.confirmed
+        self._record_result(absent)
+        return summary
+
+    def _train(self, task: Task) -> Summary:
+        directory, roster = self._directory, self._roster
         record = SiteRecord(
             self._connection.flags, roster.agreed, self._own.digest, task.site_batch_size
         )
@@ -129,6 +164,7 @@ class Site:
 
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
+        self._record_result()
         # With --coordinator, all sites are restarted together, and the others may need the result.
         if _UNCONFIRMED in summary and not self._connection.is_temporary:
             return summary
@@ -159,11 +195,55 @@ class Site:
             finished = ending.serve()
         unconfirmed = [name for name in summary.get(_UNCONFIRMED, ()) if name not in finished]
         self._record_unconfirmed(summary, unconfirmed)
+        self._record_result()
         return finished
+
+    @contextlib.contextmanager
+    def _announcing_errors(self) -> Iterator[None]:
+        """Tells the neighbours about an error that ends the context."""
+        process = self.node.process
+        try:
+            yield
+        except (Stopped, KeyboardInterrupt):
+            raise
+        except Diverged:
+            process.depart(failures.of_divergence(process.name))
+            raise
+        except BaseException as error:
+            # A site that was refused, for example for its settings, must not stop the others.
+            if error is not process.failure:
+                process.depart(failures.of_exception(process.name, error))
+            raise
+
+    def _id_of(self, roster: Entries) -> str:
+        steps = self.node.process.settings.get("steps") if self._call else None
+        return frames.checksum([list(roster), steps])
+
+    def _join(self, roster: Entries) -> None:
+        self.node.process.handover.id = id = self._id_of(roster)
+        if self._call is not None:
+            self._call.join(id)
+
+    def _record_result(self, absent: Collection[str] = ()) -> None:
+        if (call := self._call) is not None:
+            steps = self.node.process.settings["steps"]
+            call.record_result(functools.partial(_offer_result, self._reopen, call, steps), absent)
+
+    def _offer_through(self, node: Node, neighbor: str, summary: Summary) -> None:
+        """Like `serve`, for one neighbour, while `node` is open for a later call."""
+        if (result := self._read_result(summary)) is None:
+            raise ValueError("An earlier release did not store the consensus model.")
+        process = self.node.process
+        self._start_after_end(summary)
+        with node.answering_as(process, neighbor):
+            ending = Ending(process, result, lambda: node.is_closing, self._log.write)
+            self._log.write(f"Offering the result to {neighbor}, which has missed the end.")
+            ending.stay(history.OFFER_SECONDS)
 
     def _wait_for_start(self, prepare: Callable[[Entries], Task]) -> Task:
         own, roster, note = self._own, self._roster, self._log.note
-        start = Start(self.node, self.neighbors, own.entry, note)
+        absent = self._call.absent if self._call else ()
+        start = Start(self.node, self.neighbors, own.entry, note, self._join, absent)
         while True:
             entries = start.wait_for_entries()
             own.check_joined(entries)
@@ -172,6 +252,7 @@ class Site:
                 break
             note("A site has returned with other data. Preparing the run again.")
         own.check_joined(roster.agreed)
+        self._join(roster.agreed)
         if own.entry in roster.agreed:
             note(f"All sites are ready. The run {roster.run_id} begins.")
         else:
@@ -206,14 +287,20 @@ class Site:
         """Opens the node of a finished site, which needs no messages and has none logged."""
         diagnosis.check_proxy(self.node, has_begun=True)
         self._log_start()
+        self._start_after_end(summary)
+        with signals.stop_signals() as stop:
+            ending = Ending(self.node.process, result, stop, self._log.note)
+            with self.node:
+                yield ending
+
+    def _start_after_end(self, summary: Summary) -> None:
         process, steps = self.node.process, summary["steps"]
+        process.handover.has_result = True
         for link in process.links.values():
             link.start(steps, Key(steps, REJOIN))
         process.run = {name: summary[name] for name in ("epochs", "steps") if name in summary}
         if "planned_steps" in summary:
             process.run = {"steps": summary["planned_steps"]}
-        with signals.stop_signals() as stop, self.node:
-            yield Ending(process, result, stop, self._log.note)
 
     def _record_unconfirmed(self, summary: Summary, names: Sequence[str]) -> Summary:
         summary = summary | {_UNCONFIRMED: list(names)}
@@ -230,6 +317,21 @@ class Site:
         )
         for warning in self._connection.certificate_warnings():
             self._log.note(warning)
+
+
+def _offer_result(
+    reopen: Callable[..., Site], call: history.Call, steps: int, node: Node, neighbor: str
+) -> None:
+    """Is a `history.Offer` for a finished run, given the first three arguments."""
+    directory = earlier_results.directory_of(call.directory, steps)
+    summary = directory.read_json("summary.json")
+    record = SiteRecord(**formats.site_record(directory.read_json(run_identity.SITE_FILE)))
+    site = reopen(directory, record=record)
+    is_same_length = steps in (summary["steps"], earlier_results.planned_steps(summary))
+    if not is_same_length or frames.checksum([record.roster, steps]) != call.id:
+        raise ValueError(f"{directory.path} now holds another run.")
+    call.describe_past(site.node.process.handover)
+    site._offer_through(node, neighbor, summary)
 
 
 def make_node(

@@ -10,24 +10,27 @@ three cases:
   * Any other method waits, unless all sites hold the same state; see `group`.
   * In a run with --coordinator, a restarted site cannot be found again, so all sites save and exit.
 
-A neighbour whose own program has failed needs its operator. A site that would have to wait for it saves
-and exits instead.
+A neighbour that has announced a failure needs its operator. A site that would have to wait for it saves,
+passes the failure on and exits: after the patience, or at once if a restart cannot help.
 
 If a neighbour has already finished the run, the site repeats its missing steps with the logged messages
 if it can, and otherwise fetches the result.
 """
 
+import contextlib
 import dataclasses
 import functools
+import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import networkx as nx
 import numpy as np
 
 from ccl_jax.runs.checkpoints import Stopped
-from ccl_jax.sites._transport import diagnosis
+from ccl_jax.sites._transport import diagnosis, failures
+from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.formats import Arrays, Format, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.link import REJOIN, RESULT, Link
@@ -46,14 +49,8 @@ _STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result mo
 # The messages that are not finite after a gradient that an optimizer has skipped.
 _GRADIENT_MESSAGES = ("gradients", "mean of all agents", "state")
 
-# The longest time for which a failed site stays to deliver the messages of its last step.
+# The longest time for which a failed site stays to deliver its failure and its last messages.
 _DELIVERY_SECONDS = 60
-
-_INVALID_MESSAGE_ADVICE = (
-    "If training has diverged, start all sites with a new --workdir and a lower --lr (with "
-    "--compression, a lower --gossip_rate). Otherwise check that all sites use the same version, and "
-    "start the stopped sites again. If the error recurs, start all sites with a new --workdir."
-)
 
 # A site that fails at the start has no run directory to resume.
 _RESTART_ADVICE = "all sites with --resume, or with a new --workdir if the run had not begun yet"
@@ -104,6 +101,7 @@ class Neighbors(Exchange):
 
     Attributes:
       process: The state of the node.
+      patience_seconds: The argument of the same name.
       end_step: The step at which this site is going to end, if that is earlier than planned.
       stop: Returns the number of a signal that asks this site to stop, or 0.
       record: The steps in which neighbours were absent.
@@ -121,7 +119,7 @@ class Neighbors(Exchange):
     ) -> None:
         super().__init__(graph, [node.site])
         self._node, self.process, self._note = node, node.process, note
-        self._patience_seconds, self.stops_together = patience_seconds, stops_together
+        self.patience_seconds, self.stops_together = patience_seconds, stops_together
         self._next = self._awaited = Key(START, 0)
         self._next_note = 0.0
         self.links = node.process.links
@@ -178,23 +176,56 @@ class Neighbors(Exchange):
         self._wait_until_ready()
         return max((link.requested_step for link in self.links.values()), default=START)
 
-    def wait_until_connected(self) -> None:
-        """Waits for a connection to every neighbour, which shows that their settings are equal."""
+    def wait_until_connected(self, may_continue: bool) -> None:
+        """Waits for a connection to every neighbour, which shows that their settings are equal.
+
+        If training `may_continue` without a site, the wait for it ends with the patience.
+        """
         self.begin_waiting()
         for neighbor, link in self.links.items():
             while link.outages.instance is None:
+                if may_continue and self._is_overdue(link) and not self._is_cut_off():
+                    break
                 self.check_before_start()
+                if not may_continue:
+                    self.check_for_failures()
                 self._report_wait(neighbor)
                 time.sleep(0.05)
 
-    def leave_after_failure(self) -> None:
-        """Announces that this site's program has failed, and lets the neighbours complete its step."""
-        self.process.announce(Kind.FAILED, site=self.process.name)
-        deadline = time.monotonic() + _DELIVERY_SECONDS
-        while any(link.has_unsent for link in self.links.values()):
-            if self.stop() or time.monotonic() > deadline:
-                return
-            time.sleep(0.01)
+    def check_for_failures(self) -> None:
+        """Raises ConnectionError if a neighbour has failed, and there is no point in waiting for it."""
+        for link in self.links.values():
+            if self._has_failed(link):
+                self._leave_because_of(link)
+
+    def leave(self, failure: Failure) -> NoReturn:
+        """Passes on the failure of another site, without which this site cannot continue."""
+        self.process.depart(failure)
+        raise ConnectionError(failure.message) from None
+
+    @contextlib.contextmanager
+    def delivering_failure(self) -> Iterator[None]:
+        """After a failure has ended the context, waits until the neighbours know its cause."""
+        try:
+            yield
+        finally:
+            deadline = time.monotonic() + _DELIVERY_SECONDS
+            while any(map(self._needs_delivery, self.links.values())):
+                if self.stop() or time.monotonic() > deadline:
+                    break
+                time.sleep(0.01)
+
+    def _needs_delivery(self, link: Link) -> bool:
+        if (departure := self.process.departure) is None:
+            return False
+        is_informed = link.knows_failure or link.failure is not None
+        if link.connection is not None:
+            # With this site's last messages, the neighbour can complete and save the same step.
+            may_resume = departure.site == self.process.name and not departure.is_final
+            return not is_informed or (may_resume and link.has_unsent)
+        was_lost = link.outages.instance is not None and link.name not in self.process.farewells
+        may_return = was_lost and not (self.stops_together or self._is_overdue(link))
+        return may_return and not (is_informed or link.has_peer_finished)
 
     def begin_step(self, step: int) -> None:
         """Starts a training step; `step` is the number of steps done."""
@@ -306,15 +337,18 @@ class Neighbors(Exchange):
         except Refused as refused:
             if link.peer_last_key is not None:
                 raise MissedEnd(neighbor) from None
+            failure = failures.of_invalid_message(link.name, str(refused))
             # After several failures at the end, sites may disagree on whether to repeat a sum.
-            if (session := link.connection) is not None and not self._may_drop_at_end():
-                session.refuse(f"{link.name} sent {refused}. {_INVALID_MESSAGE_ADVICE}")
-            self._after_invalid_message(link, f"{link.name} sent {refused}")
+            if not self._may_drop_at_end():
+                link.failure = failure
+                if (session := link.connection) is not None:
+                    session.expel(failure)
+            self._after_invalid_message(link, f"{link.name} sent {refused}", failure)
             return None
 
-    def _after_invalid_message(self, link: Link, problem: str) -> None:
+    def _after_invalid_message(self, link: Link, problem: str, failure: Failure) -> None:
         if self._rejoining is None:
-            raise ConnectionError(f"{problem}. {_INVALID_MESSAGE_ADVICE}") from None
+            self.leave(failure)
         self._note(f"warning: {problem}. Continuing without it.")
         link.drop()
 
@@ -369,16 +403,20 @@ class Neighbors(Exchange):
                 self._leave_because_of(self.links[neighbor])
             self._report_wait(neighbor)
 
-    def _has_failed(self, link: Link) -> bool:
-        """Whether a neighbour has left after a failure of a program, and has not returned in time."""
-        return link.failed_site is not None and self._is_overdue(link)
+    @property
+    def _may_continue_without_sites(self) -> bool:
+        return self._rejoining is not None
 
-    def _leave_because_of(self, link: Link) -> NoReturn:
-        self.process.announce(Kind.FAILED, site=link.failed_site)
-        raise ConnectionError(
-            f"The program at {link.failed_site} has raised an exception, and this run cannot continue "
-            "without that site. Correct the program, and start the stopped sites again."
-        )
+    def _has_failed(self, link: Link) -> bool:
+        """Whether a neighbour has left after a failure, and is not worth waiting for any more."""
+        if (failure := link.failure) is None or link.connection is not None:
+            return False
+        will_continue = self._may_continue_without_sites and self.patience_seconds < math.inf
+        return self._is_overdue(link) or (failure.is_final and not will_continue)
+
+    def _leave_because_of(self, link: Link) -> None:
+        if (failure := link.failure) is not None:  # A restarted neighbour may have just connected.
+            self.leave(failure)
 
     def _report_wait(self, neighbor: int) -> None:
         if not self.is_time_for_note():
@@ -389,6 +427,8 @@ class Neighbors(Exchange):
             self._note(
                 f"Waiting for {link.name} {where}. It is connected, but is computing or waiting itself."
             )
+        elif (failure := link.failure) is not None:
+            self._note(f"Waiting for {link.name} {where}. {failure.message}")
         else:
             self._note(
                 f"Waiting for {link.name} {where}. {diagnosis.explain(self._node, neighbor)} If it has "
@@ -421,7 +461,7 @@ class Neighbors(Exchange):
         elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
             link.drop()
             self._note(
-                f"warning: {link.name} has been away for more than {self._patience_seconds:g} seconds "
+                f"warning: {link.name} has been away for more than {self.patience_seconds:g} seconds "
                 "since it last completed a step. "
                 f"Continuing without it from step {max(0, self._next.step) + 1}."
             )
@@ -434,7 +474,7 @@ class Neighbors(Exchange):
                 f"Restart {_RESTART_ADVICE}. With --sites, training can survive a lost site."
             )
         return (
-            f"No connection to {link.name} was made within {self._patience_seconds:g} seconds "
+            f"No connection to {link.name} was made within {self.patience_seconds:g} seconds "
             "(--patience). If it has stopped, see its error message. Otherwise allow all TCP ports "
             "between the sites, because --coordinator uses random ports, or use --sites, which needs "
             "only one."
@@ -455,7 +495,7 @@ class Neighbors(Exchange):
         return link.first_step > step + (0 if step == START else self._rejoining.catch_up_steps)
 
     def _is_overdue(self, link: Link) -> bool:
-        return link.outages.exceed(self._patience_seconds)
+        return link.outages.exceed(self.patience_seconds)
 
     def _is_cut_off(self) -> bool:
         return len(self.graph) > 2 and not self.process.connections()
@@ -468,6 +508,9 @@ class Neighbors(Exchange):
         for name, signal in list(self.process.farewells.items()) if self.stops_together else ():
             if signal:
                 raise Stopped(signal)
+            for link in self.links.values():
+                if link.failure is not None:
+                    self.process.depart(link.failure)
             raise ConnectionError(
                 f"{name} has stopped; see its error message for the cause. Then restart "
                 f"{_RESTART_ADVICE}."

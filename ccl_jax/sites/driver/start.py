@@ -12,15 +12,18 @@ Until the last step, any site may therefore leave and return, even with other da
 
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, diagnosis, frames
+from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.roster import Status
 from ccl_jax.sites.driver.neighbors import Neighbors
 
 _POLL_SECONDS = 0.05
+
+# A site that returns must first prepare the previous run again, before it connects.
+_RETURN_SECONDS = 10.0
 
 Entries = Sequence[Mapping[str, Any]]
 
@@ -38,11 +41,21 @@ class Start:
       neighbors: Its exchange, which detects failures.
       entry: Its entry for the roster.
       note: Shows a line to the user.
+      join: Is called with the entries of a roster before this site confirms it.
+      absent: The sites that have left the previous run. The wait for them ends with the patience.
     """
 
     def __init__(
-        self, node: Node, neighbors: Neighbors, entry: dict[str, Any], note: Callable[[str], None]
+        self,
+        node: Node,
+        neighbors: Neighbors,
+        entry: dict[str, Any],
+        note: Callable[[str], None],
+        join: Callable[[Entries], None] = lambda entries: None,
+        absent: Collection[str] = (),
     ) -> None:
+        self._join, self._absent = join, absent
+        self._others_missing_at = time.monotonic()
         self._node, self._neighbors, self._note = node, neighbors, note
         self._process, self._roster = node.process, node.process.roster
         self._status = first_status(node, entry)
@@ -120,6 +133,7 @@ class Start:
     def _confirm(self, statuses: Mapping[int, Status]) -> bool:
         """Confirms the tokens of all sites, and begins the run if all others have confirmed them."""
         proposal = frames.checksum([(status.entry, status.token) for status in statuses.values()])
+        self._join([status.entry for status in statuses.values()])
         self._status = self._status._replace(confirms=proposal)
         latest = self._publish()
         if [status.confirms for status in latest.values()] != [proposal] * len(statuses):
@@ -130,9 +144,24 @@ class Start:
 
     def _wait(self, present: Mapping[int, Status]) -> None:
         self._neighbors.check_before_start()
+        if not self._roster.agreed:  # A run that has begun may continue without a site.
+            self._neighbors.check_for_failures()
+            self._check_absent_sites(present)
         if self._neighbors.is_time_for_note() and not self._roster.agreed:
             self._note(self._describe_wait(present))
         time.sleep(_POLL_SECONDS)
+
+    def _check_absent_sites(self, present: Mapping[int, Status]) -> None:
+        """Gives up on an absent neighbour once all other sites are there, and can be told so."""
+        names = [x.name for site, x in enumerate(self._node.entries) if site not in present]
+        if not all(name in self._absent for name in names):
+            self._others_missing_at = time.monotonic()
+        seconds = time.monotonic() - self._others_missing_at
+        if seconds <= self._neighbors.patience_seconds + _RETURN_SECONDS:
+            return
+        for link in self._process.links.values():
+            if link.name in names and link.name not in self._process.handover.peers:
+                self._neighbors.leave(failures.of_absence(link.name))
 
     def _describe_wait(self, present: Mapping[int, Status]) -> str:
         names = dict(enumerate(entry.name for entry in self._node.entries))

@@ -43,6 +43,12 @@ def may_change_batches(task: Task, neighbors: Neighbors) -> bool:
     return task.tolerates_loss or isinstance(neighbors, Group)
 
 
+def may_drop_neighbors(task: Task) -> bool:
+    """Whether a site can continue to gossip without a neighbour."""
+    averages = any(x.needs_all_sites for requests in task.step.requests for x in requests)
+    return task.tolerates_loss and not averages
+
+
 class Driver:
     """Trains a task together with the neighbours.
 
@@ -159,7 +165,6 @@ class Driver:
             task.notify(state, metrics)
         except BaseException:
             self._save(is_leaving=True)
-            self._neighbors.leave_after_failure()
             raise
         self._protocol.check_step()
 
@@ -208,8 +213,7 @@ class Driver:
                 link.last_step_received = step + task.step.network.local_steps
         if self._is_restarted:  # A private run saves after every step, so only one was under way.
             self._released.include(max(step, self._notes.released))
-        averages = any(x.needs_all_sites for requests in task.step.requests for x in requests)
-        may_continue = task.tolerates_loss and not averages
+        may_continue = may_drop_neighbors(task)
         if step < task.steps and self._notes.result_from and isinstance(neighbors, Group):
             # This site has only the consensus model, and needs a neighbour's optimizer state.
             position.has_state, neighbors.is_formed, self._notes.result_from = False, False, None
