@@ -23,7 +23,17 @@ from ccl_jax.runs import _components, directory, signals, summary, trainer
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.sites._transport import diagnosis, frames, link, node
 from ccl_jax.sites.arrays import _description, _function
-from ccl_jax.sites.driver import ending, fingerprints, group, model_mean, protocols, replicas, start
+from ccl_jax.sites.driver import (
+    ending,
+    fingerprints,
+    group,
+    history,
+    joint_sum,
+    model_mean,
+    protocols,
+    replicas,
+    start,
+)
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
@@ -56,6 +66,7 @@ class Life:
     node: "MemoryNode | None" = None
     thread: threading.Thread | None = None
     error: BaseException | None = None
+    calls: history.History = dataclasses.field(default_factory=history.History)
 
     def check(self):
         if self.is_dead:
@@ -148,6 +159,9 @@ def install(patch):
     patch.setattr(group, "_POLL_SECONDS", 0.02)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
     patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
+    patch.setattr(joint_sum, "PATIENCE_SECONDS", 2.5)
+    patch.setattr(start, "_RETURN_SECONDS", 1.0)
+    patch.setattr(history, "of", lambda _: local.life.calls)
     _install_small_parts(patch)
     _install_short_logs(patch)
     _install_rounding(patch)
@@ -227,12 +241,15 @@ def _install_signals(patch):
         return contextlib.nullcontext(life.check if life else lambda: 0)
 
     def before_start(_):
-        if local.life.check():
+        # The threads that offer earlier results belong to no life, and end with their node.
+        if hasattr(local, "life") and local.life.check():
             raise KeyboardInterrupt
 
     patch.setattr(signals, "stop_signals", stop_signals)
     patch.setattr(trainer, "stop_signals", stop_signals)
     _before(patch, Neighbors, "check_before_start", before_start)
+    _before(patch, joint_sum._AllSites, "_raise_if_ended", before_start)
+    _before(patch, joint_sum, "_unconfirmed", before_start)
 
 
 def _install_disks(patch):

@@ -24,11 +24,12 @@ from tests.sites.schedules.plan import DAMAGES, EPOCHS, EXACT_METHODS, METHODS, 
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
 
 # Generous, because compiling on a busy machine counts too.
-_HANG_SECONDS = 120
+_HANG_SECONDS = 30
 
 # For a part of an error message, the faults that can cause it.
 _CAUSES = {
     "No space left on device": {"full disk"},
+    "has raised an exception (OSError)": {"full disk"},
     "examples or labels have changed": {"changed data"},
     "one of the frozen parameters is not the same": {"changed base"},
     "belong to different runs": {"directory of another run"},
