@@ -274,7 +274,7 @@ def test_sources_and_lazy_arrays_yield_the_batches_of_arrays():
             next(x.batches([60, 70], site=0, steps=range(11, 12))) for x in (other, arrays)
         )
         assert_close(found, wanted, atol=0)
-        assert other.largest_label == 1
+        assert other.scan.largest_label == 1
     assert lazy.rows_read == 8 and others[0].digest == arrays.digest
     assert site_data(source.map(lambda x: (x[0], 1 - x[1]))).digest != others[1].digest
 

@@ -1,5 +1,6 @@
 """Compares the values that must be equal at all sites, and names those that differ."""
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,6 +10,12 @@ from ccl_jax.sites._transport import frames, labels
 _TOLERANCE = 1e-4
 
 _MAX_SHOWN = 6
+_MAX_SHOWN_COLUMNS = 10
+
+_COLUMN_ADVICE = (
+    "Columns are matched by position, so select the same ones in the same order everywhere, for example "
+    "with table[columns]. If only their names differ, rename them."
+)
 
 
 def fingerprint(checksum: str, numbers: Sequence[float]) -> dict[str, Any]:
@@ -48,6 +55,11 @@ def describe_difference(
     the value. Such keys are not compared.
     """
     own = {key: value for key, value in own.items() if key in other}
+    # Other columns often cause further differences, such as the shape of the model.
+    for key in [key for key in own if key.startswith(labels.COLUMNS)]:
+        name = key.removeprefix(labels.COLUMNS)
+        if problem := _describe_sent_columns(name, here, own.pop(key), there, other[key]):
+            return problem
     other = {key: other[key] for key in own}
     if not (listed := differences(f"at {here}", own, f"at {there}", other)):
         return None
@@ -55,6 +67,47 @@ def describe_difference(
         f"The sites differ: {listed}. Start all sites with the same settings, code, site file and "
         "versions."
     )
+
+
+def describe_columns(
+    name: str, here: str, own: Sequence[str], there: str, other: Sequence[str]
+) -> str | None:
+    """Returns an error message if an array has other columns in two places, such as "at oslo"."""
+    are_numbered = {all(column.isdecimal() for column in columns) for columns in (own, other)}
+    if list(own) == list(other) or len(are_numbered) == 2:  # A table without a header has no names.
+        return None
+    phrases = []
+    for where, columns, absent in ((here, own, set(other)), (there, other, set(own))):
+        if extra := [column for column in columns if column not in absent]:
+            phrases.append(f"{_listed(extra)} only {where}")
+    problem = f"differ: there are {', and '.join(phrases)}"
+    if not phrases:
+        pairs = enumerate(itertools.zip_longest(own, other))
+        first = next(number for number, (x, y) in pairs if x != y)
+        start = first if max(len(own), len(other)) > _MAX_SHOWN_COLUMNS else 0
+        problem = (
+            f"are in another order{f' from column {start} on' if start else ''}: "
+            f"{_listed(own[start:])} {here}, but {_listed(other[start:])} {there}"
+        )
+    return f"The columns of {name} {problem}. {_COLUMN_ADVICE}"
+
+
+def _describe_sent_columns(name: str, here: str, own: Any, there: str, other: Any) -> str | None:
+    for value in (own, other):
+        has_fields = frames.has_fields(value, {"checksum": str, "names": list})
+        if not has_fields or not all(type(column) is str for column in value["names"]):
+            return f"The names of the columns of {name} are invalid. Use the same version at all sites."
+    if own["names"] and other["names"]:
+        return describe_columns(name, f"at {here}", own["names"], f"at {there}", other["names"])
+    if own["checksum"] == other["checksum"]:
+        return None
+    return f"The columns of {name} differ between {here} and {there}. {_COLUMN_ADVICE}"
+
+
+def _listed(columns: Sequence[str]) -> str:
+    shown = str([frames.printable(column, 60) for column in columns[:_MAX_SHOWN_COLUMNS]])
+    omitted = len(columns) - _MAX_SHOWN_COLUMNS
+    return f"{shown} and {omitted:,} more" if omitted > 0 else shown
 
 
 def _is_fingerprint(value: Any) -> bool:

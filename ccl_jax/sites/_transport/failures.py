@@ -8,9 +8,8 @@ from typing import NamedTuple
 NON_FINITE = "a non-finite value"
 
 _DIVERGENCE_ADVICE = (
-    "First check the data for missing or extreme values; each site's own error message reports on its "
-    "data. If the data are correct, lower --lr (with --compression, lower --gossip_rate). Then start "
-    "all sites with a new --workdir."
+    "First check the data of every site for missing or extreme values. If they are correct, lower --lr "
+    "(with --compression, lower --gossip_rate). Then start all sites with a new --workdir."
 )
 
 
@@ -54,13 +53,13 @@ def of_invalid_message(site: str, problem: str) -> Failure:
     return Failure(site, f"{site} sent {problem}. {advice}", is_final=True)
 
 
-def of_moving_on(site: str, is_final: bool) -> Failure:
+def of_moving_on(site: str) -> Failure:
     """Returns the failure of a site that is in a later call, and has no result of this one."""
     message = (
         f"{site} has left this run or sum, and its program has continued with a later call. See its "
         "site.log for the cause. To try again, repeat this call at all sites."
     )
-    return Failure(site, message, is_final)
+    return Failure(site, message, is_final=True)
 
 
 def of_absence(site: str) -> Failure:

@@ -16,8 +16,9 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport import failures, frames
 from ccl_jax.sites._transport.frames import Refused
+from ccl_jax.sites._transport.link import Link
 
 # The stage is sent among the settings, because other versions refuse a HELLO with a further field.
 _SETTINGS_KEY = "stage"
@@ -117,7 +118,7 @@ class Handover:
       max_characters: The greatest length of the sum that this site computes.
 
     Attributes:
-      call: See `Stage`, which also describes the next five attributes.
+      call, id, has_result, confirmed, past, finished_here: See `Stage`.
       offer: Starts to offer an earlier result, given a neighbour's name and the call's identifier.
       peers: The last known stage of each neighbour, by name.
       transfers: By name, an event that is set when the last handover to a neighbour has ended.
@@ -133,7 +134,9 @@ class Handover:
     ) -> None:
         self.texts, self.max_characters = texts or {}, max_characters
         checksums = {label: frames.checksum(text) for label, text in self.texts.items()}
-        self._fixed = (activity, label, checksums, has_trained)
+        self._first = _FIRST._replace(
+            activity=activity, label=label, checksums=checksums, has_trained=has_trained
+        )
         self.call = self.id = ""
         self.has_result = activity == Activity.WAITING
         self.confirmed: set[str] = set()
@@ -145,17 +148,48 @@ class Handover:
 
     def stage(self, is_leaving: bool) -> Stage:
         """Returns the present stage of this site."""
-        present = (self.call, self.id, self.has_result, is_leaving, sorted(self.confirmed))
-        return Stage(*self._fixed, *present, self.past.copy(), self.finished_here)
+        return self._first._replace(
+            call=self.call,
+            id=self.id,
+            has_result=self.has_result,
+            is_leaving=is_leaving,
+            confirmed=sorted(self.confirmed),
+            past=self.past.copy(),
+            finished_here=self.finished_here,
+        )
 
     @property
     def is_sending(self) -> bool:
         """Whether a neighbour is receiving a sum."""
         return not all(ended.is_set() for ended in list(self.transfers.values()))
 
+    def meet_in_other_call(self, name: str, own: Stage, link: Link, peer: Stage) -> None:
+        """Acts on a neighbour in an earlier or a later call; `name` and `own` describe this site."""
+        self.peers[link.name] = peer
+        if (id := own.earlier_call(peer)) is not None:
+            if peer.has_result:  # It is only slow, which does not count towards the patience.
+                link.outages.reset()
+            elif own.past[id] and not peer.is_leaving:
+                self.offer(link.name, id)
+        if not peer.has_passed(own, link.name):
+            return
+        link.knows_failure = True
+        if (id := peer.earlier_call(own)) is None:
+            return
+        if not peer.past[id]:
+            # If each site has been through the other's call, one of them is trying it again.
+            is_final = not own.has_passed(peer, name)
+            failure = link.failure or failures.of_moving_on(link.name)
+            link.failure = failure._replace(is_final=is_final)
+        elif own.has_result:
+            link.has_peer_finished = link.has_peer_heard = True
+            self.confirmed.add(link.name)
+        else:  # The neighbour is going to offer its result.
+            link.outages.reset()
+
     def unconfirmed(self, neighbors: Iterable[str]) -> list[str]:
         """Returns the neighbours for which a site at the stage `WAITING` must still wait."""
-        _, label, checksums, _ = self._fixed
+        label, checksums = self._first.label, self._first.checksums
         holders = [
             x for x in list(self.peers.values()) if x.checksums.get(label) == checksums[label]
         ]

@@ -3,6 +3,9 @@
 INITIAL_PARAMETERS = "initial_parameters:"
 """The prefix of a key that continues with the name of a parameter, or with FIRST..LAST."""
 
+COLUMNS = "columns:"
+"""The prefix of a key that continues with the name of an array, such as inputs['labs']."""
+
 _LABELS = {
     "program": "the kind of program",
     "algorithm_name": "the algorithm",

@@ -32,7 +32,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, failures, frames, handover, timing
+from ccl_jax.sites._transport import comparison, frames, handover, timing
 from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover, Stage
@@ -361,8 +361,7 @@ class Session:
         process, name = self._process, self._link.name
         own = self._stage
         if own.has_passed(peer, process.name) or peer.has_passed(own, name):
-            process.handover.peers[name] = peer
-            self._meet_in_other_call(peer)
+            process.handover.meet_in_other_call(process.name, own, self._link, peer)
             self.end()
             return False
         if difference := handover.describe_other_sum(process.name, own, name, peer):
@@ -382,30 +381,6 @@ class Session:
         else:
             self._end_because_of(handover.describe_other_stage(process.name, own, name, peer))
         return False
-
-    def _meet_in_other_call(self, peer: Stage) -> None:
-        """Acts on a neighbour that is in an earlier or a later call of the program."""
-        process, link, own = self._process, self._link, self._stage
-        if (id := own.earlier_call(peer)) is not None:
-            if peer.has_result:  # It is only slow, which does not count towards the patience.
-                link.outages.reset()
-            elif own.past[id] and not peer.is_leaving:
-                process.handover.offer(link.name, id)
-        if not peer.has_passed(own, link.name):
-            return
-        link.knows_failure = True
-        if (id := peer.earlier_call(own)) is None:
-            return
-        if not peer.past[id]:
-            # If each site has been through the other's call, one of them is trying it again.
-            is_final = not own.has_passed(peer, process.name)
-            link.failure = link.failure or failures.of_moving_on(link.name, is_final)
-            link.failure = link.failure._replace(is_final=is_final)
-        elif own.has_result:
-            link.has_peer_finished = link.has_peer_heard = True
-            process.handover.confirmed.add(link.name)
-        else:  # The neighbour is going to offer its result.
-            link.outages.reset()
 
     def _send_sum(self, label: str) -> None:
         process, name = self._process, self._link.name

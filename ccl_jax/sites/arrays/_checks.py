@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import graphs, trees
+from ccl_jax import graphs
 from ccl_jax._library import arguments, evaluation
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.graphs import Topology
@@ -19,7 +19,7 @@ from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.site_file import SiteFile
 from ccl_jax.sites.arrays._data import HeldOutData
-from ccl_jax.sites.arrays._program import Model, UserProgram
+from ccl_jax.sites.arrays._program import Model
 from ccl_jax.sites.arrays._scores import Criterion
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import recovery
@@ -126,21 +126,6 @@ def check_graph(topology: Topology, file: SiteFile) -> None:
             f"The site file specifies the graph {file.topology}, but the step has other edges. Pass "
             f"ccl_jax.graphs.make({file.topology!r}, {count}) to make_train_step, or remove the graph "
             "from the site file."
-        )
-
-
-def check_labels(program: UserProgram, name: str, largest: float) -> None:
-    """Raises ValueError for a label without a logit, which would end the run at some later step."""
-    if program.parts.objective.loss_fn is not None:
-        return
-    model_state, inputs = trees.shapes_of_one((program.model_state_shapes, program.batch.inputs))
-    outputs = jax.eval_shape(
-        program.parts.model.evaluate, program.layout.shapes, model_state, inputs
-    )
-    if largest >= (classes := outputs[1].shape[-1]):
-        raise ValueError(
-            f"The {name} contain the label {largest}, but the model has only {classes} logits. Number "
-            "the classes from 0, in the same way at all sites."
         )
 
 

@@ -4,8 +4,10 @@ import functools
 import hashlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import _messages
@@ -13,7 +15,7 @@ from ccl_jax._library import batching, examples, grain_sources
 from ccl_jax.data import feeds, site_batches
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites.arrays import _reading
+from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
 
 RANDOM_DIGEST = hashlib.sha256(b"random").hexdigest()
@@ -28,16 +30,35 @@ def is_valid_facts(facts: Any) -> bool:
     return has_fields and 0 < facts["examples"] < 2**31
 
 
-class SiteData:
-    """The checked arguments of `train_at_site` that describe the data.
+class Scan(NamedTuple):
+    """The result of reading all data.
 
     Attributes:
       digest: The SHA-256 of all examples, weights and groups.
       largest_label: The largest integer among the targets.
-      facts: Everything that the other sites learn about the data.
+      largest_magnitude: The largest absolute value among the floats.
+      has_non_finite: Whether any float is missing, or is infinite in the precision of JAX.
+    """
+
+    digest: str = ""
+    largest_label: float = -np.inf
+    largest_magnitude: float = 0.0
+    has_non_finite: bool = False
+
+
+class SiteData:
+    """The checked arguments of `train_at_site` that describe the data.
+
+    Attributes:
+      examples: The examples.
+      scan: The result of reading them.
+      digest: The digest of that scan.
+      columns: The names of their columns, which the other sites compare.
+      facts: Everything else that the other sites learn about the data.
       example: A batch with the shapes and dtypes of the run, which all sites have in common.
       own_example: A batch with the shapes and dtypes that this site computes.
       site_batch_size: The length of that batch.
+      is_whole_batch: Whether that is the length of `example`.
       reader: Reads the batches ahead.
     """
 
@@ -57,10 +78,11 @@ class SiteData:
         self.site_batch_size = site_batches.checked_size(
             "site_batch_size", site_batch_size, batch_size
         )
-        self._examples = examples.of("data", data, weights)
-        self._size = self._examples.size
-        read_first = functools.partial(self._examples.take, np.zeros(1, int))
-        self._has_weights = self._examples.has_weights
+        _check_marked_gaps("data", data)
+        self.examples = examples.of("data", data, weights)
+        self._size = self.examples.size
+        read_first = functools.partial(self.examples.take, np.zeros(1, int))
+        self._has_weights = self.examples.has_weights
         if privacy is not None and self._has_weights:
             raise ValueError(
                 "weights cannot be combined with privacy, which clips the gradient of each example. "
@@ -72,7 +94,7 @@ class SiteData:
             )
         needs_fixed_order = weights is not None or privacy is not None
         self._repeats_first_epoch = _must_repeat_first_epoch(data, needs_fixed_order)
-        if self._examples.is_in_memory or not (
+        if self.examples.is_in_memory or not (
             read_threads and _reading.works_in_a_thread(read_first)
         ):
             read_threads = 0
@@ -86,18 +108,26 @@ class SiteData:
         # The size of a private dataset is secret, and its batches do not depend on other sites.
         self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
         self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
-        if self.site_batch_size < batch_size:
-            if self._examples.is_in_memory:
+        self.is_whole_batch = self.site_batch_size == batch_size
+        if not self.is_whole_batch:
+            if self.examples.is_in_memory:
                 batching.warn_about_ignored_labels(
-                    batching.as_arrays(*data[:2])[1], self._examples.weights
+                    batching.as_arrays(*data[:2])[1], self.examples.weights
                 )
             self.own_example = self._batch_function([self._size], 0, self.site_batch_size)(0)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
-        self.digest, self.largest_label = _scan("data", self._examples, numbered_groups)
+        self.scan = _scan("data", self.examples, numbered_groups)
+        self.digest, self.columns = self.scan.digest, _columns.of_data(data)
 
     def batches(self, sizes: Sequence[int], site: int, steps: range) -> Iterator[Any]:
         """Yields this site's rows of `ccl_jax.batches` for some steps, as `[1, batch, ...]`."""
         return self.reader.map(self._batch_function(sizes, site, self.site_batch_size), steps)
+
+    def rows_of(self, sizes: Sequence[int], site: int, step: int, batch: Any) -> np.ndarray:
+        """Returns the numbers of the examples in one of the `batches`, unless the run is private."""
+        epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
+        rows, _ = feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+        return rows[position] if self.is_whole_batch else rows[position][batch.origin[1][0]]
 
     def _batch_function(self, sizes: Sequence[int], site: int, length: int) -> Callable[[int], Any]:
         """Returns a function from the number of a step to its batch of `length` examples."""
@@ -113,7 +143,7 @@ class SiteData:
             rows, mask = (x[None, position] for x in order(epoch))
             source_epoch = 0 if self._repeats_first_epoch else epoch
             if length == self._batch_size:
-                return self._examples.batch(rows, mask, source_epoch)
+                return self.examples.batch(rows, mask, source_epoch)
             subsample = functools.partial(
                 site_batches.subsample,
                 agents=[site],
@@ -130,7 +160,7 @@ class SiteData:
         self, rows: np.ndarray, mask: np.ndarray, epoch: int, subsample: Callable[..., Any]
     ) -> batching.Batch:
         """The subset depends on the weights, so a source that provides them is read for all rows."""
-        data = self._examples
+        data = self.examples
         if self._has_weights and data.weights is None:
             *whole, mask = data.batch(rows, mask, epoch)
             (inputs, targets), weights, positions = subsample(whole, mask)
@@ -150,7 +180,7 @@ class SiteData:
             with lock:  # The samples are independent, so threads may draw them in any order.
                 batch = next(samples)
             epoch = 0 if self._repeats_first_epoch else step // privacy.steps_per_epoch
-            inputs, targets = self._examples.take(batch.inputs, epoch)
+            inputs, targets = self.examples.take(batch.inputs, epoch)
             return batch._replace(inputs=inputs, labels=targets)
 
         return batch_of
@@ -164,13 +194,36 @@ class HeldOutData:
     """
 
     def __init__(self, data: Any) -> None:
+        _check_marked_gaps("validation", data)
         try:
             self.examples = None if data is None else examples.held_out("validation", data)
         except examples.NoExamplesError:
             self.examples = None
-        self.digest, self.largest_label = "", -np.inf
+        self.scan, self.columns = Scan(), {}
         if self.examples is not None:
-            self.digest, self.largest_label = _scan("validation", self.examples, None)
+            self.scan, self.columns = (
+                _scan("validation", self.examples, None),
+                _columns.of_data(data),
+            )
+        self.digest = self.scan.digest
+
+
+def _check_marked_gaps(name: str, data: Any) -> None:
+    """Reports missing values that would not become NaN when the data are converted to arrays."""
+    for leaf in jax.tree.leaves(data) if isinstance(data, tuple | list) else ():
+        if np.ma.is_masked(leaf):
+            row = np.argwhere(np.ma.getmaskarray(leaf))[0][0]
+            _messages.warn(
+                f"{name} has masked values, first in row {row}, but the mask is ignored and the values "
+                "under it are used. Replace them with the method filled, or remove these examples."
+            )
+        elif hasattr(leaf, "iloc") and np.asarray(leaf).dtype == object:
+            for row, *column in np.argwhere(np.asarray(leaf.isna()))[:1]:
+                place = f", column {leaf.columns[column[0]]!r}" if column else ""
+                raise ValueError(
+                    f"At this site, {name} has a missing value in row {row}{place}. Remove or replace "
+                    "the missing values, and convert the table to numbers with astype."
+                )
 
 
 def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
@@ -192,26 +245,40 @@ def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
     return True
 
 
-def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> tuple[str, float]:
-    """Returns the digest of the data, and the largest integer among the targets."""
+def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan:
+    """Reads all data, and does so twice if they may be random."""
 
-    def scan_once() -> tuple[str, float]:
-        checksum, largest = hashlib.sha256(), -np.inf
+    def scan_once() -> Scan:
+        checksum, label, magnitude, has_non_finite = hashlib.sha256(), -np.inf, 0.0, False
         for block, is_target in data.blocks():
             fingerprints.update(checksum, block)
-            if is_target and block.dtype.kind in "iu" and block.size:
-                largest = max(largest, int(block.max()))
+            if not block.size:
+                continue
+            if is_target and block.dtype.kind in "iu":
+                label = max(label, int(block.max()))
+            if (limit := _largest_float(block.dtype)) is not None:
+                with np.errstate(invalid="ignore"):
+                    largest = float(np.abs(block).max())
+                has_non_finite |= not largest <= limit
+                magnitude = max(magnitude, largest)
         for array in (data.weights, groups):
             if array is not None:
                 fingerprints.update(checksum, array)
-        return checksum.hexdigest(), largest
+        return Scan(checksum.hexdigest(), label, magnitude, has_non_finite)
 
-    digest, largest = scan_once()
-    if data.may_be_random and scan_once()[0] != digest:
+    scan = scan_once()
+    if data.may_be_random and scan_once().digest != scan.digest:
         _messages.warn(
             f"{name} changes each time it is read. The run can resume, but an interruption changes its "
             "result, and edits to these data are not detected. Seed the random transformations, for "
             "example with Grain's random_map."
         )
-        return RANDOM_DIGEST, largest
-    return digest, largest
+        return scan._replace(digest=RANDOM_DIGEST)
+    return scan
+
+
+def _largest_float(dtype: np.dtype) -> float | None:
+    """Returns the largest value that stays finite in JAX, or None if the dtype is not a float."""
+    if not jnp.issubdtype(dtype, jnp.floating):
+        return None
+    return float(jnp.finfo(jax.dtypes.canonicalize_dtype(dtype)).max)

@@ -15,7 +15,16 @@ from ccl_jax.devices import environment
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import labels, site_file
-from ccl_jax.sites.arrays import _allocator, _checks, _data, _description, _garbage, _task
+from ccl_jax.sites.arrays import (
+    _allocator,
+    _bad_values,
+    _checks,
+    _columns,
+    _data,
+    _description,
+    _garbage,
+    _task,
+)
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
@@ -101,7 +110,8 @@ def train_at_site(
       data: This site's `(inputs, targets)`, each an array or a pytree of arrays `[examples, ...]`.
         A third entry can hold the `weights`. It can also be a random-access source, whose element i is
         such a tuple for one example. A `grain.MapDataset` continues through its epochs as with `repeat`.
-        Sources and lazy arrays are read twice for a checksum, and then a few batches at a time.
+        Sources and lazy arrays are read up to three times for checks, and then a few batches at a time.
+        Named columns, as in a DataFrame, must have the same order at all sites and in `validation`.
       sites: The path of the site file.
       name: This site's name in that file.
       batch_size: The number of examples per step at the largest site, which all sites must pass.
@@ -160,10 +170,11 @@ def train_at_site(
       A `SiteResult` with the consensus model, this site's state and a summary.
 
     Raises:
-      ValueError: If an argument is invalid, which is checked before any connection is made, if the
-        sites differ, or if the `proxy` of a new run is unreachable or refuses this site.
-      ConnectionError: If a neighbour refuses this site or sends an invalid message, or if `on_step` has
-        failed at a required site, which has not returned within `patience`.
+      ValueError: If an argument or a value in the data is invalid, which is checked before any
+        connection is made, if the sites differ, if the `proxy` rejects the login, or if the `proxy` of
+        a new run is unreachable or refuses this site.
+      ConnectionError: If a neighbour refuses this site or sends an invalid message, if a required site
+        has diverged, or if it has raised an exception and has not returned within `patience`.
       Diverged: If the parameters are no longer finite.
       Stopped: If a signal interrupts the run, which is saved.
 
@@ -194,11 +205,12 @@ def train_at_site(
       run resets the count.
 
       **Exceptions in callbacks.** After `StopTraining`, all sites end after the next exchange, or
-      after a few more with gossip. Any other exception in `on_step` saves a checkpoint. The sites
-      that need this site then save and exit after `patience` seconds.
+      after a few more with gossip. Any other exception in `on_step` saves a checkpoint. After any
+      exception, the sites that need this site save and exit after `patience` seconds.
 
       **Extending a run.** All sites may pass a new learning rate, schedule or Optax optimizer. A new
-      optimizer must have the same kind of state, because the state is kept.
+      optimizer must have the same kind of state, because the state is kept. The call with the
+      earlier number of `steps` still returns its own result.
 
     Example:
       >>> def train(name, x, y):
@@ -235,6 +247,13 @@ def train_at_site(
         parts,
     )
 
+    datasets: dict[str, _data.SiteData | _data.HeldOutData] = {"data": own_data}
+    if validating is not None:
+        datasets["validation"] = validating.data
+    if parts.objective.loss_fn is None:
+        for argument, dataset in datasets.items():
+            _bad_values.check_class_indices(argument, dataset)
+
     file = site_file.read(Path(sites))
     _checks.check_graph(topology, file)
     connection = dataclasses.replace(
@@ -248,7 +267,14 @@ def train_at_site(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
     )
     directory = RunDirectory(workdir or Path("runs") / name)
-    parts = _description.with_stored_rules(parts, _description.read(directory))
+    stored = _description.read(directory)
+    parts = _description.with_stored_rules(parts, stored)
+    # The data of a run that has begun cannot change, so only new data are checked.
+    is_new_validation = stored is None or not stored["settings"]["has_validation"]
+    columns = own_data.columns
+    if validating is not None and is_new_validation:
+        columns = _columns.combine(columns, validating.data.columns)
+    columns = _columns.to_settings(columns if stored is None else {}, topology.agents)
     placement = Placement(initial.params, isinstance(initial, TrainState), devices)
     model_bytes = sum(getattr(x, "nbytes", 0) for x in jax.tree.leaves(initial.params))
     with (
@@ -262,14 +288,16 @@ def train_at_site(
             )
             arguments = {"batch_size": batch_size, "seed": seed}
             description = _description.describe(program, arguments, shared, validating)
-        _checks.check_labels(program, "data", own_data.largest_label)
+        _bad_values.check_labels(program, "data", own_data)
         if validating is not None:
-            _checks.check_labels(program, "validation data", validating.data.largest_label)
+            _bad_values.check_labels(program, "validation data", validating.data)
         try:
             with directory.lock():
+                if stored is None:
+                    _check_values(program, own_data, options, SiteLog(directory.path))
                 call = history.Call(connection, directory, history.name_of_run(steps))
                 summary, final_state = _run(
-                    program, description, own_data, options, connection, call, serve
+                    program, description, columns, own_data, options, connection, call, serve
                 )
         except Stopped as stopped:
             stopped.args = (f"{stopped} Repeat the call to continue.",)
@@ -284,9 +312,21 @@ def train_at_site(
     return result._replace(consensus=(placement.for_user(params), model_state))
 
 
+def _check_values(
+    program: UserProgram, data: _data.SiteData, options: _task.Options, log: SiteLog
+) -> None:
+    validation = options.validation.data if options.validation else None
+    with log.recording_errors():
+        for warning in _bad_values.DataCheck(program, data).before_training(
+            options.steps, validation
+        ):
+            log.note(f"warning: {warning}")
+
+
 def _run(
     program: UserProgram,
     description: _description.Description,
+    columns: Mapping[str, Any],
     data: _data.SiteData,
     options: _task.Options,
     connection: Connection,
@@ -317,7 +357,7 @@ def _run(
         directory,
         log,
         graph=graph_of_sites(network.topology, np.arange(network.topology.agents)),
-        settings=settings | description["computations"],
+        settings=settings | description["computations"] | dict(columns),
         record=record,
         is_valid_facts=_data.is_valid_facts,
         has_common_state=program.has_common_state,
@@ -333,6 +373,7 @@ def _run(
         names = [entry.name for entry in connection.entries]
         with _garbage.collecting_rarely():
             task = _task.ArrayTask(program, data, options, names, site.neighbors, directory, log)
+        task.shared |= columns  # The handshake compares only neighbours, which may have no names.
         if record is None:
             directory.write_json(_description.PROGRAM_FILE, description)
         if (shorter := directory.summary()) is not None:

@@ -16,6 +16,7 @@ from ccl_jax import _messages, graphs, trees
 from ccl_jax._library import arguments
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import frames, site_file
+from ccl_jax.sites.arrays import _columns
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
     default_key_path,
@@ -53,8 +54,8 @@ def sum_over_sites(
 
     The values are encrypted between neighbours, but are neither masked nor noised:
 
-    - All sites learn the sum, and the names, shapes and dtypes of the leaves. Each can subtract its own
-      values, so with two sites it learns those of the other.
+    - All sites learn the sum, and the names, shapes, dtypes and axis labels of the leaves. Each can
+      subtract its own values, so with two sites it learns those of the other.
     - The values are added along a spanning tree of the graph, whose root is the first site by name. A
       site sees the partial sum of each subtree below it, and thus the exact values of a neighbour that
       is a leaf. On a full graph, the first site sees the values of every site.
@@ -85,7 +86,8 @@ def sum_over_sites(
       ValueError: If an argument is invalid, or if the values or the list of sites differ from those of
         the stored sum. If the sites' pytrees differ, or if one has a value that is not finite or could
         overflow the sum, all sites raise the same error.
-      ConnectionError: If a neighbour refuses this site or sends an invalid message.
+      ConnectionError: If a neighbour refuses this site or sends an invalid message, or if a site has
+        left the run before this call and does not return within `patience`.
 
     Notes:
       **Results.** The order of the additions is fixed, so all sites receive the same bits. A sum can
@@ -96,12 +98,13 @@ def sum_over_sites(
 
       - If a site restarts before any site has the sum, the others wait, and the sum continues.
       - A site that has missed or lost the sum waits until a neighbour provides it. That neighbour
-        must be training, serving its result, or in a call of `sum_over_sites`.
+        must be in this or a later call of `sum_over_sites` or `train_at_site`.
       - A site raises an error if it restarts with another list of sites, or with values that differ
         even in the last bit. To use the new values, pass a new `workdir` at every site.
 
-      **Errors.** If the pytrees differ in structure, shapes or dtypes, all sites raise the same
-      error, which names the difference. Three other cases cause an error:
+      **Errors.** If the pytrees differ in structure, shapes, dtypes, or the names or order of
+      their columns, all sites raise the same error, which names the difference. Three other cases
+      cause an error:
 
       - A value is not finite, or could overflow the sum. All sites raise the same error. The site
         with that value waits up to `patience` seconds for the others to start.
@@ -167,7 +170,7 @@ def _graph(topology: Any, file: site_file.SiteFile) -> nx.Graph:
 
 def _summands(values: PyTree, site: str, count: int) -> Summands:
     """A problem is returned instead of raised, because the other sites must learn of it."""
-    arrays, forms = [], {}
+    arrays, forms, columns = [], {}, {}
     for path, leaf in jax.tree.leaves_with_path(values):
         name = f"values{jax.tree_util.keystr(path)}"
         try:
@@ -178,10 +181,14 @@ def _summands(values: PyTree, site: str, count: int) -> Summands:
         # Arrays are added by position, so the labels of pandas must agree as well.
         if labels := trees.pandas_labels(leaf):
             forms[name] += f" with the labels {labels!s:.100} ({frames.checksum(labels)})"
+        # The axes are named from the last one, which holds the columns of a table.
+        for number, names in enumerate(reversed(_columns.of_axes(leaf))):
+            if names:
+                columns[f"{name}{'.T' * number}"] = names
         arrays.append(array.astype(np.int64 if array.dtype.kind in "biu" else np.float64))
     if not any(array.size for array in arrays):
         return Summands([], {}, f"At {site}, values has no numbers. Pass at least one.")
-    return Summands(arrays, forms)
+    return Summands(arrays, forms, columns=_columns.to_settings(columns, count))
 
 
 def _checked_array(leaf: Any, count: int) -> np.ndarray:

@@ -15,6 +15,7 @@ from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import _description, _devices, _optimizers, _result, _step_logs
+from ccl_jax.sites.arrays._bad_values import DataCheck
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
@@ -95,6 +96,9 @@ class ArrayTask(Task):
                 data.own_example.mask.shape[1],
             )
         self.final_state: TrainState | None = None
+        self._check = DataCheck(program, data)
+        self._last_batch: tuple[int, Any] | None = None
+        self._has_explained_loss = False
 
     def for_sites(self, entries: Entries) -> "ArrayTask":
         """Learns the sizes of all sites, which determine the length of an epoch."""
@@ -132,7 +136,10 @@ class ArrayTask(Task):
         return summary
 
     def items(self, step: int) -> Iterator[PyTree]:
-        return self._data.batches(self._sizes, self._site, range(step, self._options.steps))
+        batches = self._data.batches(self._sizes, self._site, range(step, self._options.steps))
+        for number, batch in enumerate(batches, step):
+            self._last_batch = number, batch
+            yield batch
 
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)
@@ -145,10 +152,11 @@ class ArrayTask(Task):
         # Unlike the loss, the parameters of a private run do not react to one example.
         if not reductions.all_finite(jax.tree.leaves(state.params)):
             self._directory.log(row)
-            raise Diverged(
-                f"The parameters are no longer finite after step {step}. Check the data for missing "
-                "values, or lower the learning rate. Then start all sites with a new workdir."
-            )
+            raise self._diverged(f"The parameters are no longer finite after step {step}.")
+        if row["samples"] and not math.isfinite(row["loss"]) and not self._has_explained_loss:
+            self._has_explained_loss = True
+            if (bad_value := self._bad_value()) is not None:
+                self._log.note(f"warning: The loss of step {step} is not finite. {bad_value}")
         if self._validation and self._validation.is_due(step) and step < self._options.steps:
             model = self._consensus_of(state, is_last=False)
             self.wants_to_stop |= self._validate(self._validation, step, model, is_last=False)
@@ -170,6 +178,9 @@ class ArrayTask(Task):
     def needs_state(self, step: int) -> bool:
         return bool(self._validation and self._validation.is_due(step + 1))
 
+    def report_on_data(self) -> str:
+        return self._bad_value() or self._check.summary()
+
     def skips_non_finite(self) -> bool:
         return self._program.skips_non_finite
 
@@ -187,8 +198,11 @@ class ArrayTask(Task):
         consensus, mean_square = self._consensus_of(state, is_last=True), 0.0
         if not self._program.has_common_model:
             own = self.models(state)[0]
-            squares = jax.tree.map(lambda x, mean: np.square(x - mean).sum(), own, consensus[0])
-            squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
+            with np.errstate(over="ignore"):
+                squares = jax.tree.map(lambda x, mean: np.square(x - mean).sum(), own, consensus[0])
+                squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
+            if not np.isfinite(squared).all():
+                raise self._diverged("The distance between the sites' models is no longer finite.")
             mean_square = float(
                 self._exchange.mean("distance to consensus", {self._site: [squared]})[0]
             )
@@ -203,6 +217,20 @@ class ArrayTask(Task):
     ) -> tuple[TrainState, Progress]:
         progress = _with_last_row(self.skip_to(self.steps, progress), metrics)
         return self._program.new_state(*consensus), progress
+
+    def _bad_value(self) -> str | None:
+        """Describes a value in the last batch that the model or the loss cannot handle."""
+        if self.is_private or self._last_batch is None:
+            return None
+        step, batch = self._last_batch
+        rows = self._data.rows_of(self._sizes, self._site, step, batch)
+        return self._check.bad_value_in(batch, rows)
+
+    def _diverged(self, problem: str) -> Diverged:
+        cause = self._bad_value() or (
+            f"{self._check.summary()} If the data of all sites are correct, lower the learning rate."
+        )
+        return Diverged(f"{problem} {cause} Then start all sites with a new workdir.")
 
     def _first_state(self, saved: SiteCheckpoints, step: int, changes: Changes) -> TrainState:
         """Returns the state of the checkpoint of a step, or the initial state if there is none."""

@@ -205,8 +205,9 @@ class Validation:
         metric = self.options.criterion.metric
         if "non_finite" in shown:
             return [
-                f"These validation scores at {site} are not finite: {', '.join(names)}. Check for "
-                "divergence, NaN inputs and invalid labels."
+                f"These validation scores at {site} are not finite: {', '.join(names)}. Check its "
+                "validation data for missing values and invalid labels. If they are correct, training "
+                "has diverged."
                 for site, names in shown["non_finite"].items()
             ]
         if shown.get("sites") == 0:

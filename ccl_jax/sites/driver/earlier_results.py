@@ -15,7 +15,7 @@ from ccl_jax.sites.driver.task import Summary
 
 def planned_steps(summary: Summary) -> int:
     """Returns the number of steps with which a finished run was called."""
-    return summary.get("planned_steps", summary["steps"])
+    return summary.get("planned_steps") or summary["steps"]
 
 
 def keep(directory: RunDirectory, summary: Summary, steps: int) -> None:

@@ -11,6 +11,7 @@ the sum to any neighbour that asks for it; see `_transport.handover` and `histor
 
 import contextlib
 import functools
+import itertools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -41,7 +42,7 @@ _MAX_NAMED_LEAVES = 200
 # A float64 takes at most 24 characters in JSON. The rest is for the separators.
 _CHARACTERS_PER_NUMBER = 32
 
-_FACT_TYPES: dict[str, type] = {"layout": str, "forms": dict, "problem": str}
+_FACT_TYPES: dict[str, type] = {"layout": str, "forms": dict, "problem": str, "columns": dict}
 _SHARED_TYPES: dict[str, type] = {"sites": list, "entries": list, "sums": list}
 _ENTRY_TYPES: dict[str, type] = {"salt": str, "keyed_digest": str, "certificate": str}
 
@@ -55,11 +56,13 @@ class Summands(NamedTuple):
       arrays: Its finite float64 and int64 arrays, whose sums cannot overflow.
       forms: The original dtype and shape of each array, by name.
       problem: An error message if the site's values cannot be summed, and otherwise "".
+      columns: The labels of the arrays' axes, in the form that `comparison` compares.
     """
 
     arrays: list[np.ndarray]
     forms: dict[str, str]
     problem: str = ""
+    columns: dict[str, Any] | None = None
 
 
 class JointSum:
@@ -89,6 +92,7 @@ class JointSum:
         layout = frames.checksum(list(summands.forms.items()))
         forms = summands.forms if len(summands.forms) <= _MAX_NAMED_LEAVES else {}
         facts = {"layout": layout, "forms": forms, "problem": summands.problem}
+        facts["columns"] = summands.columns or {}
         digest = f"{layout} {fingerprints.digest(summands.arrays)}"
         self._own = run_identity.OwnData(digest, facts, {}, connection)
         self._call = history.Call(connection, directory, history.name_of_sum(label))
@@ -326,6 +330,11 @@ def _check_facts(roster: Entries, names: Sequence[str]) -> None:
     for own in facts:
         if own["problem"]:
             raise ValueError(frames.printable(own["problem"]))
+    # A site without labels must not hide a difference between two others.
+    labelled = [(name, x["columns"]) for name, x in zip(names, facts, strict=True) if x["columns"]]
+    for one, other in itertools.combinations(labelled, 2):
+        if problem := comparison.describe_difference(*one, *other):
+            raise ValueError(frames.printable(problem, 2000))
     first = facts[0]
     for name, other in zip(names, facts, strict=True):
         if other["layout"] == first["layout"]:

@@ -104,6 +104,10 @@ class Task(abc.ABC):
         """Calls the user's code for a completed step, which is saved if that code raises."""
         return
 
+    def report_on_data(self) -> str:
+        """After a non-finite value has ended the run, tells whether this site's data are the cause."""
+        return ""
+
     def skips_non_finite(self) -> bool:
         """Whether the optimizer copes with a mean gradient that is not finite."""
         return False

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.sites._transport import failures
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
 from ccl_jax.sites.driver import absences, ending, final_report, fingerprints, replicas, step_times
@@ -96,6 +97,8 @@ class Driver:
             step = self._save(is_leaving=True)
             if isinstance(error, Stopped):
                 raise Stopped(error.signal, step) from None
+            if isinstance(error, ConnectionError) and failures.NON_FINITE in str(error):
+                error.args = (f"{error} {self._task.report_on_data()}".strip(),)
             raise
         entries = {
             "run_id": self._run_id,
