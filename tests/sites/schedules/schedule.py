@@ -24,7 +24,7 @@ from tests.sites.schedules.plan import DAMAGES, EPOCHS, EXACT_METHODS, METHODS, 
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
 
 # Generous, because compiling on a busy machine counts too.
-_HANG_SECONDS = 30
+_HANG_SECONDS = 120
 
 # For a part of an error message, the faults that can cause it.
 _CAUSES = {

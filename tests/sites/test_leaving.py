@@ -1,0 +1,79 @@
+"""What the other sites do when one leaves, over real connections."""
+
+import shutil
+
+import numpy as np
+import pytest
+
+from ccl_jax.sites._transport import node
+from ccl_jax.sites.arrays._task import ArrayTask
+from tests.sites.test_connections import wait_until
+from tests.sites.test_sum_over_sites import begin, log_of, results, total
+from tests.support.array_sites import NAMES, Crash, assert_close, classifier, crash_at, train
+
+
+@pytest.fixture(autouse=True)
+def quick_redial(monkeypatch):
+    monkeypatch.setattr(node, "_REDIAL_SECONDS", 0.05)
+
+
+def finish_without_c(program, folder):
+    def run(name):
+        on_step = crash_at(2) if name == "c" else None
+        return train(program, folder, name, steps=6, patience=1, on_step=on_step)
+
+    a, b, c = (begin(run, name) for name in NAMES)
+    assert isinstance(c.exception(60), Crash)
+    return results([a, b])
+
+
+def test_an_extension_with_another_rate_continues_without_a_site_that_has_left(folder):
+    finish_without_c(classifier("dsgd"), folder)
+    slower = classifier("dsgd", learning_rate=0.01)
+    for result in results([begin(train, slower, folder, name, patience=1) for name in "ab"]):
+        assert result.summary["steps"] == 12 and result.summary["sites_without_result"] == ["c"]
+        assert result.summary["changes"] == [{"step": 6, "changed": ["the learning rate"]}]
+
+
+@pytest.mark.slow_except("keeps")
+@pytest.mark.parametrize("directory", ["keeps", "loses"])
+def test_a_returning_site_gets_the_result_from_neighbours_in_a_later_sum(directory, folder):
+    program = classifier("dsgd")
+    finished, _ = finish_without_c(program, folder)
+    sums = [begin(total, folder, name) for name in "ab"]
+    wait_until(lambda: all("Starting the sum" in log_of(folder, name) for name in "ab"))
+    if directory == "loses":
+        shutil.rmtree(folder / "c")
+    late = begin(train, program, folder, "c", steps=6, patience=1).result(60)
+    assert_close(late.consensus, finished.consensus, atol=0)
+    assert results([*sums, begin(total, folder, "c")]) == [321.0] * 3
+
+
+def test_any_exception_reaches_the_other_sites_without_its_text(folder, monkeypatch):
+    items, program = ArrayTask.items, classifier()
+
+    def fail_at_c(task, step):
+        for number, item in enumerate(items(task, step)):
+            if task._site == 2 and number == 3:
+                raise KeyError("patient 4711")
+            yield item
+
+    monkeypatch.setattr(ArrayTask, "items", fail_at_c)
+    *others, own = (begin(train, program, folder, name, patience=0.5) for name in NAMES)
+    assert isinstance(own.exception(60), KeyError)
+    for name, other in zip("ab", others, strict=True):
+        assert "program at c has raised an exception (KeyError)" in str(other.exception(60))
+        assert "patient" not in log_of(folder, name)
+
+
+def test_no_site_waits_for_one_whose_program_has_moved_on(folder):
+    program = classifier()
+
+    def run(name):
+        with pytest.raises(Crash if name == "c" else ConnectionError) as error:
+            on_step = crash_at(2) if name == "c" else None
+            train(program, folder, name, patience=np.inf, on_step=on_step)
+        assert name == "c" or "program at c has raised" in str(error.value)
+        return total(folder, name, workdir=folder / f"next {name}")
+
+    assert results([begin(run, name) for name in NAMES]) == [321.0] * 3
