@@ -20,5 +20,6 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   final_report, absences who took part in which steps
   joint_sum, stored_sums a sum over all sites outside of training, and its file
   history                the earlier sums and runs of a program, which a neighbour may still need
+  stored_failure         the failure that has ended a run for good
   earlier_results        the results of a run before it was extended
 """

@@ -25,6 +25,7 @@ from ccl_jax.sites.driver import (
     earlier_results,
     history,
     run_identity,
+    stored_failure,
     stored_sums,
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
@@ -134,6 +135,8 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         self._check_batch_size(task)
+        if (failure := stored_failure.read(self._directory)) is not None:
+            self.neighbors.recall(failure)
         recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
         with recording, self._announcing_errors():
             summary = self._train(task)
@@ -200,7 +203,7 @@ class Site:
 
     @contextlib.contextmanager
     def _announcing_errors(self) -> Iterator[None]:
-        """Tells the neighbours about an error that ends the context."""
+        """Tells the neighbours about an error that ends the context, and stores a final one."""
         process = self.node.process
         try:
             yield
@@ -214,6 +217,9 @@ class Site:
             if error is not process.failure:
                 process.depart(failures.of_exception(process.name, error))
             raise
+        finally:
+            if process.departure is not None and process.departure.is_final:
+                stored_failure.write(self._directory, process.departure)
 
     def _id_of(self, roster: Entries) -> str:
         steps = self.node.process.settings.get("steps") if self._call else None

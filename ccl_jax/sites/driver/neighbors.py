@@ -52,6 +52,9 @@ _GRADIENT_MESSAGES = ("gradients", "mean of all agents", "state")
 # The longest time for which a failed site stays to deliver its failure and its last messages.
 _DELIVERY_SECONDS = 60
 
+# The longest time for which a site waits for its neighbours to try a failed run again.
+_RETRY_SECONDS = 60
+
 # A site that fails at the start has no run directory to resume.
 _RESTART_ADVICE = "all sites with --resume, or with a new --workdir if the run had not begun yet"
 
@@ -129,6 +132,7 @@ class Neighbors(Exchange):
         self.is_state_finite = True
         self.skips_non_finite: Callable[[], bool] = lambda: False
         self.end_step: int | None = None
+        self._earlier_failure: Failure | None = None
 
     def begin_waiting(self) -> None:
         """Starts the time after which `is_time_for_note` is true."""
@@ -191,6 +195,14 @@ class Neighbors(Exchange):
                     self.check_for_failures()
                 self._report_wait(neighbor)
                 time.sleep(0.05)
+
+    def recall(self, failure: Failure) -> None:
+        """Assumes that a neighbour has left after this earlier failure, unless it connects soon."""
+        self._earlier_failure = failure
+        for link in self.links.values():
+            with link.changed:
+                if link.outages.instance is None and link.failure is None:
+                    link.failure = failure
 
     def check_for_failures(self) -> None:
         """Raises ConnectionError if a neighbour has failed, and there is no point in waiting for it."""
@@ -411,6 +423,8 @@ class Neighbors(Exchange):
         """Whether a neighbour has left after a failure, and is not worth waiting for any more."""
         if (failure := link.failure) is None or link.connection is not None:
             return False
+        if failure is self._earlier_failure:
+            return link.outages.exceed(min(self.patience_seconds, _RETRY_SECONDS))
         will_continue = self._may_continue_without_sites and self.patience_seconds < math.inf
         return self._is_overdue(link) or (failure.is_final and not will_continue)
 

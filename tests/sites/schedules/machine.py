@@ -160,6 +160,7 @@ def install(patch):
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
     patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
     patch.setattr(joint_sum, "PATIENCE_SECONDS", 2.5)
+    patch.setattr("ccl_jax.sites.driver.neighbors._RETRY_SECONDS", 1.0)
     patch.setattr(start, "_RETURN_SECONDS", 1.0)
     patch.setattr(history, "of", lambda _: local.life.calls)
     _install_small_parts(patch)

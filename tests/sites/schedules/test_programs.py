@@ -94,3 +94,11 @@ def test_a_sum_names_the_site_that_has_left_the_run_before_it(tmp_path):
     plan = fixed("continues", calls, ("permanent loss", "c", "0: after step 2", 0))
     stopped = carry_out(plan, tmp_path).stopped
     assert all("c left the previous run and has not returned" in stopped[name] for name in "ab")
+
+
+def test_a_restarted_site_does_not_wait_in_a_diverged_run_for_sites_that_have_exited(tmp_path):
+    calls = [Call(0, steps=6, outlier_at="b"), Call(1, "mean")]
+    plan = fixed("exact", calls, patience=math.inf)
+    plan.faults.append(Fault("kill", "c", "1: write sum-mean.json", 2, 0.5, 0))
+    carry_out(plan, tmp_path)
+    assert "a non-finite value" in log_of(tmp_path, "c", 0).partition("Resuming the run")[2]
