@@ -251,6 +251,7 @@ def _install_signals(patch):
     _before(patch, Neighbors, "check_before_start", before_start)
     _before(patch, joint_sum._AllSites, "_raise_if_ended", before_start)
     _before(patch, joint_sum, "_unconfirmed", before_start)
+    _before(patch, Neighbors, "_needs_delivery", lambda *_: local.life.check())
 
 
 def _install_disks(patch):
