@@ -62,7 +62,7 @@ _WITHOUT = (
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
     *("devices", "batch_devices", "spmd", "distributed", "pack_seeds", "baseline"),
-    *("task", "steps_per_epoch"),
+    *("task", "steps_per_epoch", "eval_all_agents"),
     *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]

@@ -12,6 +12,7 @@ import numpy as np
 from ccl_jax import _messages, ranges
 from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
+from ccl_jax._library.missing_values import MissingValues
 from ccl_jax.data import feeds, site_batches
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
@@ -90,9 +91,6 @@ class AnnotatedBatch(Batch):
         return cls.of(children[:3], *children[3:])
 
 
-SubsampledBatch = AnnotatedBatch  # The name by which sites build their subsets.
-
-
 @_messages.python_names()
 def batches(
     inputs: PyTree,
@@ -111,7 +109,8 @@ def batches(
     In each epoch, every agent sees each of its samples once. If the agents need different numbers of
     batches, each spreads its samples evenly over the epoch, so that every step represents all the
     data. All batches have the same shape: they are padded with samples of the same agent, repeated if
-    necessary. Their mask is False: they enter batch statistics, but their losses are ignored.
+    necessary. Their mask is False: they enter batch statistics, but their losses are ignored. The first
+    missing or infinite value in a batch causes a warning.
 
     An agent with fewer samples than an epoch has steps has some empty batches. "fedavg" with weights or
     sampling then trains on the first example of the padding, so that the agent keeps its weight. This
@@ -166,6 +165,7 @@ def batches(
         warn_about_ignored_labels(labels, weights)
 
     has_empty_batches = shards.sizes.min() < shuffler.steps
+    missing_values = MissingValues()
 
     def batch_at(epoch: int, position: int, rows: np.ndarray, is_real: np.ndarray) -> Batch:
         mask, origin, spare = weighted_mask(rows, is_real, weights), None, None
@@ -177,6 +177,7 @@ def batches(
             )
             mask, origin = scaled, (mask, positions)
         batch = select(inputs, labels, rows, mask)
+        missing_values.check(batch.inputs, batch.labels, rows)
         return (
             batch if origin is None and spare is None else AnnotatedBatch.of(batch, origin, spare)
         )
@@ -246,12 +247,16 @@ def private_batches(
     if groups is not None:
         groups = _as_groups(groups, shards, samples)
     sampler, all_agents = Sampler(mechanism, shards, seed or 0, groups), slice(None)
+    missing_values = MissingValues()
 
     def iterate() -> Iterator[PrivateBatch]:
         for epoch in itertools.count(1):
             keys = sampler.noise_keys(epoch, all_agents)
             for indices, key in zip(sampler.indices(epoch, all_agents), keys, strict=True):
-                yield budget.sampled(mechanism, *_fetch(inputs, labels, shards, indices), key)
+                rows, mask = _padded_rows(shards, indices)
+                batch = select(inputs, labels, rows, mask)
+                missing_values.check(batch.inputs, batch.labels, rows)
+                yield budget.sampled(mechanism, *batch, key)
 
     return itertools.islice(iterate(), mechanism.steps)
 
@@ -313,13 +318,13 @@ def as_weights(weights: Any, samples: int) -> np.ndarray:
     return weights
 
 
-def _fetch(inputs: PyTree, labels: PyTree, shards: Partition, indices: np.ndarray) -> Batch:
+def _padded_rows(shards: Partition, indices: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     mask = indices != feeds.PADDING
     # Padding repeats real samples of the same agent, whose gradients are finite.
     first_samples = np.array([shard[0] for shard in shards.indices])
     rows = np.where(mask, indices, first_samples[:, None])
     feeds.fill_gaps(rows, mask)
-    return select(inputs, labels, rows, mask)
+    return rows, mask
 
 
 def select(inputs: PyTree, labels: PyTree, rows: np.ndarray, mask: np.ndarray) -> Batch:

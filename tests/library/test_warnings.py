@@ -160,3 +160,18 @@ def test_bfloat16_is_reported_as_slow_only_on_a_cpu():
 
     run = ccl_jax.prepare(ccl_jax.Config(dataset="digits", model="digits-cnn", dtype="bfloat16"))
     assert any("slower than in float32" in note for note in trainer.notes(run))
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_batches_name_the_first_missing_value_once(is_private):
+    inputs, labels = {"labs": np.ones((40, 3), np.float32)}, np.zeros(40, int)
+    inputs["labs"][27, 2] = np.nan
+    shards = np.arange(40).reshape(2, 20)
+    batches = ccl_jax.batches(inputs, labels, shards, 4, epochs=3)
+    if is_private:
+        mechanism = ccl_jax.privacy.calibrate(3.0, steps=20, dataset_size=20, sampling_rate=0.5)
+        batches = ccl_jax.private_batches(inputs, labels, shards, mechanism)
+    expected = r"inputs\['labs'\]\[27, 2\] is nan, in a sample of agent 1"
+    with pytest.warns(UserWarning, match=expected) as warned:
+        list(batches)
+    assert len(warned) == 1

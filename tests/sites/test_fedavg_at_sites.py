@@ -7,8 +7,6 @@ import ccl_jax
 from tests.support import array_sites
 from tests.support.array_sites import SHARDS, Crash, X, Y, assert_close, crash_at, train
 
-pytestmark = pytest.mark.slow
-
 
 def make_program(**hyperparameters):
     init, step = ccl_jax.make_train_step(

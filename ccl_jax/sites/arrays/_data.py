@@ -72,7 +72,9 @@ class SiteData:
         privacy: Mechanism | None,
         read_threads: int = 0,
         site_batch_size: int | None = None,
+        fills_empty_batches: bool = False,
     ) -> None:
+        self._fills_empty_batches = fills_empty_batches
         if site_batch_size is not None:
             site_batches.check_not_private(privacy is not None)
         self.site_batch_size = site_batches.checked_size(
@@ -136,7 +138,8 @@ class SiteData:
 
         @functools.lru_cache(maxsize=2)
         def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
-            return feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+            rows, mask = feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+            return rows, feeds.filled(mask) if self._fills_empty_batches else mask
 
         def batch_of(step: int) -> batching.Batch:
             epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
@@ -168,7 +171,7 @@ class SiteData:
             mask = batching.weighted_mask(rows, mask, data.weights)
             rows, weights, positions = subsample(rows, mask)
             inputs, targets = data.take(rows, epoch)
-        return batching.SubsampledBatch.of((inputs, targets, weights), (mask, positions))
+        return batching.AnnotatedBatch.of((inputs, targets, weights), (mask, positions))
 
     def _private_batch_function(self, privacy: Mechanism) -> Callable[[int], Any]:
         numbers, lock = np.arange(self._size), threading.Lock()

@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import _messages, ranges
+from ccl_jax import _messages, algorithms, ranges
 from ccl_jax._library import step_parts
 from ccl_jax.devices import environment
 from ccl_jax.runs.checkpoints import Stopped
@@ -235,7 +235,15 @@ def train_at_site(
     read_threads = _checks.whole_number("read_threads", read_threads, 0)
     criterion = _checks.criterion(best_metric, best_mode)
     own_data = _data.SiteData(
-        data, weights, groups, batch_size, seed, privacy, read_threads, site_batch_size
+        data,
+        weights,
+        groups,
+        batch_size,
+        seed,
+        privacy,
+        read_threads,
+        site_batch_size,
+        fills_empty_batches=algorithms.has_server_model(parts.algorithm),
     )
     validating = _checks.validation_options(
         validation,

@@ -181,7 +181,7 @@ class ImageTask(Training, Task):
         state, progress, row = loop.evaluate_and_merge(state, progress, self.evaluate, merge)
         if not progress.totals.steps:  # The site has rejoined after the last step.
             row |= dict.fromkeys(Totals().means(), math.nan)
-        if problem := divergence.explain_last(row):
+        if problem := divergence.explain_last(row, self.options.untrained_loss):
             self._diverge(row, problem)
         self._report.epoch(row)
         return state, progress.next_epoch(row, clock.lap()), self.evaluator.consensus

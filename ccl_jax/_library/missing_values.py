@@ -1,0 +1,33 @@
+"""Warns about missing values in batches, which would otherwise look like a divergence."""
+
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax import _messages
+
+
+class MissingValues:
+    """Reports the first value that is not finite. A model may mask it, so it is not an error.
+
+    The batches are checked instead of the whole arrays, which may be too large to read in advance.
+    """
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def check(self, inputs: Any, labels: Any, rows: np.ndarray) -> None:
+        """Checks arrays `[agents, batch, ...]` that hold the samples `rows [agents, batch]`."""
+        for name, tree in (("inputs", inputs), ("labels", labels)):
+            for path, array in jax.tree.leaves_with_path(tree):
+                if self._has_warned or array.dtype.kind != "f" or np.isfinite(array).all():
+                    continue
+                agent, position, *rest = np.argwhere(~np.isfinite(array))[0].tolist()
+                index = [int(rows[agent, position]), *rest]
+                _messages.warn(
+                    f"{name}{jax.tree_util.keystr(path)}{index} is {array[agent, position, *rest]}, in "
+                    f"a sample of agent {agent}. Unless your model or loss masks such values, their "
+                    "gradient is not finite at any learning rate. Replace them, or remove these samples."
+                )
+                self._has_warned = True
