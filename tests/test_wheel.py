@@ -106,7 +106,6 @@ def test_the_wheel_is_what_runs(run, installed):
     assert [Path(name).parents[1] for name in out.split()] == [installed, installed], err
 
 
-@pytest.mark.slow
 def test_lists(run):
     code, out, err = run("-m", "experiments.study", "--list")
     assert code == 0 and out.count("\n") == len(catalogue.names()), err

@@ -79,7 +79,6 @@ def compare(method, network, pattern, reference, graph=RING, **hyperparameters):
     assert Clock().after(metrics.traffic).seconds == pytest.approx(float(seconds), rel=1e-6)
 
 
-@pytest.mark.slow_except("slow links-star")
 @pytest.mark.parametrize(
     "network, graph",
     [("instant messages", "ring"), ("unequal agents", "full"), ("slow links", "star")],
@@ -92,7 +91,6 @@ def test_ad_psgd_equals_the_event_loop(network, graph):
     compare("ad-psgd", network, pattern, reference, graphs.make(graph, AGENTS), momentum=0.5)
 
 
-@pytest.mark.slow_except("unequal agents-previous", "instant messages-age")
 @pytest.mark.parametrize(
     "network, merge",
     [
@@ -133,7 +131,6 @@ def test_one_way_messages_do_not_wait_for_the_latency():
     assert Clock().after(metrics.traffic).seconds < 0.1 * (STEPS + 1)
 
 
-@pytest.mark.slow
 def test_the_peers_follow_the_seed_and_not_the_devices():
     def params(seed, devices=1):
         init, step = build("gossip-learning", speeds_of("unequal agents"), seed=seed)

@@ -84,7 +84,6 @@ def linear_step(agents, algorithm="tree-all-reduce"):
     return step, init(jnp.zeros((3, 4)), batch[0][0]), batch
 
 
-@pytest.mark.slow_except("pmap")
 @pytest.mark.parametrize("spmd", ["shard_map", "pmap"])
 def test_agents_share_one_state_on_several_devices(float64, spmd):
     step, alone, batch = linear_step(1, "optax")

@@ -38,7 +38,6 @@ class Small(nn.Module):
         return features, layers.dense(features, CLASSES, dtype=jnp.float32, name="head")
 
 
-@pytest.mark.slow_except("qg-dsgdm-n", "tree-all-reduce", "relaysgd", "dpa", "ad-psgd")
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_method_with_ccl_is_lowered(name):
     method = algorithms.get(name)
@@ -66,7 +65,6 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow_except("soap-tpu", "private-tpu", "polar-tpu")
 @pytest.mark.parametrize("platform", BACKENDS)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_private_steps_and_decompositions_are_lowered(variant, platform):

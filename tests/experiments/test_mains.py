@@ -87,7 +87,6 @@ def test_digits_compares_three_methods(tmp_path):
     assert is_picture(comparison / "figures" / "accuracy.png")
 
 
-@pytest.mark.slow
 def test_a_method_that_diverges_does_not_end_a_comparison(tmp_path, capsys):
     flags = (*QUICK, "--epochs=2", "--eval_every=1", "--nofigures", f"--workdir={tmp_path}")
     assert run(digits, *flags, "--lambda_m=1e30") == 1

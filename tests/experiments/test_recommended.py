@@ -61,7 +61,6 @@ def test_other_flags_keep_their_meaning(flags, lr, is_relative, has_note, capsys
     assert ("absolute learning rate" in capsys.readouterr().err) == has_note
 
 
-@pytest.mark.slow_except("site")
 @pytest.mark.parametrize("command", ["digits", "site"])
 def test_a_run_of_the_absolute_preset_resumes_with_its_command(command, tmp_path, monkeypatch):
     data, workdir = tmp_path / "data", tmp_path / "run"

@@ -140,7 +140,6 @@ def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
         assert figure.width / figure.height == pytest.approx(16 / 9, abs=0.01)
 
 
-@pytest.mark.slow
 def test_the_site_command_trains_and_reports_fold_0(root, printed, tmp_path, capsys):
     flags = [f"--simulate={root / 'data'}", f"--workdir={tmp_path}", "--nofigures"]
     assert site.main(["site", *flags, *common(root)]) == 0
@@ -230,7 +229,6 @@ def test_predict_explains_what_a_report_offers(flag, message, root, printed, cap
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_dicom_sites_over_several_draws(root, tmp_path, capsys):
     rng = np.random.default_rng(0)
     for number in range(72):

@@ -171,7 +171,6 @@ def test_image_files_are_read_in_the_size_of_the_network(config, tmp_path):
     assert "agents have the same features" in said and "lr is 0.1: " in said
 
 
-@pytest.mark.slow
 def test_solar_compares_the_sites_of_a_folder(config, tmp_path, capsys):
     """Sites alone send nothing; together they do."""
     for site in ("north", "south"):

@@ -135,7 +135,6 @@ def masked_batch():
     return normal(AGENTS, BATCH, 2), labels_of(AGENTS, BATCH), mask
 
 
-@pytest.mark.slow_except("ccl", "faults", "pmap")
 @pytest.mark.parametrize("options", SETTINGS.values(), ids=SETTINGS)
 def test_cross_entropy_as_a_loss_fn_equals_the_built_in_loss(float64, options):
     assert_same_as_built_in(masked_batch(), **options)

@@ -80,9 +80,6 @@ def test_each_step_uses_the_next_neighbours(count):
         assert metrics.losses["model_variant"][step, agent] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.slow_except(
-    "unequal_degrees-1-12-options0", "unequal_degrees-1-24-options2", "two_rounds-1-4-options4"
-)
 @pytest.mark.parametrize(
     ("graph", "count", "steps", "options"),
     [

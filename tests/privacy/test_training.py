@@ -98,9 +98,6 @@ METHODS = {name: {"algorithm": name} for name in algorithms.REGISTRY} | {
 }
 
 
-@pytest.mark.slow_except(
-    "qg-dsgdm-n", "ccl", "recommended", "relaysgd", "choco-sgd", "ad-psgd", "cga"
-)
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_reads_the_data_only_through_the_private_gradient(method):
     """With a negligible clipping norm, other data must give the same state and the same traffic."""

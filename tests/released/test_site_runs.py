@@ -95,7 +95,6 @@ def test_a_site_without_its_directory_rejoins_a_validated_gossip_run_of_f8f7ed5c
         assert not summary["sites_without_result"] and not summary["sites_with_other_consensus"]
 
 
-@pytest.mark.slow_except("diloco-weights1-0.005-689b4683", "all-reduce-weights3-1e-05-689b4683")
 @pytest.mark.filterwarnings("ignore:Package versions have changed")
 @pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 @pytest.mark.parametrize("folder", ["689b4683"], indirect=True)

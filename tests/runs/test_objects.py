@@ -58,7 +58,6 @@ def assert_equal_trees(one, other):
     jax.tree.map(np.testing.assert_array_equal, one, other)
 
 
-@pytest.mark.slow
 def test_objects_train_exactly_like_the_names_that_they_replace(tmp_path):
     np.savez("data.npz", x=PIXELS, y=LABELS)
     config = CONFIG.replace(agents=4, batch_size=8, lambda_m=0.1, lambda_d=0.1)

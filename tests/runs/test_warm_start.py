@@ -26,7 +26,6 @@ def train(classes, width=5, **settings):
     return ccl_jax.train(CONFIG.replace(**settings), data, model=Net(len(classes), width))
 
 
-@pytest.mark.slow
 def test_an_export_starts_a_run_with_other_agents_and_classes(tmp_path, capsys):
     earlier = train(["cat", "dog"])
     path = str(export.export(earlier.run, "npz", path=tmp_path / "earlier.npz"))

@@ -130,7 +130,6 @@ def test_sites_compute_the_simulation_despite_a_crash(name, folder):
     assert [json.loads(row)["step"] for row in rows] == list(range(1, STEPS + 1))
 
 
-@pytest.mark.slow
 def test_a_finished_run_is_returned_and_extended_but_not_changed(folder):
     program = classifier()
     np.save(folder / "x.npy", X[SHARDS[0]])

@@ -105,7 +105,6 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
 
 
-@pytest.mark.slow_except("5-True")
 @pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
 def test_the_feature_mean_is_released_once(
     crash_step, loses_directory, digits, tmp_path, monkeypatch
@@ -137,7 +136,6 @@ def test_the_feature_mean_is_released_once(
     assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0
 
 
-@pytest.mark.slow
 def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path, monkeypatch):
     centre, counted = centring.centre, []
 
@@ -157,7 +155,6 @@ def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path,
     np.testing.assert_array_equal(a, b)
 
 
-@pytest.mark.slow
 def test_a_site_that_missed_the_end_sees_only_its_own_scores(digits, tmp_path, monkeypatch):
     data, write_state = digits("ab"), SiteCheckpoints._write_state
     flags = {name: [*PRIVATE, "--patience=60", *flags_of(name, data, tmp_path)] for name in "ab"}

@@ -48,7 +48,6 @@ def entries(folder):
     return set(folder.rglob("*lambda*-cache"))
 
 
-@pytest.mark.slow
 def test_a_restart_finds_the_step_in_the_cache(configure, folder):
     settings = dict(jax.config.values)
     at_all_sites(train, classifier(), folder, steps=2)

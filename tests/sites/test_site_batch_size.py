@@ -51,7 +51,6 @@ def computed_lengths(monkeypatch):
     return lengths
 
 
-@pytest.mark.slow_except("tokens-samples", "examples-agents")
 @pytest.mark.parametrize("weighting", ["samples", "agents"])
 @pytest.mark.parametrize("kind", ["none", "examples", "tokens"])
 def test_the_expected_gradient_is_that_of_all_examples(kind, weighting):
@@ -329,7 +328,6 @@ def test_the_command_warns_if_a_site_loses_weight(digits, tmp_path, capsys):
     assert capsys.readouterr().err.count("lower that site's weight") == 1
 
 
-@pytest.mark.slow
 def test_a_loss_that_is_normalized_by_its_batch_has_the_same_validation_score(folder):
     lengths = set()
 

@@ -117,7 +117,6 @@ def test_refused_in_one_line(flags, says, no_backbone, tmp_path, monkeypatch, ca
     assert line.startswith("error: ") and says in line
 
 
-@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("seeds", [1, 2])
 def test_a_simulation_is_resumed_with_its_directory_alone(seeds, data, tmp_path):
     flags = ("--epochs=1", "--agents=2", "--lr=0.02", f"--seeds={seeds}")

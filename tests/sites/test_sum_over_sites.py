@@ -158,7 +158,6 @@ def test_a_sum_that_exceeds_the_largest_frame_reaches_a_site_that_only_dials(tmp
     assert "Received the sum" in log_of(tmp_path, "b")
 
 
-@pytest.mark.slow
 def test_a_site_with_an_empty_directory_gets_its_sums_while_the_others_train(folder):
     program, is_back = array_sites.classifier(), threading.Event()
 

@@ -371,7 +371,6 @@ def test_records_are_added_as_runs_finish_and_after_some_time_it_stops(
     assert command.main([*argv, "--hours=0"]) == 2
 
 
-@pytest.mark.slow_except("hash comment")
 @pytest.mark.parametrize(
     "first",
     ["", "\n", "# which study\n", "// which study\n"],

@@ -267,7 +267,6 @@ def test_runs_on_other_data_are_not_kept(train):
     assert len(train("--keep_runs")[0]) == 4
 
 
-@pytest.mark.slow_except("release")
 @pytest.mark.parametrize("origin", ["checkout", "release", "earlier layout"])
 def test_an_upgrade_is_reported_and_repeats_nothing(train, edit, monkeypatch, origin):
     train()
