@@ -39,7 +39,14 @@
                           `own_code` and the `inputs` of study records cover a user's compressor;
                           records with speeds have `modelled_seconds`, and may have `is_asynchronous`
     8                     the setting `logit_adjustment`, whose default is the behaviour of earlier runs,
-                          and with which a checkpoint has the agents' class counts
+                          and with which a checkpoint has the agents' class counts;
+                          `stored_rules` keeps the earlier behaviour for small agents, budgets with
+                          merging, names of links, asynchronous times and the evaluation of all agents;
+                          the setting `eval_all_agents`; the results of tasks list every client, with
+                          `evaluated_with`; study records have `package_code` instead of `shared_code`;
+                          sites discard logged compressed sums of earlier checkpoints (`has_old_tiles`);
+                          a real site stores the calls before its own (`history`), a divergence
+                          (`stored_failure`) and the results of shorter runs (`earlier_results`)
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
