@@ -18,7 +18,9 @@ _TILES_PER_TREE = 4
 # With few trees, there must still be enough tiles to forward one while the next arrives.
 _MIN_TILES = 16
 # The scales and factors of int4 add 7% to a matrix of this size, and more to a smaller one.
-_MIN_TILE_SIZE = 1 << 15
+_EFFICIENT_TILE_SIZE = 1 << 15
+# int4 and int2 send pieces of up to 1,024 entries with 8 bits.
+_MIN_TILE_SIZE = 1025
 # A stack of pieces is cut only where the padding adds at most this share.
 _MAX_PADDING = 0.02
 
@@ -99,10 +101,12 @@ def cut(layouts: Sequence[Layout], trees: int) -> list[Tiling]:
     """Returns the tilings with which arrays can be divided evenly among a number of trees."""
     total_size = sum(math.prod(layout.shape) for layout in layouts)
     max_size = total_size // max(_TILES_PER_TREE * trees, _MIN_TILES)
-    return [Tiling(layout, _tile_shape(layout, max_size)) for layout in layouts]
+    # A step lasts as long as its largest share travels, so even shares matter more than a few bytes.
+    min_size = min(_EFFICIENT_TILE_SIZE, max(total_size // (_TILES_PER_TREE * trees), _MIN_TILE_SIZE))
+    return [Tiling(layout, _tile_shape(layout, min_size, max_size)) for layout in layouts]
 
 
-def _tile_shape(layout: Layout, max_size: int) -> Shape:
+def _tile_shape(layout: Layout, min_size: int, max_size: int) -> Shape:
     """Divides a stack into groups of pieces, or each piece into nearly square parts."""
     taps, sides = (
         layout.piece_shape[: len(layout.taps)],
@@ -112,12 +116,12 @@ def _tile_shape(layout: Layout, max_size: int) -> Shape:
     def size() -> int:
         return math.prod(taps) * math.prod(sides)
 
-    if size() * layout.pieces <= max(max_size, _MIN_TILE_SIZE):
+    if size() * layout.pieces <= max(max_size, min_size):
         return (layout.pieces, *taps, *sides)
-    groups = range(max(max_size, _MIN_TILE_SIZE) // size(), 0, -1)
+    groups = range(max(max_size, min_size) // size(), 0, -1)
     fitting = (group for group in groups if -layout.pieces % group <= _MAX_PADDING * layout.pieces)
     pieces = next(fitting, 1)
-    while size() > max_size and size() >= 2 * _MIN_TILE_SIZE and max(sides, default=1) > 1:
+    while size() > max_size and size() >= 2 * min_size and max(sides, default=1) > 1:
         longest = sides.index(max(sides))
         sides[longest] = math.ceil(sides[longest] / 2)
     return (pieces, *taps, *sides)

@@ -112,10 +112,10 @@ class SiteCheckpoints(Checkpoints):
         file = self.path / str(step) / "site.json"
         return Notes(**json.loads(file.read_text())["notes"]) if file.exists() else Notes()
 
-    def compressed_whole_arrays(self, step: int) -> bool:
-        """Whether a checkpoint is from before format 7, whose compressed messages have no pieces."""
+    def has_old_tiles(self, step: int) -> bool:
+        """Whether a checkpoint is from before format 8, whose compressed sums were cut differently."""
         file = self.path / str(step) / "site.json"
-        return not file.exists() or "format" not in json.loads(file.read_text())
+        return not file.exists() or json.loads(file.read_text()).get("format", 0) < 8
 
     def read_link_state(self, step: int, copies_like: PyTree) -> LinkState:
         """Returns the state of the links at a checkpoint; `copies_like` gives the copies' structure."""

@@ -244,7 +244,7 @@ class Driver:
         self._position.advance(self._position.state)
         network = self._task.step.network
         has_compressed_sums = network.along_tree and network.compressor is not None
-        if has_compressed_sums and self._saved.compressed_whole_arrays(self._position.step):
+        if has_compressed_sums and self._saved.has_old_tiles(self._position.step):
             logs = {}  # A neighbour could not read them, and copies this site's state instead.
         return self._protocol.restore(self._notes.group, logs)
 

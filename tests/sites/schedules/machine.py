@@ -178,7 +178,7 @@ def _install_small_parts(patch):
     patch.setattr(_sum_plan, "_MIN_SHARE_BYTES", 4)
     patch.setattr(_sum_plan, "_ENOUGH_PARTS", 4)
     patch.setattr(_sum_plan, "_MIN_PART_BYTES", 4)
-    patch.setattr(_tiles, "_MIN_TILE_SIZE", 1100)
+    patch.setattr(_tiles, "_EFFICIENT_TILE_SIZE", 1100)
 
 
 def _install_short_logs(patch):
