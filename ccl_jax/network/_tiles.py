@@ -102,7 +102,9 @@ def cut(layouts: Sequence[Layout], trees: int) -> list[Tiling]:
     total_size = sum(math.prod(layout.shape) for layout in layouts)
     max_size = total_size // max(_TILES_PER_TREE * trees, _MIN_TILES)
     # A step lasts as long as its largest share travels, so even shares matter more than a few bytes.
-    min_size = min(_EFFICIENT_TILE_SIZE, max(total_size // (_TILES_PER_TREE * trees), _MIN_TILE_SIZE))
+    min_size = min(
+        _EFFICIENT_TILE_SIZE, max(total_size // (_TILES_PER_TREE * trees), _MIN_TILE_SIZE)
+    )
     return [Tiling(layout, _tile_shape(layout, min_size, max_size)) for layout in layouts]
 
 

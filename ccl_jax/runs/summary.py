@@ -137,12 +137,10 @@ def write_results(
         trained.timing,
         parameters=trained.parameters,
         best_checkpoint=best_checkpoint,
-        objective=dataclasses.asdict(
-            dataclasses.replace(run.objective, loss_fn=None, adjustment_factor=None)
-        ),
+        objective=dataclasses.asdict(dataclasses.replace(run.objective, loss_fn=None)),
     )
     summary |= more or {}
-    del summary["loss_fn"], summary["adjustment_factor"]
+    del summary["loss_fn"]
     del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
     if run.privacy is not None and run.data.guarantee is not None:
         summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()

@@ -56,6 +56,11 @@ class LossSettings:
         "times the logarithm of its own class frequencies to its logits; 0 disables it",
         ranges.NOT_NEGATIVE,
     )
+    fade_logit_adjustment: bool = setting(
+        True,
+        "let tau fall in proportion to the learning rate, once that has passed its peak; "
+        "--nofade_logit_adjustment keeps tau constant",
+    )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -84,7 +89,6 @@ class Objective(LossSettings, _Classes):
       privacy: The mechanism that makes the gradient differentially private; None for the exact one.
       loss_fn: The loss that replaces the cross-entropy; see `ccl_jax.make_train_step`.
       microbatch_size: The largest number of examples that are differentiated at once, or None.
-      adjustment_factor: The factor of `logit_adjustment` as a function of the step; None for 1.
 
     Raises:
       ValueError: A negative weight, norm or number of steps, or an unknown loss, option or distance.
@@ -99,7 +103,6 @@ class Objective(LossSettings, _Classes):
     privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
     loss_fn: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
     microbatch_size: int | None = dataclasses.field(default=None, kw_only=True)
-    adjustment_factor: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check(self)
@@ -235,12 +238,6 @@ class Objective(LossSettings, _Classes):
         if self.lambda_warmup_steps == 0:
             return jnp.float32(1.0)
         return jnp.minimum(1.0, step.astype(jnp.float32) / self.lambda_warmup_steps)
-
-    def tau(self, step: jax.Array) -> float | jax.Array:
-        """The strength of logit adjustment after `step` steps."""
-        if self.adjustment_factor is None:
-            return self.logit_adjustment
-        return self.logit_adjustment * self.adjustment_factor(step)
 
     def needs_of(self, name: str) -> tuple[str, ...]:
         """What a loss needs to receive."""

@@ -138,11 +138,6 @@ class TrainingSettings:
         "weights of the classes in the cross-entropy: balanced (inverse class frequencies), or a list "
         "such as defective:3,cracked:2; default: equal weights",
     )
-    fade_logit_adjustment: bool = of_method(
-        False,
-        "let --logit_adjustment fall like the learning rate of --schedule, without its warm-up",
-        keyword_only=True,
-    )
 
     def hyperparameters(self, epoch_steps: int | Fraction = 1) -> dict[str, Any]:
         """Those of the method that were given, and the steps of the run, where its schedules need them.

@@ -52,8 +52,8 @@ class TrainState(NamedTuple):
         numerators; `algorithm.models(state.params, state.algorithm)` returns the models.
       model_state: Other model variables, such as batch statistics, with leaves `[agents, ...]`.
       algorithm: The state of the algorithm, such as its momentum.
-      kept: The state of the feature losses, the class counts of logit adjustment, or the centre of
-        the features in a private run.
+      kept: The state of the feature losses, that of logit adjustment, or the centre of the
+        features in a private run.
       memory: The state of the network: references for compression, and the current faults.
       key: The random key of the run, from which the keys of each step are derived.
 
@@ -221,8 +221,7 @@ def _start_state(
         if memories := objective.memories(own):
             kept["memory"] = trees.stack(memories, agents)
     if objective.logit_adjustment:
-        counts = logit_adjustment.initial_counts(agents, objective.num_classes, params)
-        kept[logit_adjustment.CLASS_COUNTS] = counts
+        kept |= logit_adjustment.start(agents, objective.num_classes, params)
     state = TrainState(jnp.int32(0), params, model_state, algorithm_state, kept, Memory(), key)
 
     memory = Memory()
@@ -378,7 +377,7 @@ def make_step(
         )
 
         # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
-        adjustment, class_counts = _adjust_logits(objective, state, batch)
+        adjustment, adjustment_state = logit_adjustment.advance(objective, state.kept, batch, lr)
         grads, aux = local_gradients(
             state.step, keys, mixed, known.own_stats, batch, received | adjustment
         )
@@ -396,7 +395,7 @@ def make_step(
         if comm.used_gradients is not None:
             trains &= comm.used_gradients
         model_state, kept = _skip_idle_agents(trains, aux, known.own_stats, state.kept)
-        kept |= class_counts
+        kept |= adjustment_state
         statistics = batch_statistics.select(
             model_state, batch_statistics.updated_leaves(model, *shapes)
         )
@@ -481,18 +480,6 @@ def _make_cross_gradient(model: FunctionalModel, objective: Objective) -> Callab
         return gradient_fn(*variables, batch, adjustment, 1.0, key)[0]
 
     return cross_gradient
-
-
-def _adjust_logits(
-    objective: Objective, state: TrainState, batch: Batch
-) -> tuple[dict[str, jax.Array], dict[str, jax.Array]]:
-    """Returns the loss's input and the new entry of `kept` for logit adjustment, or neither."""
-    if not objective.logit_adjustment:
-        return {}, {}
-    counts = state.kept[logit_adjustment.CLASS_COUNTS]
-    counts = logit_adjustment.add_batch(counts, batch.labels, batch.mask)
-    shift = logit_adjustment.shift(counts, objective.tau(state.step))
-    return {logit_adjustment.SHIFT: shift}, {logit_adjustment.CLASS_COUNTS: counts}
 
 
 def _dropout_keys(state: TrainState, comm: Round) -> jax.Array:

@@ -60,9 +60,6 @@ def make_parts(
         raise ValueError(
             "--budget_seconds requires --seconds_per_step, the time that an agent computes per step."
         )
-    adjustment_factor = None
-    if config.fade_logit_adjustment:
-        adjustment_factor = schedules.make(config.schedule, 1.0, int(steps * config.epochs))
     topology = objects.topology or make_topology(config)
     objective = training.Objective(
         num_classes,
@@ -72,7 +69,6 @@ def make_parts(
         measure=config.measure_heterogeneity,
         lambda_warmup_steps=int(steps * config.lambda_warmup_epochs),
         loss_fn=None if config.task is None else tasks.get(config.task).loss_fn,
-        adjustment_factor=adjustment_factor,
     )
     network, objective = assemble(
         algorithms.get(config.algorithm),

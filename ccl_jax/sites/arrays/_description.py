@@ -81,6 +81,8 @@ def describe(
         **_NO_VALIDATION,
         **_of_initial_state(program),
     }
+    if parts.objective.logit_adjustment:  # The descriptions of earlier runs lack this key.
+        settings["logit_adjustment"] = parts.objective.logit_adjustment
     local = {}
     if validation is not None:
         values = (
