@@ -12,8 +12,8 @@ import numpy as np
 from ccl_jax import _messages, ranges
 from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
-from ccl_jax._library.missing_values import MissingValues
 from ccl_jax.data import feeds, site_batches
+from ccl_jax.data.missing_values import MissingValues, warn_about_masks
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
 from ccl_jax.randomness import check_seed
@@ -150,6 +150,7 @@ def batches(
       (2, 2, 2) [[True, False], [True, True]]
       (2, 2, 2) [[True, False], [True, True]]
     """
+    warn_about_masks("The dataset", (inputs, labels))
     inputs, labels, samples = as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     ranges.check_range("epochs", epochs, ranges.at_least(0))
@@ -241,6 +242,7 @@ def private_batches(
             "A seed would reveal the noise of a secret mechanism. Remove the seed, or calibrate with "
             "secret=False for a simulation that is not private."
         )
+    warn_about_masks("The dataset", (inputs, labels))
     inputs, labels, samples = as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     check_seed(seed or 0)

@@ -52,10 +52,10 @@ def evaluate(
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:
-      The "loss" and the metrics, by name.
+      The "loss" and the metrics, by name. If an example's loss is not finite, a warning names its row.
 
     Raises:
-      ValueError: If the data do not fit the model, or if a metric is unknown.
+      ValueError: If the shapes of the data do not fit the model, or if a metric is unknown.
 
     Example:
       >>> def apply_fn(w, x):
@@ -82,7 +82,23 @@ def evaluate(
     values = scoring.compute(scoring.scorer.totals(variables, held_out))
     if "auc" in scoring.names:
         values["auc_error"] = 0.0
+    if not np.isfinite(values["loss"]):
+        _warn_about_bad_example(scoring.scorer, variables, held_out)
     return values
+
+
+def _warn_about_bad_example(
+    evaluator: scorer.Scorer, variables: scorer.Variables, data: scorer.Examples
+) -> None:
+    """Parameters that are not finite fail on all examples, which says nothing about the data."""
+    if not all(np.isfinite(x).all() for x in jax.tree.leaves(variables[0])):
+        return
+    if (row := evaluator.first_non_finite(variables, data)) is not None:
+        _messages.warn(
+            f"The loss of row {row} of the data is not finite. Check that example for missing values, "
+            "and for labels or token ids outside the model's range. If it is valid, the model has "
+            "diverged."
+        )
 
 
 class Scoring:

@@ -10,7 +10,7 @@ import csv
 import math
 import re
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -58,9 +58,9 @@ class _Columns(NamedTuple):
     bandwidth: int | None
 
 
-def read(path: str) -> LinkFile:
-    """Reads a CSV file or a spreadsheet, or raises ValueError."""
-    header, rows, separator = _find_table(path)
+def read(path: str, names: Collection[str] = ()) -> LinkFile:
+    """Reads a CSV file or a spreadsheet, or raises ValueError. Expected `names` reveal the encoding."""
+    header, rows, separator = _find_table(path, names)
     columns = _find_columns(path, header, rows)
     used = [k for k in columns if k is not None]
     for line, row in rows.items():
@@ -96,9 +96,9 @@ def read(path: str) -> LinkFile:
     return LinkFile(links, remarks)
 
 
-def _find_table(path: str) -> tuple[list[str], _Rows, str]:
+def _find_table(path: str, names: Collection[str]) -> tuple[list[str], _Rows, str]:
     """Returns the header, the rows below it and their separator."""
-    readings = [(rows, separator) for rows, separator in _readings(path) if len(rows) > 1]
+    readings = [(rows, separator) for rows, separator in _readings(path, names) if len(rows) > 1]
     tables = [
         (header, {k: row for k, row in rows.items() if k > line}, separator)
         for rows, separator in readings
@@ -114,7 +114,7 @@ def _find_table(path: str) -> tuple[list[str], _Rows, str]:
     return tables[0]
 
 
-def _readings(path: str) -> Iterator[tuple[_Rows, str]]:
+def _readings(path: str, names: Collection[str]) -> Iterator[tuple[_Rows, str]]:
     """Yields the rows of each sheet, or those of a text for each separator that it could have."""
     from ccl_jax import spreadsheets  # Importing ccl_jax should not load its binary library.
 
@@ -130,7 +130,7 @@ def _readings(path: str) -> Iterator[tuple[_Rows, str]]:
         for sheet in spreadsheets.read(Path(path)):
             yield _filled_rows(sheet.displayed()), ""
         return
-    lines = unicodedata.normalize("NFC", _text.decode(content)[0]).splitlines()
+    lines = unicodedata.normalize("NFC", _text.decode(content, names)[0]).splitlines()
     lines = ["" if line.lstrip().startswith("#") else line for line in lines]
     for separator in ",;\t|":
         try:

@@ -57,7 +57,7 @@ class LinkTable(NamedTuple):
 
 def read(path: str, agents: int, clients: Clients | None = None) -> LinkTable:
     """Reads the table of a run with so many agents and these named clients, or raises ValueError."""
-    rows, remarks = _link_file.read(path)
+    rows, remarks = _link_file.read(path, clients or ())
     ends = tuple(dict.fromkeys(end for row in rows for end in row.ends))
     are_numbers = all(map(_is_whole_number, ends))
     names: tuple[str, ...] = ()

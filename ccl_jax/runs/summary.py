@@ -155,7 +155,7 @@ def write_results(
     if rows[-1].get("samples_seen_per_agent_min") == 0:
         hosts.note(
             f"warning: {config.label}, seed {config.seed}: At least one agent has not trained on any "
-            "sample, because it is too slow for the length of the run."
+            "sample, because the run is too short for it to be sampled or to finish a step."
         )
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)

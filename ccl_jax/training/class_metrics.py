@@ -119,18 +119,32 @@ def exact_auc(logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> fl
     if len(classes) < 2 or not _are_valid(logits, labels):
         return math.nan
     if logits.shape[1] == 2:  # Both classes have the same AUC.
-        return _binary_auc(logits[:, 1] - logits[:, 0], labels == 1, weights)
-    log_odds = _log_odds(logits)
-    return float(np.mean([_binary_auc(log_odds[:, int(k)], labels == k, weights) for k in classes]))
+        scores, classes = (logits[:, 1] - logits[:, 0])[None], classes[1:]
+    else:
+        scores = _log_odds(logits).T[classes.astype(int)]
+    return float(_binary_aucs(scores, labels == classes[:, None], weights).mean())
 
 
-def _binary_auc(scores: np.ndarray, is_positive: np.ndarray, weights: np.ndarray) -> float:
-    """Returns the weighted share of the pairs in which the positive row has the higher score."""
-    ranks = np.sort(scores).searchsorted(scores)  # Tied scores share a rank, and count half.
-    positive = np.bincount(ranks, weights * is_positive)
-    negative = np.bincount(ranks, weights * ~is_positive)
-    ordered = positive @ (negative.cumsum() - negative / 2)
-    return float(ordered / (positive.sum() * negative.sum()))
+def _binary_aucs(scores: np.ndarray, is_positive: np.ndarray, weights: np.ndarray) -> np.ndarray:
+    """Returns for each class the weighted share of the pairs whose positive row has the higher score.
+
+    Args:
+      scores: `[classes, rows]`.
+      is_positive: `[classes, rows]` bool.
+      weights: `[rows]`.
+    """
+    order = scores.argsort(axis=1)
+    scores, is_positive = (np.take_along_axis(x, order, axis=1) for x in (scores, is_positive))
+    # Tied scores share a rank, and count half. Each class has its own range of ranks.
+    is_new = np.ones(scores.shape, bool)
+    is_new[:, 1:] = scores[:, 1:] != scores[:, :-1]
+    ranks = is_new.cumsum(axis=1) - 1 + scores.shape[1] * np.arange(len(scores))[:, None]
+    positive, negative = (
+        np.bincount(ranks.ravel(), (weights[order] * x).ravel(), scores.size).reshape(scores.shape)
+        for x in (is_positive, ~is_positive)
+    )
+    ordered = (positive * (negative.cumsum(axis=1) - negative / 2)).sum(axis=1)
+    return ordered / (positive.sum(axis=1) * negative.sum(axis=1))
 
 
 def accuracy_by_class(counts: Mapping[str, np.ndarray]) -> np.ndarray:

@@ -1,7 +1,7 @@
 """Detects runs whose loss has exploded or is no longer finite, and names the likely cause."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -17,6 +17,8 @@ _DIVERGED_LOSS = 1e15
 # do not depend on the scale of the logits, so a useful classifier can have a much larger loss.
 _EXPLOSION = 1e3
 _EXPLOSION_OF_CLASSIFIER = 1e6
+# A single batch with a large loss may only hold an outlier.
+_LAST_BATCHES = 3
 
 
 class Diverged(ArithmeticError):
@@ -41,6 +43,17 @@ def explain_last(row: Row, untrained_loss: float | None = None) -> str | None:
             f"{_TOO_FAST}"
         )
     return None
+
+
+def describe_growth(losses: Sequence[float], is_classifier: bool) -> str | None:
+    """Returns a warning if the losses of a run's batches end far above the first one, or None."""
+    factor = _EXPLOSION_OF_CLASSIFIER if is_classifier else _EXPLOSION
+    if not losses or not min(losses[-_LAST_BATCHES:]) > factor * abs(losses[0]) > 0:
+        return None
+    return (
+        f"Training has probably diverged, because the loss has grown from {losses[0]:.3g} to "
+        f"{losses[-1]:.3g}."
+    )
 
 
 def _has_exploded(row: Row, untrained_loss: float) -> bool:

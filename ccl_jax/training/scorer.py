@@ -128,6 +128,19 @@ class Scorer:
                     totals.sums[name][:, 2] = _misfits(name, result, halves)
         return totals
 
+    def first_non_finite(self, variables: Variables, examples: Examples) -> int | None:
+        """Returns the first example whose own loss is not finite, if there is one."""
+
+        def is_finite(rows: np.ndarray) -> bool:
+            result = self._evaluate(variables, examples, rows)
+            return bool(np.isfinite(_as_sums(*(result.means | result.scalars)["loss"])).all())
+
+        for start in range(0, examples.size, self.batch_size):
+            rows = np.arange(start, min(start + self.batch_size, examples.size))
+            if not is_finite(rows):
+                return next((int(row) for row in rows if not is_finite(row[None])), None)
+        return None
+
     def add_rows(self, totals: Totals, result: BatchResult, batches: Any = ...) -> None:
         """Adds all but the sums in place. `batches` selects from the result of a stack of batches."""
         if result.rows is not None:

@@ -275,7 +275,7 @@ def notes_on_age(used: Sequence[Record]) -> list[str]:
         )
     if count := len({record["id"] for record in used if _predates_edit(record)}):
         sentences.append(
-            f"The code of ccl_jax has changed since some runs were made ({count}), but they are still "
+            f"The code of ccl_jax has changed since {count} of the runs were made, but they are still "
             f"used. {_RERUN_ADVICE}"
         )
     if count := count_unverified(used):

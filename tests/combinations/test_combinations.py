@@ -187,7 +187,9 @@ def check_resuming(config, step, folder, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(trainer.Reporter, "step", interrupt)
         try:
-            ccl_jax.train(config)
+            assert (
+                ccl_jax.train(config)["steps"] == step
+            )  # Only the last step cannot be interrupted.
         except Stopped:
             assert not (folder / "resumed/summary.json").exists()
     resumed = ccl_jax.train(config.replace(resume=True))

@@ -191,3 +191,16 @@ def test_a_schedule_free_optimizer_is_evaluated_at_its_average(algorithm):
     assert abs(average - y) > 0.01
     expected = np.mean((average * X + 1 + X) ** 2)
     assert ccl_jax.evaluate(step, state, (X, -X))["loss"] == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.parametrize("is_label", [False, True])
+def test_a_warning_names_the_row_whose_loss_is_not_finite(is_label):
+    logits, labels = np.zeros((70, CLASSES), np.float32), np.zeros(70, int)
+    if is_label:
+        labels[41] = CLASSES
+    else:
+        logits[41, 2] = np.nan
+    with pytest.warns(UserWarning, match="The loss of row 41 of the data is not finite"):
+        assert np.isnan(ccl_jax.evaluate(make_step(), ONE, (logits, labels))["loss"])
+    # A diverged model is no reason to suspect the data.
+    assert np.isnan(ccl_jax.evaluate(make_step(), np.nan * ONE, (logits, labels))["loss"])

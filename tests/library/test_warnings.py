@@ -175,3 +175,9 @@ def test_batches_name_the_first_missing_value_once(is_private):
     with pytest.warns(UserWarning, match=expected) as warned:
         list(batches)
     assert len(warned) == 1
+
+
+def test_batches_warn_that_a_mask_is_ignored():
+    inputs = np.ma.masked_equal([[1.0], [2.0], [-9999.0], [4.0]], -9999)
+    with pytest.warns(UserWarning, match="has masked values, first in row 2"):
+        ccl_jax.batches(inputs, np.zeros(4, int), [[0, 1], [2, 3]], 2)

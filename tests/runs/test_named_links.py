@@ -1,6 +1,7 @@
 """Tables of links that name the clients of a task, or the sites of a set of images."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -101,3 +102,19 @@ def test_agents_with_images_get_the_links_of_their_sites(configure):
     assert latency_ms[[bern, bern, oslo], [oslo, sao_paulo, sao_paulo]].tolist() == [20, 100, 999]
     with pytest.raises(ValueError, match="several agents hold the data of each"):
         ccl_jax.prepare(config.replace(agents=6), dataset)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "names"),
+    [
+        ("cp1251", ["Киев", "Львов", "Одесса"]),
+        ("gbk", ["上海", "北京", "广州"]),
+        ("mac_roman", ["Bern", "Genève", "Zürich"]),
+    ],
+)
+def test_the_names_of_the_clients_reveal_the_code_page(configure, encoding, names):
+    hub, near, far = names
+    config = configure(f"{far},{hub},100\n{near},{hub},20\n", names)
+    table = Path(config.latency_ms)
+    table.write_bytes(table.read_text("utf-8").encode(encoding))
+    assert rates_of(config).links.latency_ms[0, 1:].tolist() == [20, 100]

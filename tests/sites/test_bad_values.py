@@ -198,3 +198,10 @@ def test_the_learning_rate_is_blamed_after_the_data_have_been_ruled_out(folder):
     for error in [future.exception(60) for future in futures]:
         assert isinstance(error, Diverged)
         assert 0 < str(error).find("no missing values") < str(error).find("lower the learning rate")
+
+
+@pytest.mark.parametrize(("rate", "explodes"), [(3.0, True), (0.1, False)])
+def test_a_finite_explosion_causes_a_warning(rate, explodes, folder):
+    method = {"algorithm": optax.sgd(rate)}
+    array_sites.at_all_sites(lambda name: train(folder, (X, Y), name, method=method))
+    assert ("Training has probably diverged" in log_of(folder, "a")) == explodes

@@ -324,7 +324,8 @@ def test_an_optimizer_skips_the_same_gradients_as_in_a_simulation(name, algorith
     step, state, _ = with_optimizer(algorithm, OPTIMIZERS[name]())
     program = (step, state, (np.where(np.arange(60)[:, None] == 3, np.float32("nan"), X), Y))
     (params, _), _, summary = at_all_sites(train, program, folder)[0]
-    assert_close(params, ccl_jax.consensus(simulate(program).params))
+    with pytest.warns(UserWarning, match="is nan"):
+        assert_close(params, ccl_jax.consensus(simulate(program).params))
     rows = map(json.loads, (folder / "a/metrics.jsonl").read_text().splitlines())
     assert summary["complete"] and any(row["loss"] is None for row in rows)
 

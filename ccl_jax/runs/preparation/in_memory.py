@@ -10,9 +10,10 @@ from typing import Any
 
 import jax
 import numpy as np
+import optax
 
-from ccl_jax import models
-from ccl_jax.data import datasets
+from ccl_jax import _messages, models, trees
+from ccl_jax.data import datasets, missing_values
 from ccl_jax.data.dataset import (
     Dataset,
     DatasetInfo,
@@ -29,6 +30,9 @@ _FORMS = "Pass (x, y), (x_train, y_train, x_test, y_test) or a ccl_jax.data.data
 
 # Inputs are stored as float32, which represents all integers below this one.
 _MAX_TOKEN = 2**24
+
+# Only an input above this, such as a code for missing values, can make a gradient overflow on its own.
+_HUGE_INPUT = 1e15
 
 
 class FloatDataset(Dataset):
@@ -106,8 +110,12 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
     parts: Sequence[Any] = data
     if len(data) == 2 and all(isinstance(part, tuple) and len(part) == 2 for part in data):
         parts = (*data[0], *data[1])  # The form of Keras.
+    missing_values.warn_about_masks("data", parts)
+    _check_columns(parts[0], parts[-2])
     inputs = [np.asarray(x) for x in parts[::2]]
     labels = [np.asarray(y) for y in parts[1::2]]
+    for name, y in zip(("y_train", "y_test"), labels, strict=False):
+        _check_labels_exist(name, y)
     # pandas stores strings as objects.
     labels = [y.astype(str) if y.dtype == object else y for y in labels]
     for split, x, y in zip(("train", "test"), inputs, labels, strict=False):
@@ -130,6 +138,32 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
             "as integer pixels from 0 to 255, or both as floats."
         )
     return inputs, labels
+
+
+def _check_columns(train: Any, test: Any) -> None:
+    """Tables become arrays by position, so their columns must agree."""
+    of_train, of_test = (trees.pandas_labels(x)[1:] for x in (train, test))
+    if not (of_train and of_test) or of_train == of_test:
+        return
+    message = (
+        f"x_train and x_test have different columns: {of_train[0]!s:.200} and {of_test[0]!s:.200}. "
+        "Columns are matched by position, so select the same ones in the same order."
+    )
+    if set(of_train[0]) == set(of_test[0]):
+        raise ValueError(message)
+    _messages.warn(message)  # The columns may only have other names.
+
+
+def _check_labels_exist(name: str, y: np.ndarray) -> None:
+    """Otherwise, a gap among texts would become a class with the name "nan" or "None"."""
+    if y.ndim != 1 or y.dtype.kind not in "fO":
+        return
+    for row, label in enumerate(y.tolist()):
+        if not isinstance(label, str) and str(label) in ("nan", "None", "<NA>"):
+            raise ValueError(
+                f"{name} has a missing label in row {row}. Remove the examples without a label, and "
+                "pass the others as integers or strings."
+            )
 
 
 def _check_finite(name: str, x: np.ndarray) -> None:
@@ -194,9 +228,16 @@ def check_range(model: Any, config: Config, dataset: Dataset | StreamedDataset) 
             values.append(x.flat[position])
             examples.append(x[position // x[0].size])
 
+    def initial_variables() -> tuple[Any, Any]:
+        return models.init(model, jax.random.key(config.seed), dataset.image_shape)
+
     def logits(inputs: jax.Array) -> jax.Array:
-        variables = models.init(model, jax.random.key(config.seed), dataset.image_shape)
-        return models.apply_eval(model, *variables, inputs)[1]
+        return models.apply_eval(model, *initial_variables(), inputs)[1]
+
+    def gradient_norm(inputs: jax.Array) -> jax.Array:
+        params, state = initial_variables()
+        gradient = jax.grad(lambda x: models.apply_eval(model, x, state, inputs)[1].sum())
+        return optax.tree.norm(gradient(params))
 
     # Only one example at a time, because a model may mix the examples of a batch.
     apply = jax.jit(logits)
@@ -207,6 +248,13 @@ def check_range(model: Any, config: Config, dataset: Dataset | StreamedDataset) 
                 f"The untrained model's outputs are not finite for an input with the value {value:g}. "
                 "Correct or remove inputs outside the model's range, such as tokens beyond its "
                 "embedding."
+            )
+
+    for value, example in zip(values[:2], examples, strict=False):
+        if abs(value) > _HUGE_INPUT and not np.isfinite(jax.jit(gradient_norm)(example[None])):
+            raise ValueError(
+                f"The untrained model's gradient overflows for a training input with the value "
+                f"{value:g}. Correct or remove such inputs, which may stand for missing values."
             )
 
 

@@ -78,8 +78,7 @@ def _of_server_model(run: Run, state: TrainState) -> Iterator[str]:
     if unused := run.steps % local_steps:
         yield (
             f"The last {unused:,} of {run.steps:,} steps do not complete a round of {local_steps:,}, so "
-            "they do not affect the result. Choose --local_steps as a divisor of the number of steps, "
-            "which --validation changes."
+            "they do not affect the result. Choose --local_steps as a divisor of the number of steps."
         )
     if local_steps > 1 and "mixed_features" in run.objective.needs:
         yield (

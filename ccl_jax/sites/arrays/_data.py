@@ -12,7 +12,7 @@ import numpy as np
 
 from ccl_jax import _messages
 from ccl_jax._library import batching, examples, grain_sources
-from ccl_jax.data import feeds, site_batches
+from ccl_jax.data import feeds, missing_values, site_batches
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
@@ -213,14 +213,11 @@ class HeldOutData:
 
 def _check_marked_gaps(name: str, data: Any) -> None:
     """Reports missing values that would not become NaN when the data are converted to arrays."""
-    for leaf in jax.tree.leaves(data) if isinstance(data, tuple | list) else ():
-        if np.ma.is_masked(leaf):
-            row = np.argwhere(np.ma.getmaskarray(leaf))[0][0]
-            _messages.warn(
-                f"{name} has masked values, first in row {row}, but the mask is ignored and the values "
-                "under it are used. Replace them with the method filled, or remove these examples."
-            )
-        elif hasattr(leaf, "iloc") and np.asarray(leaf).dtype == object:
+    if not isinstance(data, tuple | list):
+        return
+    missing_values.warn_about_masks(name, data)
+    for leaf in jax.tree.leaves(data):
+        if hasattr(leaf, "iloc") and np.asarray(leaf).dtype == object:
             for row, *column in np.argwhere(np.asarray(leaf.isna()))[:1]:
                 place = f", column {leaf.columns[column[0]]!r}" if column else ""
                 raise ValueError(

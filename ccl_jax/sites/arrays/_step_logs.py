@@ -20,6 +20,13 @@ def drop_rows_after(path: Path, step: int) -> dict[str, Any] | None:
     return last
 
 
+def finite_values(path: Path, name: str) -> list[float]:
+    """Returns a column, without the rows that have no value in it."""
+    with path.open("a+b") as file:
+        file.seek(0)
+        return [value for line in file if (value := json.loads(line).get(name)) is not None]
+
+
 def write_row(path: Path, row: dict[str, Any]) -> None:
     """Appends a row. If its step is repeated, it replaces the rows from that step on."""
     drop_rows_after(path, row["step"] - 1)

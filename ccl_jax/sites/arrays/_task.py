@@ -26,7 +26,7 @@ from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
-from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.divergence import Diverged, describe_growth
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.step import StepMetrics, TrainState
 
@@ -209,6 +209,7 @@ class ArrayTask(Task):
         if self._validation is not None:
             self._validate(self._validation, self.steps, consensus, is_last=True)
             self._validation.share_best(consensus)
+        self._warn_about_explosion()
         metrics = {"consensus_distance": math.sqrt(mean_square)}
         return state, _with_last_row(progress, metrics), consensus
 
@@ -225,6 +226,16 @@ class ArrayTask(Task):
         step, batch = self._last_batch
         rows = self._data.rows_of(self._sizes, self._site, step, batch)
         return self._check.bad_value_in(batch, rows)
+
+    def _warn_about_explosion(self) -> None:
+        """Unlike the trainer, a site knows only the losses of single batches, so this is no error."""
+        losses = _step_logs.finite_values(self._directory.path / "metrics.jsonl", "loss")
+        is_classifier = self._program.parts.objective.loss_fn is None
+        if growth := describe_growth(losses, is_classifier):
+            self._log.note(
+                f"warning: {growth} {self._check.summary()} If the data of all sites are correct, "
+                "lower the learning rate."
+            )
 
     def _diverged(self, problem: str) -> Diverged:
         cause = self._bad_value() or (

@@ -182,7 +182,7 @@ def describe(summary: Mapping[str, Any]) -> str:
     if names := summary.get("unconfirmed_neighbors"):
         lines.append(
             f"NOT CONFIRMED: {', '.join(names)} may not have saved the result. To let a neighbour fetch "
-            "it later, run this site's command with --serve while the neighbour repeats its command."
+            "it later, start this site again with --serve, and then restart the neighbour."
         )
     return "\n".join(lines)
 

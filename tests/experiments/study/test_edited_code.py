@@ -215,7 +215,7 @@ def test_an_edit_to_any_shared_file_is_reported(train, edit, file):
     train()
     edit(f"ccl_jax/{file}")
     trained, notes = train()
-    assert trained == [] and "ccl_jax has changed since some runs were made (4)" in notes
+    assert trained == [] and "ccl_jax has changed since 4 of the runs were made" in notes
 
 
 def test_shared_code_in_the_components_of_earlier_records_is_ignored():

@@ -1,4 +1,4 @@
-"""Warns about missing values in batches, which would otherwise look like a divergence."""
+"""Warns about missing values in a user's arrays, which would otherwise look like a divergence."""
 
 from typing import Any
 
@@ -6,6 +6,17 @@ import jax
 import numpy as np
 
 from ccl_jax import _messages
+
+
+def warn_about_masks(name: str, tree: Any) -> None:
+    """Reports masked entries, which become ordinary numbers when the data are converted to arrays."""
+    for leaf in jax.tree.leaves(tree):
+        if np.ma.is_masked(leaf):
+            row = np.argwhere(np.ma.getmaskarray(leaf))[0][0]
+            _messages.warn(
+                f"{name} has masked values, first in row {row}, but the mask is ignored and the values "
+                "under it are used. Replace them with the method filled, or remove these examples."
+            )
 
 
 class MissingValues:

@@ -1,0 +1,42 @@
+"""`train` names bad values in arrays and tables, instead of training a wrong model."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from flax import linen as nn
+
+import ccl_jax
+from tests.runs.test_objects import CONFIG, LABELS, VECTORS, LinenNet
+
+TABLE = pd.DataFrame(VECTORS, columns=list("abcd"))
+
+
+def train(*data):
+    return ccl_jax.train(CONFIG.replace(epochs=1), data, model=LinenNet(), save=False)
+
+
+@pytest.mark.parametrize("dtype", [object, "string", "category", float])
+def test_a_missing_label_does_not_become_a_class(dtype):
+    labels = pd.Series(LABELS if dtype is float else np.array(["no", "yes"])[LABELS], dtype=dtype)
+    labels[50] = None
+    with pytest.raises(ValueError, match="y_train has a missing label in row 50"):
+        train(VECTORS, labels)
+
+
+def test_reordered_columns_are_refused_and_renamed_ones_are_reported():
+    with pytest.raises(ValueError, match="x_train and x_test have different columns"):
+        train(TABLE, LABELS, TABLE[list("dcba")], LABELS)
+    with pytest.warns(UserWarning, match="x_train and x_test have different columns"):
+        train(TABLE, LABELS, TABLE.rename(columns=str.upper), LABELS)
+
+
+def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate():
+    class Linear(nn.Module):
+        @nn.compact
+        def __call__(self, x):
+            return x, nn.Dense(2)(x)
+
+    vectors = VECTORS.copy()
+    vectors[50, 1] = 1e30
+    with pytest.raises(ValueError, match=r"overflows for a training input with the value 1e\+30"):
+        ccl_jax.train(CONFIG, (vectors, LABELS, VECTORS, LABELS), model=Linear(), save=False)
