@@ -242,7 +242,7 @@ class StepParts:
             raise ValueError(
                 "The data-variant and prototype losses need class labels, but the model returns no "
                 "logits from which the classes can be counted. Pass num_classes. For a task without "
-                "classes, use only lambda_m, and not measure_heterogeneity."
+                "classes, use only lambda_m, and neither lambda_d nor measure_heterogeneity."
             )
         return logits.shape[-1]
 

@@ -83,6 +83,7 @@ class Accounts:
             if name in self._unsent and self._exact is not None:
                 size, sent = self._unsent.pop(name)
                 column = self._ledger.enter(size, jnp.where(self._exact, sent, 0))
+                self._counter.send_if_merging(name)
                 self._operations.append(_timeline.Send(name, column))
         self._counter.receive(names)
         self._operations.append(_timeline.Wait(names, mixes=False))

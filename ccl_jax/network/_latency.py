@@ -42,6 +42,10 @@ class RoundCounter:
         """Records a message, which waits for earlier mixes only if `after_mix` is True."""
         self._sent_at[name] = self._now if after_mix else self._without_mixing
 
+    def send_if_merging(self, name: str) -> None:
+        """Records that a step which merges sends a message only now, when a loss needs it."""
+        self._sent_at[name] = np.array([self._sent_at[name][0], self._now[1]])
+
     def mix(self, names: Iterable[str]) -> None:
         """Waits until the named messages have been mixed."""
         self._wait_until(self._arrival(names, self._mix_rounds))

@@ -56,6 +56,12 @@ def test_messages_share_a_round_unless_one_is_read_before_the_next_is_sent():
     assert (together.traffic().rounds[0], in_turn.traffic().rounds[0]) == (1, 2)
 
 
+def test_models_for_a_loss_follow_the_all_reduce_of_a_merge():
+    config = ccl_jax.Config(agents=4, epochs=1, train_samples=128, merge_at=1, lambda_m=0.1)
+    result = ccl_jax.train(config.replace(latency_ms=1000, devices=1, quiet=True), save=False)
+    assert result["communication_rounds"] == result["modelled_seconds"] == (6 + 1) * result["steps"]
+
+
 def test_a_message_can_be_mixed_inside_control_flow():
     @jax.jit
     def step(x, number):
