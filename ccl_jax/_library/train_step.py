@@ -60,7 +60,6 @@ def make_train_step(
     class_weights: Sequence[float] | None = None,
     label_smoothing: float = 0.0,
     logit_adjustment: float = 0.0,
-    fade_logit_adjustment: bool = True,
     clip_norm: float | None = None,
     sam_rho: float = 0.0,
     sam_adaptive: bool = False,
@@ -140,8 +139,6 @@ def make_train_step(
         cross-entropy, each agent adds τ times the logarithm of its own class frequencies to its
         logits. Metrics and evaluation use the plain logits. It cannot be combined with `loss_fn` or
         `privacy`.
-      fade_logit_adjustment: Whether τ is multiplied by the ratio of `learning_rate` to its largest
-        value so far. A schedule inside an Optax optimizer is not visible, and leaves τ constant.
       clip_norm: The largest l2 norm of the gradient. "tree-all-reduce" and "all-reduce" clip the mean
         gradient; other algorithms clip each agent's gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
@@ -249,7 +246,6 @@ def make_train_step(
             class_weights=weights_by_class,
             label_smoothing=label_smoothing,
             logit_adjustment=logit_adjustment,
-            fade_logit_adjustment=fade_logit_adjustment,
             clip_norm=clip_norm,
             sam_rho=sam_rho,
             sam_adaptive=sam_adaptive,

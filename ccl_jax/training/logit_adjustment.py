@@ -3,9 +3,6 @@
 An agent computes the cross-entropy of `logits + τ log(p + ε)`, where p holds the frequencies of the
 classes in its batches so far. The shift already explains which classes the agent has, so the model need
 not learn that, and the agents' gradients conflict less. The frequencies are never sent.
-
-Unlike in the paper, τ falls with the learning rate by default. The shift weakens the comparison of
-classes that no agent holds together, and it is needed less once the steps are small.
 """
 
 from collections.abc import Mapping
@@ -16,13 +13,9 @@ import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax.losses import Batch
-from ccl_jax.training.objective import Objective
 
 CLASS_COUNTS = "class_counts"
 """The entry of `TrainState.kept` with the total weight of each class, `[agents, classes]`."""
-
-PEAK_RATE = "peak_learning_rate"
-"""The entry of `TrainState.kept` with the largest learning rate so far, `[agents]`."""
 
 SHIFT = "logit_shift"
 """The entry of a loss's inputs that is added to the logits, `[classes]` for one agent."""
@@ -35,27 +28,16 @@ Entries = dict[str, jax.Array]
 
 
 def start(agents: int, num_classes: int, params: Any) -> Entries:
-    """Returns the initial entries of `TrainState.kept`, in at least single precision."""
-    dtype = trees.sum_type(params)
-    return {
-        CLASS_COUNTS: jnp.zeros((agents, num_classes), dtype),
-        PEAK_RATE: jnp.zeros(agents, dtype),
-    }
+    """Returns the initial entry of `TrainState.kept`, in at least single precision."""
+    return {CLASS_COUNTS: jnp.zeros((agents, num_classes), trees.sum_type(params))}
 
 
-def advance(
-    objective: Objective, kept: Mapping[str, Any], batch: Batch, lr: jax.Array
-) -> tuple[Entries, Entries]:
-    """Returns the loss's input and the new entries of `kept`. Both are empty without adjustment."""
-    if not objective.logit_adjustment:
+def advance(tau: float, kept: Mapping[str, Any], batch: Batch) -> tuple[Entries, Entries]:
+    """Returns the loss's input and the new entry of `kept`. Both are empty if τ is 0."""
+    if not tau:
         return {}, {}
     counts = _add_batch(kept[CLASS_COUNTS], batch.labels, batch.mask)
-    peak = jnp.maximum(kept[PEAK_RATE], lr)
-    tau = jnp.full_like(peak, objective.logit_adjustment)
-    if objective.fade_logit_adjustment:
-        tau *= jnp.where(lr < peak, lr / trees.nonzero(peak), 1)
-    shift = tau[:, None] * _log_frequencies(counts)
-    return {SHIFT: shift}, {CLASS_COUNTS: counts, PEAK_RATE: peak}
+    return {SHIFT: tau * _log_frequencies(counts)}, {CLASS_COUNTS: counts}
 
 
 def _add_batch(counts: jax.Array, labels: jax.Array, mask: jax.Array) -> jax.Array:

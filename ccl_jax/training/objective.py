@@ -56,11 +56,6 @@ class LossSettings:
         "times the logarithm of its own class frequencies to its logits; 0 disables it",
         ranges.NOT_NEGATIVE,
     )
-    fade_logit_adjustment: bool = setting(
-        True,
-        "let tau fall in proportion to the learning rate, once that has passed its peak; "
-        "--nofade_logit_adjustment keeps tau constant",
-    )
 
 
 @dataclasses.dataclass(frozen=True)

@@ -377,7 +377,9 @@ def make_step(
         )
 
         # 4. Take the gradient of the loss at the mixed parameters, on the local batch.
-        adjustment, adjustment_state = logit_adjustment.advance(objective, state.kept, batch, lr)
+        adjustment, adjustment_state = logit_adjustment.advance(
+            objective.logit_adjustment, state.kept, batch
+        )
         grads, aux = local_gradients(
             state.step, keys, mixed, known.own_stats, batch, received | adjustment
         )

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ccl_jax.names import look_up
-from experiments._tables import accuracy, ccl_cost, equal_time, sources, speed
+from experiments._tables import accuracy, ccl_cost, equal_time, logit_adjustment, sources, speed
 from experiments.benchmark import compression
 from experiments.benchmark.clock import command as clock
 from experiments.benchmark.many_sites import command as many_sites
@@ -32,6 +32,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "differences": accuracy.differences,
     "equal_time": equal_time.table,
     "first_look": accuracy.first_look,
+    "logit_adjustment_choice": logit_adjustment.choice,
     "neighbors": speed.neighbors,
     "published": accuracy.published,
     "situations": accuracy.situations,

@@ -65,7 +65,7 @@ SETTINGS = (
     ),
     *("algorithm", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
     *("lambda_m", "lambda_d", "cross_neighbors", "distance", "feature_loss"),
-    *("lambda_warmup_epochs", "logit_adjustment", "fade_logit_adjustment"),
+    *("lambda_warmup_epochs", "logit_adjustment"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
     *(name for name in vars(privacy.PrivacySettings()) if name != "dp_share_scores"),
     *("lr", "schedule", "warmup_epochs", "batch_size", "epochs", "seed", "seeds"),

@@ -82,20 +82,6 @@ def test_steps_equal_a_computation_by_hand(classes, options, by_hand):
         np.testing.assert_allclose(state.params[i], expected, atol=TOLERANCE)
 
 
-@pytest.mark.parametrize(("fades", "factors"), [(True, [1, 1, 1, 0.25]), (False, [1, 1, 1, 1])])
-def test_tau_falls_with_the_learning_rate_after_its_peak(fades, factors):
-    w, x, y = problem(steps=4)
-    rates = [0.0, 0.4, 0.8, 0.2]
-    schedule = jnp.array(rates).__getitem__
-    state, _ = train(w, (x, y), learning_rate=schedule, fade_logit_adjustment=fades)
-    counts, w = np.zeros(CLASSES), w.astype(float)
-    for inputs, labels, rate, factor in zip(x[:, 1], y[:, 1], rates, factors, strict=True):
-        counts += np.bincount(labels, minlength=CLASSES)
-        shifted = inputs @ w + shift_by_hand(counts, 0.7 * factor)
-        w = w - rate * inputs.T @ (softmax(shifted, axis=1) - np.eye(CLASSES)[labels]) / BATCH
-    np.testing.assert_allclose(state.params[1], w, atol=TOLERANCE)
-
-
 def test_padding_and_negative_labels_are_not_counted():
     w, x, y = problem()
     y[0, 1] = [2, 2, -1, -100, 0, 1]

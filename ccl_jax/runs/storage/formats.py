@@ -38,8 +38,8 @@
                           `budget_seconds`, with which a checkpoint's progress has `clock` and `samples`;
                           `own_code` and the `inputs` of study records cover a user's compressor;
                           records with speeds have `modelled_seconds`, and may have `is_asynchronous`
-    8                     the settings `fade_logit_adjustment` and `logit_adjustment`, which is off by
-                          default, and with which a checkpoint has class counts and the peak rate;
+    8                     the setting `logit_adjustment`, whose default is the behaviour of earlier runs,
+                          and with which a checkpoint has the agents' class counts;
                           `stored_rules` keeps the earlier behaviour for small agents, budgets with
                           merging, names of links, asynchronous times and the evaluation of all agents;
                           the setting `eval_all_agents`; the results of tasks list every client, with
