@@ -13,8 +13,8 @@ authors' code, as follows:
 
 - L and R include the current gradient, so the first step is already preconditioned.
 - The eigenvectors come from `eigh` instead of one power iteration.
-- They are recomputed in each of the first 20 steps, and by default also in every later step. The
-  authors recompute them every 10 steps (`precondition_frequency`).
+- By default, they are recomputed in every step. The authors recompute them every 10 steps. With
+  `precondition_frequency`, the interval is longer after the first 20 steps, or depends on the side.
 - By default, a side longer than 1,024 is not preconditioned. The authors' limit is several thousand
   (`max_precond_dim`).
 - V moves to a new basis as (A_new^T A)^2 V (B^T B_new)^2, with elementwise squares.
@@ -27,6 +27,7 @@ authors' code, as follows:
 """
 
 import functools
+import itertools
 import math
 from typing import Any, Literal, NamedTuple
 
@@ -55,7 +56,10 @@ _LARGE = 100_000
 _BLOCK_SIZES = ranges.Range(
     "a whole number > 0, or auto", lambda x: x == "auto" or (isinstance(x, int) and x > 0)
 )
+_FREQUENCIES = ranges.COUNT._replace(allowed=f"auto, or {ranges.COUNT.allowed}")
 _AUTO_BLOCK_SIZE = 256
+# The intervals of precondition_frequency="auto", for a square matrix and for a very thin one.
+_SQUARE_INTERVAL, _MAX_INTERVAL = 4, 40
 
 # The default precision of TPUs and GPUs would hide the small eigenvalues.
 _matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
@@ -98,7 +102,7 @@ def soap(
     shampoo_beta: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 1e-4,
-    precondition_frequency: int = 1,
+    precondition_frequency: int | Literal["auto"] = 1,
     max_precond_dim: int = 1024,
     block_size: int | Literal["auto"] | None = None,
     relative_step: bool = False,
@@ -120,6 +124,8 @@ def soap(
       eps: The constant that is added to the root of the second moment.
       weight_decay: The decoupled weight decay of matrices. Other parameters do not decay.
       precondition_frequency: The number of steps between eigendecompositions, after the first 20 steps.
+        With "auto", the side n of an n x m matrix has an interval of 4 n / m steps, between 1 and 40.
+        Long sides, which cost the most, are thus decomposed rarely. The first intervals are shorter.
       max_precond_dim: The largest size of a factor. A longer side of a matrix or block, such as a
         vocabulary, is not preconditioned.
       block_size: Divides each matrix into blocks whose sides have at most this length, and preconditions
@@ -145,7 +151,8 @@ def soap(
       [[0. 1.]
        [1. 0.]]
     """
-    ranges.check_range("precondition_frequency", precondition_frequency, ranges.COUNT)
+    if precondition_frequency != "auto":
+        ranges.check_range("precondition_frequency", precondition_frequency, _FREQUENCIES)
     ranges.check_range("max_precond_dim", max_precond_dim, ranges.COUNT)
     ranges.check_range("block_size", block_size, _BLOCK_SIZES)
 
@@ -185,11 +192,17 @@ def soap(
         direction = _rotate(first / (1 - momentum**count), moments.bases) / trees.nonzero(
             scale + eps
         )
-        direction = _rotate(direction, jax.tree.map(jnp.matrix_transpose, moments.bases))
+        direction = _rotate_back(direction, moments.bases)
         if role.axes:
             direction = _blocks.join(direction, *role.axes.sides(grad.shape))
             direction = role.axes.from_matrices(direction, grad.shape)
         return direction.astype(grad.dtype), moments._replace(first=first, second=second)
+
+    def renew_bases(step: jax.Array, moments: list[Moments]) -> list[Moments]:
+        if precondition_frequency == "auto":
+            return _renew_by_shape(step, moments)
+        is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
+        return _renew_bases_if(is_due, moments)
 
     def update(grads: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, SoapState]:
         step = state.steps + 1
@@ -198,11 +211,10 @@ def soap(
             _accumulate_factors(old, g, shampoo_beta)
             for (_, _, g), old in zip(leaves, state.moments, strict=True)
         ]
-        is_due = (step <= _FIRST_STEPS) | (step % precondition_frequency == 0)
         # An accelerator batches the factors of all parameters. A CPU gains nothing from that, and
         # would have to keep all old and new bases in memory at once.
         groups = [[x] for x in moments] if lowering.platform() == "cpu" else [moments]
-        moments = [x for group in groups for x in _renew_bases_if(is_due, group)]
+        moments = [x for group in groups for x in renew_bases(step, group)]
         results = [update_leaf(*leaf, x, step) for leaf, x in zip(leaves, moments, strict=True)]
         directions = jax.tree.unflatten(jax.tree.structure(grads), [x for x, _ in results])
         return directions, SoapState(step, [moments for _, moments in results])
@@ -284,6 +296,59 @@ def _accumulate_factors(moments: Moments, g: jax.Array, decay: float) -> Moments
     return moments._replace(factors=factors)
 
 
+def _renew_by_shape(step: jax.Array, moments: list[Moments]) -> list[Moments]:
+    """Renews each side at its own interval. Sides with the same interval are renewed together."""
+    for interval in sorted({interval for x in moments for interval in _intervals(x)}):
+        chosen = [_with_interval(x, interval) for x in moments]
+        renewed = _renew_bases_if(_is_due(step, interval), chosen)
+        moments = [
+            old._replace(second=new.second, bases=_with_new_sides(old.bases, new.bases))
+            for old, new in zip(moments, renewed, strict=True)
+        ]
+    return moments
+
+
+def _intervals(moments: Moments) -> tuple[int, ...]:
+    """Returns the steps between the renewals of each side; nothing for a parameter without bases.
+
+    For an n x m matrix, decomposing the side n costs n^3, and a step costs n^2 m. An interval in
+    proportion to n / m therefore keeps the ratio of these costs constant. The factor of a long side also
+    changes slowly, because each gradient adds only a term of rank m.
+    """
+    if not jax.tree.leaves(moments.bases):
+        return ()
+    _, rows, columns = moments.first.shape
+    pairs = ((rows, columns), (columns, rows))
+    return tuple(min(max(_SQUARE_INTERVAL * n // m, 1), _MAX_INTERVAL) for n, m in pairs)
+
+
+def _with_interval(moments: Moments, interval: int) -> Moments:
+    """Returns the moments without the sides that have another interval."""
+
+    def select(sides: Sides) -> Sides:
+        pairs = itertools.zip_longest(sides, _intervals(moments))
+        return tuple(side if own == interval else None for side, own in pairs)
+
+    return moments._replace(factors=select(moments.factors), bases=select(moments.bases))
+
+
+def _with_new_sides(old: Sides, new: Sides) -> Sides:
+    return tuple(x if y is None else y for x, y in zip(old, new, strict=True))
+
+
+def _is_due(step: jax.Array, interval: int) -> jax.Array:
+    """Whether a side gets a new basis in a step, which counts from 1.
+
+    The gradients change fastest at the start. The gaps therefore grow gradually, as in the steps
+    1, 2, 3, 4, 6, 9, 13, ..., until they reach the interval.
+    """
+    early = [1]
+    while (gap := max(1, early[-1] // 2)) < interval:
+        early.append(early[-1] + gap)
+    is_regular = (step > early[-1]) & ((step - early[-1]) % interval == 0)
+    return is_regular | (step == jnp.array(early, step.dtype)).any()
+
+
 def _renew_bases_if(is_due: jax.Array, moments: list[Moments]) -> list[Moments]:
     factors = [x.factors for x in moments]
     if not jax.tree.leaves(factors):
@@ -316,7 +381,14 @@ def _regularize(factor: jax.Array) -> jax.Array:
 
 
 def _rotate(x: jax.Array, bases: Sides) -> jax.Array:
-    """Returns A^T x B."""
+    """Returns A^T x B. A CPU copies a transposed operand, and a basis can be much larger than x."""
     left, right = bases
-    x = x if left is None else _matmul(left.mT, x)
+    x = x if left is None else _matmul(x.mT, left).mT
     return x if right is None else _matmul(x, right)
+
+
+def _rotate_back(x: jax.Array, bases: Sides) -> jax.Array:
+    """Returns A x B^T."""
+    left, right = bases
+    x = x if left is None else _matmul(left, x)
+    return x if right is None else _matmul(right, x.mT).mT

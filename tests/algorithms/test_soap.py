@@ -51,6 +51,30 @@ def test_it_equals_adam_in_the_kronecker_basis(float64, frequency, limit):
     np.testing.assert_allclose(updates_of(optimizer, params, np.array(grads)), expected, atol=1e-8)
 
 
+def test_auto_renews_each_side_at_the_interval_of_its_shape():
+    grads = np.random.default_rng(0).normal(size=(60, 12, 4)).astype("float32")
+    optimizer = soap(1.0, precondition_frequency="auto")
+
+    def step(state, grad):
+        _, state = optimizer.update(grad, state, grad)
+        return state, state[0].moments[0].bases
+
+    def renewals(bases):
+        return [1] + [t for t in range(2, 61) if (bases[t - 1] != bases[t - 2]).any()]
+
+    left, right = jax.device_get(jax.lax.scan(step, optimizer.init(grads[0]), grads)[1])
+    assert renewals(left) == [1, 2, 3, 4, 6, 9, 13, 19, 28, 40, 52]  # 4 * 12 / 4 steps
+    assert renewals(right) == list(range(1, 61))
+
+
+def test_auto_equals_renewal_in_every_step_at_the_start(float64):
+    params, *grads = np.random.default_rng(0).normal(size=(5, 6, 5))
+    auto, always = (soap(1.0, precondition_frequency=x) for x in ("auto", 1))
+    expected = updates_of(always, params, np.array(grads))
+    # The first step divides rounding errors by 1e-5.
+    np.testing.assert_allclose(updates_of(auto, params, np.array(grads)), expected, atol=1e-8)
+
+
 def test_vectors_get_adam_without_weight_decay():
     updates = updates_of(soap(0.1, weight_decay=0.5), jnp.ones(2), jnp.array([[3.0, -0.01]] * 2))
     np.testing.assert_allclose(updates, [[-0.1, 0.1]] * 2, rtol=1e-5)
