@@ -178,7 +178,7 @@ def batches(
             )
             mask, origin = scaled, (mask, positions)
         batch = select(inputs, labels, rows, mask)
-        missing_values.check(batch.inputs, batch.labels, rows)
+        missing_values.check(*batch, rows)
         return (
             batch if origin is None and spare is None else AnnotatedBatch.of(batch, origin, spare)
         )
@@ -257,7 +257,7 @@ def private_batches(
             for indices, key in zip(sampler.indices(epoch, all_agents), keys, strict=True):
                 rows, mask = _padded_rows(shards, indices)
                 batch = select(inputs, labels, rows, mask)
-                missing_values.check(batch.inputs, batch.labels, rows)
+                missing_values.check(*batch, rows)
                 yield budget.sampled(mechanism, *batch, key)
 
     return itertools.islice(iterate(), mechanism.steps)

@@ -66,8 +66,9 @@ def read(path: str, names: Collection[str] = ()) -> LinkFile:
     for line, row in rows.items():
         if len(row) <= max(used) or any(row[len(header) :]):
             raise ValueError(
-                f"{path}, line {line} has {len(row)} values, but the header has {len(header)}. Give "
-                "every row a value in each column."
+                f"{path}, line {line} has {len(row)} values, but the header has {len(header)}. Write "
+                "exactly one value per column. If commas separate the columns, use decimal points, and "
+                "quote names that contain a comma."
             )
     marks = _decimal_marks([row[k] for row in rows.values() for k in used[2:]], separator)
 

@@ -68,9 +68,12 @@ def join(monkeypatch, tmp_path):
 @pytest.fixture
 def port():
     """Of a socket that is the test's own: the way to a coordinator is looked up."""
+    with socket.socket() as probe:  # The coordinator needs the same port for TCP.
+        probe.bind(("127.0.0.1", 0))
+        address = probe.getsockname()
     with socket.socket(type=socket.SOCK_DGRAM) as own:
-        own.bind(("127.0.0.1", 0))
-        yield own.getsockname()[1]
+        own.bind(address)
+        yield address[1]
 
 
 # The second is this host, but no name that only it can use.

@@ -145,7 +145,7 @@ def test_compressed_sums_equal_those_of_the_simulation(name, graph):
 
 
 def test_each_tile_is_compressed_along_its_own_tree(float64):
-    (x,) = draw(nx.cycle_graph(3), (3 * 128, 256))
+    (x,) = draw(nx.cycle_graph(3), (3 * 32, 64))
     x = x.astype(np.float64).reshape(3, 3, -1)  # Each of three arrays is one tile.
 
     def int8(values):

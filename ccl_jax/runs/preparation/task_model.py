@@ -147,7 +147,9 @@ def prepare(
     if bad_example and config.on_divergence != "skip":
         raise ValueError(bad_example)
     if bad_example:
-        notes.append(f"{bad_example} Until then, every step that draws it is skipped.")
+        notes.append(
+            f"{bad_example} With --on_divergence=skip, every step that draws this example is skipped."
+        )
 
     try:
         evaluator = _checked_evaluator(config, dataset, data, parts, initial.variables)

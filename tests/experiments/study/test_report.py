@@ -36,7 +36,8 @@ def test_what_the_page_opens_with(found, study, tmp_path):
 **It helps & hurts.**
 
 Accuracy is measured on all test images of digits. All agents share this test set. Consensus accuracy \
-evaluates the average of the agents' models; local accuracy evaluates each agent's own model.
+evaluates the average of the agents' models; local accuracy evaluates each agent's own model. \
+Intervals cover the variation over seeds, but not the sampling error of the test data.
 
 ![Difference between each method and its baseline](differences.png)
 
