@@ -60,7 +60,7 @@ def _has_exploded(row: Row, untrained_loss: float) -> bool:
     factor = _EXPLOSION_OF_CLASSIFIER if "train_accuracy" in row else _EXPLOSION
     largest = factor * abs(untrained_loss) or _DIVERGED_LOSS
     # A model that fits its own data and fails on those of other agents has not diverged.
-    training_loss = row.get("cross_entropy", row.get("train_loss"))
+    training_loss = row["cross_entropy" if "cross_entropy" in row else "train_loss"]
     return row["local_loss_mean"] > largest and training_loss > untrained_loss
 
 
