@@ -197,7 +197,7 @@ class Group(Neighbors):
         text = f"Waiting for {absent}, because training needs {required} connected sites."
         strict = [site for site, offer in offers.items() if offer.min_sites > len(offers)]
         if not strict:
-            text += " In a private run, a site that has lost its directory does not count."
+            text += " In a private run, a site without a checkpoint does not count."
         elif len(offers) > len(self.graph) / 2:
             text += f" To continue, restart {self._names(strict)} with --min_sites={len(offers)}."
         self._note(

@@ -149,6 +149,9 @@ class Driver:
         self._task.step.copies = self._task.step.zero_copies()
         is_repeated, self._has_tried_start = self._has_tried_start, True
         self._position.advance(self._task.start(self._position.state, is_repeated))
+        # A private site without a checkpoint would not count in a group after a restart.
+        if self._task.is_private:
+            self._save()
 
     def _take_step(self, items: Iterator[PyTree]) -> None:
         task, position, began = self._task, self._position, time.perf_counter()

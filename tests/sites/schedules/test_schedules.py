@@ -4,6 +4,8 @@ The seed fixes the faults and the events that trigger them, but not the timing o
 `pytest -m "" tests/sites/schedules` runs about 120 seeds, and `--seeds=1100` runs 1,100.
 """
 
+import dataclasses
+
 import pytest
 
 from tests.sites.schedules import machine, plan, schedule, uneven_return, verdict
@@ -48,6 +50,20 @@ def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_
     verdict.check(running)
     assert running.versions["a"] == 2 and not running.errors
     assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
+
+
+def test_a_private_site_that_failed_in_its_first_step_can_replace_a_lost_site(tmp_path):
+    # Site b returns when a is lost, so that only c can give it the state.
+    faults = [
+        plan.Fault("kill", "b", "step 0", 1, seconds=2, variant=0),
+        plan.Fault("permanent loss", "a", "step 2", 1, seconds=0, variant=0),
+    ]
+    drawn = dataclasses.replace(plan.draw(505), faults=faults)
+    assert (drawn.method, drawn.names, drawn.min_sites) == ("private", "abc", 2)
+    running = schedule.Schedule(drawn, tmp_path)
+    running.run()
+    verdict.check(running)
+    assert running.finished == {"b", "c"}
 
 
 @pytest.mark.parametrize("method", ["exact", "private"])
