@@ -4,6 +4,7 @@ experiments/results/recommended/README.md shows how they were chosen and tested.
 """
 
 import dataclasses
+from collections.abc import Mapping
 from typing import Any
 
 import optax
@@ -22,6 +23,9 @@ HYPERPARAMETERS = {
     "max_precond_dim": 640,
     "block_size": "auto",
 }
+# The settings that make a step cheap, unless the user chooses a `precondition_frequency`. The short
+# averages let the second moment follow the gradients while the eigenvectors are out of date.
+RARE_RENEWAL = {"precondition_frequency": "auto", "b2": 0.85, "shampoo_beta": 0.85}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,7 +62,7 @@ def recommended(
       learning_rate: The peak rate, as a fraction of the size of the weights; by default 0.3. With
         `relative_step=False`, the rate is absolute and its default is 0.03.
       **hyperparameters: Further or changed hyperparameters of "tree-all-reduce" and SOAP, such as
-        `weighting="agents"`.
+        `weighting="agents"`. With `precondition_frequency=1`, the settings are those of version 0.7.
 
     Returns:
       A dictionary with the entries "algorithm", "learning_rate" and "hyperparameters".
@@ -75,7 +79,8 @@ def recommended(
       'tree-all-reduce'
     """
     ranges.check_range("steps", steps, ranges.COUNT)
-    options = HYPERPARAMETERS | hyperparameters
+    renewal = RARE_RENEWAL if renews_rarely(hyperparameters) else {}
+    options = HYPERPARAMETERS | renewal | hyperparameters
     if learning_rate is None:
         learning_rate = LEARNING_RATE if options["relative_step"] else ABSOLUTE_LEARNING_RATE
     if warmup_steps is None:
@@ -85,4 +90,20 @@ def recommended(
         "algorithm": "tree-all-reduce",
         "learning_rate": RequiredDecay(schedule, steps),
         "hyperparameters": options,
+    }
+
+
+def renews_rarely(chosen: Mapping[str, Any]) -> bool:
+    """Whether the preset includes `RARE_RENEWAL` if a user has chosen these hyperparameters."""
+    return chosen.get("precondition_frequency", "auto") == "auto"
+
+
+def before_format_8(hyperparameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the hyperparameters that the same call of `recommended` gave before format 8."""
+    if hyperparameters.get("precondition_frequency") != "auto":
+        return dict(hyperparameters)
+    return {
+        name: value
+        for name, value in hyperparameters.items()
+        if name not in RARE_RENEWAL or value != RARE_RENEWAL[name]
     }

@@ -14,6 +14,11 @@ from ccl_jax.training import recipe
 
 NAME = "recommended"
 
+
+def _as_texts(hyperparameters: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(f"{name}={value}".lower() for name, value in hyperparameters.items())
+
+
 # The method of small/tree-all-reduce-soap.
 ABSOLUTE: dict[str, Any] = {
     "algorithm": "tree-all-reduce",
@@ -25,11 +30,7 @@ ABSOLUTE: dict[str, Any] = {
 }
 RELATIVE: dict[str, Any] = ABSOLUTE | {
     "lr": recipe.LEARNING_RATE,
-    "hparam": tuple(
-        f"{name}={value}".lower()
-        for name, value in recipe.HYPERPARAMETERS.items()
-        if name not in ABSOLUTE
-    ),
+    "hparam": _as_texts({k: x for k, x in recipe.HYPERPARAMETERS.items() if k not in ABSOLUTE}),
 }
 
 
@@ -37,13 +38,14 @@ def suited_to(given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings of the preset for a run that also has the given settings."""
     chosen = _with_hyperparameters(given)
     keeps_scale = _keeps_method(chosen) and chosen.get("relative_step", not _sets_scale(chosen))
-    return dict(RELATIVE if keeps_scale else ABSOLUTE)
+    return _variant(keeps_scale, _keeps_method(chosen) and recipe.renews_rarely(chosen))
 
 
 def for_command(given: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
     """Like `suited_to`, but a run with `saved` settings keeps its kind of step. May print a note."""
     if saved:
-        return dict(RELATIVE if is_relative(saved) else ABSOLUTE)
+        frequency = _with_hyperparameters(saved).get("precondition_frequency")
+        return _variant(is_relative(saved), renews_rarely=frequency == "auto")
     chosen = _with_hyperparameters(given)
     if _keeps_method(chosen) and _sets_scale(chosen) and "relative_step" not in chosen:
         hosts.note(
@@ -57,6 +59,13 @@ def for_command(given: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str,
 def is_relative(settings: Mapping[str, Any]) -> bool:
     """Whether the learning rate of a run is relative to the size of the weights."""
     return bool(_with_hyperparameters(settings).get("relative_step"))
+
+
+def _variant(has_relative_steps: bool, renews_rarely: bool) -> dict[str, Any]:
+    preset = dict(RELATIVE if has_relative_steps else ABSOLUTE)
+    if renews_rarely:
+        preset["hparam"] += _as_texts(recipe.RARE_RENEWAL)
+    return preset
 
 
 def _with_hyperparameters(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -48,7 +48,7 @@ def describe(name: str) -> str:
 def _read() -> dict[str, dict[str, Any]]:
     file = tomllib.loads((resources.files("experiments") / "tuned_presets.toml").read_text("utf-8"))
     task = file["small"]["task"]
-    presets = {recommended_preset.NAME: recommended_preset.RELATIVE}
+    presets = {recommended_preset.NAME: recommended_preset.suited_to({})}
     for family in ("record", "fast"):
         presets |= {f"{family}/{name}": settings for name, settings in file[family].items()}
     presets["small"] = task

@@ -39,22 +39,29 @@ _SOAP = {
 }
 _RELATIVE = _SOAP | {"relative_step": True, "block_size": "auto"}
 _BLOCKS = _RELATIVE | {"block_size": 256}
+_SIDES = _RELATIVE | {"lr": 0.3, "max_precond_dim": 640}
+_AUTO = {"precondition_frequency": "auto"}
+_SHORT_AVERAGES = {"b2": 0.85, "shampoo_beta": 0.85}
 
 CANDIDATES: dict[str, dict[str, Any]] = {
     "0.2": _RELATIVE | {"lr": 0.2},
     "0.3": _RELATIVE | {"lr": 0.3},
-    "0.3, sides to 640": _RELATIVE | {"lr": 0.3, "max_precond_dim": 640},
+    "0.3, sides to 640": _SIDES,
+    "0.3, auto": _SIDES | _AUTO,
+    "0.3, auto, short averages": _SIDES | _AUTO | _SHORT_AVERAGES,
     "0.3, decay 0.03": _RELATIVE | {"lr": 0.3, "weight_decay": 0.03},
     "0.1, blocks": _BLOCKS | {"lr": 0.1},
     "0.3, blocks": _BLOCKS | {"lr": 0.3},
     "0.3, blocks, every 10": _BLOCKS | {"lr": 0.3, "precondition_frequency": 10},
     "0.5, blocks, every 10": _BLOCKS | {"lr": 0.5, "precondition_frequency": 10},
     "absolute 0.03": _SOAP | {"lr": 0.03},
+    "absolute 0.03, auto, short averages": _SOAP | {"lr": 0.03} | _AUTO | _SHORT_AVERAGES,
     "qg-dsgdm-n": {"algorithm": "qg-dsgdm-n"},
 }
 
 METHODS: dict[str, dict[str, Any]] = {
-    "recommended": CANDIDATES["0.3, sides to 640"],
+    "recommended": CANDIDATES["0.3, auto, short averages"],
+    "every step": _SIDES,
     "absolute 0.03": _SOAP | {"lr": 0.03},
     # With the default learning rate of the command for the model.
     "qg-dsgdm-n": {"algorithm": "qg-dsgdm-n"},

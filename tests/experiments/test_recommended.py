@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import ccl_jax
+from ccl_jax.training import recipe
 from experiments import cli, digits, site
 from experiments._support import recommended_preset, tuned_presets
 from experiments.benchmark import _text_tasks, recommended
@@ -61,8 +62,30 @@ def test_other_flags_keep_their_meaning(flags, lr, is_relative, has_note, capsys
     assert ("absolute learning rate" in capsys.readouterr().err) == has_note
 
 
+@pytest.mark.parametrize(
+    "flags, frequency, b2",
+    [
+        ("--momentum=0.9", "auto", 0.85),
+        ("--lr=0.003", "auto", 0.85),
+        ("--hparam=b2=0.99", "auto", 0.99),
+        ("--hparam=precondition_frequency=1", 1, None),
+        ("--hparam=optimizer=muon", None, None),
+    ],
+)
+def test_the_preset_renews_rarely_unless_a_frequency_is_given(flags, frequency, b2):
+    options = config_of(flags).hyperparameters()
+    assert (options.get("precondition_frequency"), options.get("b2")) == (frequency, b2)
+
+
+@pytest.mark.parametrize("given", [{}, {"b2": 0.99}, {"precondition_frequency": 10, "b2": 0.85}])
+def test_the_hyperparameters_of_an_earlier_call_can_be_recovered(given):
+    now = ccl_jax.recommended(100, **given)["hyperparameters"]
+    assert recipe.before_format_8(now) == recipe.HYPERPARAMETERS | given
+
+
 @pytest.mark.parametrize("command", ["digits", "site"])
-def test_a_run_of_the_absolute_preset_resumes_with_its_command(command, tmp_path, monkeypatch):
+@pytest.mark.parametrize("variant", ["ABSOLUTE", "RELATIVE"])
+def test_a_run_of_an_old_preset_resumes_with_its_command(variant, command, tmp_path, monkeypatch):
     data, workdir = tmp_path / "data", tmp_path / "run"
     data.mkdir()
     for name in "ab":
@@ -78,11 +101,13 @@ def test_a_run_of_the_absolute_preset_resumes_with_its_command(command, tmp_path
         return cli.run_main(digits.main, digits.DEFAULTS, None, argv)
 
     with monkeypatch.context() as patch:
-        patch.setattr(recommended_preset, "RELATIVE", recommended_preset.ABSOLUTE)
+        patch.setattr(recommended_preset, "RELATIVE", getattr(recommended_preset, variant))
+        patch.setattr(recipe, "RARE_RENEWAL", {})
         assert run("--epochs=1") == 0
     assert run("--epochs=2", "--resume") == 0
     config = ccl_jax.load_run(workdir).config
-    assert (config.epochs, config.lr, config.hparam) == (2, 0.03, ("optimizer=soap", "b2=0.9"))
+    old = getattr(recommended_preset, variant)
+    assert (config.epochs, config.lr, config.hparam) == (2, old["lr"], (*old["hparam"], "b2=0.9"))
 
 
 def test_training_validation_and_test_texts_are_disjoint():

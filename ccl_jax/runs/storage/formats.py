@@ -46,7 +46,9 @@
                           `evaluated_with`; study records have `package_code` instead of `shared_code`;
                           sites discard logged compressed sums of earlier checkpoints (`has_old_tiles`);
                           a real site stores the calls before its own (`history`), a divergence
-                          (`stored_failure`) and the results of shorter runs (`earlier_results`)
+                          (`stored_failure`) and the results of shorter runs (`earlier_results`);
+                          the recommended preset renews its eigenvectors rarely, except in earlier runs
+                          (`recommended_preset`, and `first_format` in program.json)
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

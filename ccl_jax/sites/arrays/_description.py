@@ -6,6 +6,7 @@
   local         values that only later calls at this site must match
   unknown       the keys whose values this call cannot state; any other missing key is a difference
   changes       the steps at which the run was extended with other settings
+  first_format  the format with which an extended run has begun
 
 Renaming or adding a key requires a migration in `_old_descriptions`. Messages use `labels`.
 """
@@ -29,7 +30,7 @@ from ccl_jax.sites.arrays._data import RANDOM_DIGEST
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import fingerprints, run_identity
-from ccl_jax.training import custom_loss
+from ccl_jax.training import custom_loss, recipe
 from ccl_jax.training.step import TrainState
 
 PROGRAM_FILE = "program.json"
@@ -130,12 +131,28 @@ def read(directory: RunDirectory) -> Description | None:
 
 
 def with_stored_rules(parts: StepParts, stored: Description | None) -> StepParts:
-    """Returns the step with the compression of a stored run, whose sites may have to repeat messages."""
-    if stored is None or stored.get(_PIECES, False):
+    """Returns the step with the preset and the compression with which a stored run has begun."""
+    if stored is None:
+        return parts
+    if _first_format(stored) < 8 and parts.method is not None:
+        options = recipe.before_format_8(parts.hyperparameters)
+        if options.keys() != parts.hyperparameters.keys():
+            algorithm = parts.method.make(**options)
+            parts = dataclasses.replace(parts, hyperparameters=options, algorithm=algorithm)
+    if stored.get(_PIECES, False):
         return parts
     network = copy.copy(parts.network)
     network.compresses_pieces = False
     return dataclasses.replace(parts, network=network)
+
+
+def extended(stored: Description, description: Description, changes: list[Any]) -> Description:
+    """Returns the description that replaces the stored one when a run is extended."""
+    return description | {"changes": changes, "first_format": _first_format(stored)}
+
+
+def _first_format(stored: Description) -> int:
+    return stored.get("first_format", formats.of(stored))
 
 
 def changes_since(

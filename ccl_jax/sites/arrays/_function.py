@@ -391,7 +391,8 @@ def _run(
                 # Local steps must not use a learning rate that the neighbours then refuse.
                 site.wait_for_agreement(task)
                 changes = [*stored.get("changes", []), change]
-                directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
+                extended = _description.extended(stored, description, changes)
+                directory.write_json(_description.PROGRAM_FILE, extended)
                 listed = ", ".join(map(labels.of, changed))
                 log.note(f"Extending the run after step {change['step']}. Changed: {listed}.")
             return site.train(task), task.final_state
