@@ -1,6 +1,7 @@
 """Interrupted runs of `train_at_site` from an earlier release resume, and end as they did there."""
 
 import concurrent.futures
+import functools
 import shutil
 import tarfile
 from pathlib import Path
@@ -10,7 +11,7 @@ import numpy as np
 import pytest
 
 from ccl_jax.sites.driver.run_identity import OwnData
-from tests.released import compressed_program, site_program
+from tests.released import compressed_program, recommended_program, site_program
 from tests.support import real_sites
 
 # The results of that release without the interruption.
@@ -118,3 +119,14 @@ def test_a_run_of_689b4683_with_stacked_layers_resumes(method, weights, toleranc
         np.testing.assert_allclose(layers[1, :2, 0], weights, atol=tolerance)
         np.testing.assert_array_equal(layers, results[0].consensus[0])
         assert summary["steps"] == compressed_program.STEPS
+
+
+@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("folder", ["ad3ce27e"], indirect=True)
+def test_a_run_of_ad3ce27e_keeps_its_preset_when_it_is_resumed_and_extended(folder):
+    for steps in (16, 24, 32):
+        train = functools.partial(recommended_program.train, folder, steps=steps)
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            results = list(pool.map(train, "ab"))
+    for (weights, _), _, _ in results:
+        np.testing.assert_allclose(weights[0], [0.32417, -0.0152578, 2.2726858], atol=1e-3)
