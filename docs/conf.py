@@ -90,7 +90,10 @@ def autodoc_directive(name: str) -> str:
         return f".. autofunction:: {name}\n"
     # Fields are described by the Attributes section of the class.
     fields = ", ".join(getattr(target, "__annotations__", {}))
-    return f".. autoclass:: {name}\n   :members:\n   :exclude-members: {fields or '__init__'}\n"
+    options = [":members:", f":exclude-members: {fields or '__init__'}"]
+    if target.__mro__[1].__module__.startswith("ccl_jax."):
+        options.append(":inherited-members:")
+    return f".. autoclass:: {name}\n" + "".join(f"   {option}\n" for option in options)
 
 
 def with_reference(section: str) -> str:

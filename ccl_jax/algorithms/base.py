@@ -93,13 +93,17 @@ def advance(
       [1. 2. 3. 4.]
     """
     before = params, state
-    eval_params, state, models = phases.communicate(algorithm, params, state, talk, lr)
+    eval_params, state, models, _ = phases.communicate(algorithm, params, state, talk, lr)
     grads, aux = gradient(eval_params, models)
     talk.record_computation()
     if algorithm.combine is not None:
-        grads, state = phases.combine(algorithm, grads, cross_gradient(models), state, talk)
-    params, state = phases.update(algorithm, grads, eval_params, state, talk, lr, like=before)
-    return Advance(params, state, grads, aux)
+        grads, state = phases.combine(
+            algorithm, grads, cross_gradient(models), state, talk, talk.losses
+        )
+    # A caller that knows the losses or the statistics has set them on its round.
+    known: dict[str, Any] = {"losses": talk.losses, "statistics": talk.statistics}
+    update = phases.update(algorithm, grads, eval_params, state, talk, lr, **known, like=before)
+    return Advance(update.params, update.state, grads, aux)
 
 
 @dataclasses.dataclass(frozen=True)

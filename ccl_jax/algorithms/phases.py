@@ -1,9 +1,12 @@
 """An `Algorithm`, and the three phases of its step, each followed by a check of its results.
 
 The checks run while a step is traced, so they cost nothing at run time.
+
+An algorithm reads the losses and statistics from its `Round`, and may leave results there. The phases
+convert between this and their own arguments and results, so that no caller depends on it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -51,15 +54,42 @@ class Algorithm(NamedTuple):
     models: Callable[[PyTree, PyTree], PyTree] = lambda params, state: params
 
 
+class Exchange(NamedTuple):
+    """The result of `communicate`.
+
+    Attributes:
+      eval_params: The parameters at which to take the gradient.
+      state: The algorithm's state.
+      models: The message that holds the models; None if the algorithm sends no models.
+      sampled: `[agents]` bool, the agents that train in this step; None if all do.
+    """
+
+    eval_params: PyTree
+    state: PyTree
+    models: Message | None
+    sampled: jax.Array | None
+
+
+class Update(NamedTuple):
+    """The result of `update`.
+
+    Attributes:
+      params: The new parameters.
+      state: The algorithm's new state.
+      statistics: The running statistics, which the algorithm may have averaged.
+      used: `[agents]` bool, the agents whose gradients the algorithm has used; None if it uses all.
+    """
+
+    params: PyTree
+    state: PyTree
+    statistics: dict[int, jax.Array]
+    used: jax.Array | None
+
+
 def communicate(
     algorithm: Algorithm, params: PyTree, state: PyTree, comm: Round, lr: jax.Array
-) -> tuple[PyTree, PyTree, Message | None]:
-    """Runs the exchange that precedes the gradient.
-
-    Returns:
-      The parameters at which to take the gradient, the algorithm's state, and the message that holds
-      the models, or None if the algorithm sends no models.
-    """
+) -> Exchange:
+    """Runs the exchange that precedes the gradient."""
     result = algorithm.communicate(params, state, comm, lr)
     if (
         isinstance(result, tuple) and len(result) == 2
@@ -71,14 +101,20 @@ def communicate(
     contracts.check_exchange(eval_params, models, params)
     if models is None:  # The algorithm may have sent the models without returning the message.
         models = comm.sent(params)
-    return eval_params, state, models
+    return Exchange(eval_params, state, models, comm.used_gradients)
 
 
 def combine(
-    algorithm: Algorithm, grads: PyTree, cross_grads: PyTree, state: PyTree, comm: Round
+    algorithm: Algorithm,
+    grads: PyTree,
+    cross_grads: PyTree,
+    state: PyTree,
+    comm: Round,
+    losses: jax.Array | None,
 ) -> tuple[PyTree, PyTree]:
     """Combines the local gradients with cross-gradients; returns the gradients and the state."""
     assert algorithm.combine is not None
+    comm.losses = losses
     result = algorithm.combine(grads, cross_grads, state, comm)
     return contracts.parts("combine", result, "(grads, state)")
 
@@ -91,10 +127,16 @@ def update(
     comm: Round,
     lr: jax.Array,
     *,
+    losses: jax.Array | None,
+    statistics: Mapping[int, jax.Array],
     like: tuple[PyTree, PyTree],
-) -> tuple[PyTree, PyTree]:
-    """Takes the local step; the new (params, state) must have the shapes and dtypes of `like`."""
+) -> Update:
+    """Takes the local step; the new (params, state) must have the shapes and dtypes of `like`.
+
+    `Round` documents `losses` and `statistics`.
+    """
+    comm.losses, comm.statistics = losses, dict(statistics)
     result = algorithm.update(grads, eval_params, state, comm, lr)
     params, state = contracts.parts("update", result, "(params, state)")
     contracts.check_step((params, state), like)
-    return params, state
+    return Update(params, state, comm.statistics, comm.used_gradients)

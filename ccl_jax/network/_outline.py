@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 
+from ccl_jax.network._round_state import StepInputs
 from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.network import Network
@@ -23,8 +24,13 @@ class OutlineNetwork(Network):
         vars(self).update(vars(network))
         self.sizes = {}
 
-    def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
-        return _OutlineRound(self, step, memory)
+    def round(
+        self,
+        step: jax.Array | int,
+        memory: Memory = Memory(),  # noqa: B008
+        inputs: StepInputs = StepInputs(),  # noqa: B008
+    ) -> Round:
+        return _OutlineRound(self, step, memory, inputs)
 
 
 class _Unchanged:

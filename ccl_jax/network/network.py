@@ -9,6 +9,7 @@ from typing import Any
 import jax
 
 from ccl_jax._deprecation import accepts_old_form
+from ccl_jax.network._round_state import StepInputs
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.round import Round
 from ccl_jax.network.setup import Setup
@@ -103,12 +104,18 @@ class Network(Setup):
         return Memory.before(jax.eval_shape(remember))
 
     @accepts_old_form("empty_memory", memory=Memory)
-    def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
+    def round(
+        self,
+        step: jax.Array | int,
+        memory: Memory = Memory(),  # noqa: B008
+        inputs: StepInputs = StepInputs(),  # noqa: B008
+    ) -> Round:
         """Returns the `Round` of one step.
 
         Args:
           step: The number of steps done. A time-varying graph repeats after its last round.
           memory: The result of the previous round's `Round.memory`, or of `start`. With compression or
             faults it must be passed; otherwise their state starts anew in every step.
+          inputs: The batch sizes and other facts that a training step passes to its algorithm.
         """
-        return Round(self, step, memory)
+        return Round(self, step, memory, inputs)

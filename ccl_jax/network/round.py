@@ -17,39 +17,36 @@ is not traffic, and what the simulation moves can be different and is not counte
 
 The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels and
 faults to it, and reports every operation to `ccl_jax.network._accounts`, which counts its costs.
+This module has the operations between neighbours, and `_exact_sums` has those of all agents.
 
 All arrays are stacked: they lead with the agents axis. Values made for or received from neighbours are
 `[agents, degree, ...]`, in the order of the topology's tables, and 0 where a table is padded.
 """
 
-import copy
 import dataclasses
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import _messages, trees
+from ccl_jax import trees
 from ccl_jax._deprecation import accepts_old_form
-from ccl_jax.graphs import shallowest_trees
-from ccl_jax.network import _events, _graph_rows, _piecewise, _tree_sums, _turns
-from ccl_jax.network._accounts import Accounts
+from ccl_jax.network import _graph_rows, _turns
+from ccl_jax.network._exact_sums import ExactSums
 from ccl_jax.network._links import Links
-from ccl_jax.network._piecewise import Piecewise
-from ccl_jax.network._tree_sums import Division, Leaves
+from ccl_jax.network._round_state import StepInputs  # noqa: F401 (for other packages)
+from ccl_jax.network._tree_sums import Division, Leaves  # noqa: F401 (for other packages)
 from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
-from ccl_jax.network.faults import Conditions, Delivery, Perfect
-from ccl_jax.network.memory import Memory
 from ccl_jax.network.messages import Message
-from ccl_jax.network.setup import Setup, message_keys
-from ccl_jax.network.traffic import Traffic, all_reduce_bytes, message_bytes
+from ccl_jax.network.setup import message_keys
+from ccl_jax.network.traffic import message_bytes
 
 PyTree = Any
 
 
-class Round:
+class Round(ExactSums):
     """The communication of one step, as returned by `Network.round`.
 
     Algorithms exchange values only through a round, which applies compression and faults and counts
@@ -83,115 +80,6 @@ class Round:
       >>> comm.gather(message).tolist()
       [[3.0, 9.0], [0.0, 6.0], [3.0, 9.0], [0.0, 6.0]]
     """
-
-    def __init__(
-        self,
-        network: Setup,
-        step: jax.Array | int,
-        memory: Memory = Memory(),  # noqa: B008
-    ) -> None:
-        self._network = network
-        self._block = network.block()
-        self.step = step = jnp.asarray(step, jnp.int32)
-        self.ids = self._block.ids
-        self.active = network.talks(step)
-        first = step == 0 if memory.fresh is None else memory.fresh
-        agents = network.topology.agents
-        chains = memory.faults or network.faults.start(len(self.ids), agents)
-        conditions, self._chains = network.faults.draw(step, first, self.ids, agents, chains)
-        self.conditions = self._restrict(conditions)
-        self._first_hop = step // network.local_steps * network.gossip_steps
-        self._connect(first)
-        self._noise_key = network.noise_key(step)
-        # What channels remember, by the name of a message: before this step, and of what it has sent.
-        self._memory, self._new = memory, {}
-        self._sent: list[Message] = []
-        # Averages over several gossip steps, by name: mixed twice, they are sent once.
-        self._mixed: dict[str, PyTree] = {}
-        self.exact = None if network.average_from is None else step >= network.average_from
-        # Messages of which an exact average has been paid for.
-        self._reduced: list[Message] = []
-        self._accounts = Accounts(network, self.ids, step, self.exact)
-        self._measuring = False
-        self.batch_sizes = jnp.ones_like(self.ids)
-        self.example_weights: jax.Array | None = None
-        self.losses: jax.Array | None = None
-        self.statistics: dict[int, jax.Array] = {}
-        self.matrix_axes: Callable[[], Any] | None = None
-        self.used_gradients: jax.Array | None = None
-
-    @property
-    def batch_weights(self) -> jax.Array:
-        """`[agents]`, the total weight of each agent's batch; without weights, its size."""
-        if self.example_weights is None:
-            return self.batch_sizes
-        return self.example_weights.reshape(len(self.ids), -1).sum(axis=1)
-
-    @property
-    def agents(self) -> int:
-        """Number of all agents, N."""
-        return self._network.topology.agents
-
-    @property
-    def local_steps(self) -> int:
-        """The number of steps per exchange; with random exchanges, its mean."""
-        return self._network.local_steps
-
-    @property
-    def mask(self) -> jax.Array:
-        """`[agents, degree]` bool: which entries of `gather` and `cross` are real neighbours."""
-        return self.incoming.mask
-
-    @property
-    def neighbor_weights(self) -> jax.Array:
-        """`[agents, degree]` float, the mixing weight of each entry of `gather`.
-
-        The weight is 0 for padding and for a dropped message. Entries that repeat a neighbour share
-        that neighbour's weight.
-        """
-        return self._links.tables.neighbor_weights
-
-    @property
-    def own_weights(self) -> jax.Array:
-        """`[agents]` float, the weight of an agent's own value, plus those of dropped messages."""
-        return self._links.tables.own_weights
-
-    @property
-    def unheard_weights(self) -> jax.Array:
-        """`[agents]` float: the part of `own_weights` that the graph gives to neighbours."""
-        in_graph = _graph_rows.own_weights(self._network.topology, self._first_hop, self.ids)
-        return self.own_weights - in_graph
-
-    def postpone_exchange(self) -> None:
-        """Moves the exchange from the first of the local steps to the last one.
-
-        An algorithm whose agents must agree after their local steps calls this at the start of
-        `communicate`, before anything is sent. Feature losses then also exchange in the last step.
-        """
-        self.active = (self.step + 1) % self.local_steps == 0
-        self._connect(self._moment.first)
-
-    def random_key(self, name: str) -> jax.Array:
-        """Returns a key that all agents share, for example to draw a common mask.
-
-        It depends only on the seed of the run, the step and the name. Use another name for each draw.
-        """
-        return jax.random.fold_in(self._network.named_key(name), self.step)
-
-    def agent_keys(self, name: str) -> jax.Array:
-        """Returns `[agents]` independent keys, which do not depend on the devices; see `random_key`."""
-        return jax.vmap(jax.random.fold_in, (None, 0))(self.random_key(name), self.ids)
-
-    def sample_agents(self, count: int) -> jax.Array:
-        """Draws `count` of all N agents uniformly, without replacement.
-
-        The sample depends only on the network's seed and on the number of the exchange, so it is the
-        same on all devices and in all local steps of one exchange.
-
-        Returns:
-          `[N]` bool, whether each agent is sampled. `ids` selects the agents on this device.
-        """
-        return jax.random.permutation(self._network.sampling_key(self.step), self.agents) < count
 
     def send(
         self,
@@ -385,169 +273,6 @@ class Round:
         tree = self._return(channel, name, tree, is_compressed and not self._measuring)
         return self._links.reply(tree, self._delivery.replies_arrive)
 
-    def average(
-        self,
-        tree: PyTree,
-        *,
-        when: jax.Array | bool = True,
-        over_hub: bool = False,
-        senders: jax.Array | None = None,
-    ) -> PyTree:
-        """Gives every agent the exact mean over all agents, counted as a ring all-reduce.
-
-        This ignores the graph. `tree_sum` uses only its edges.
-
-        Args:
-          tree: Leaves `[agents, ...]`.
-          when: A scalar bool. If it is False, or in a local step, the tree is returned unchanged.
-          over_hub: Whether to count the traffic of a server instead: every agent sends to the agent
-            with the most neighbours, which answers with the mean.
-          senders: With `over_hub`, `[N]` bool, the agents that take part; by default, all. The values
-            of the others count as 0. They get the mean, but no message from or to them is counted,
-            and they spend no modelled time on computing.
-
-        Raises:
-          ValueError: If `senders` is passed without `over_hub`, or at sites.
-        """
-        if senders is not None and not over_hub:
-            raise ValueError(
-                "Round.average accepts senders only with a server. Pass over_hub=True."
-            )
-        senders = None if senders is None else jnp.asarray(senders, bool)
-        if senders is not None and self._network.sites:
-            raise ValueError(
-                "Sites cannot sample clients, because every site takes part in every average. Remove "
-                "the hyperparameter that samples them, such as clients_per_round or client_fraction."
-            )
-        if when is True and (self._network.remembers or self._network.message_noise):
-            _warn_that_exact("average", "faults, compression and noise")
-        size = message_bytes(tree, lead=1)
-        messages = jnp.ones(self.ids.shape, jnp.int32)
-        terms, hub = tree, None
-        if over_hub:
-            hub = int(self._network.topology.sparse.incoming.degrees[0].argmax())
-            answers: jax.Array | int = self.agents - 1
-            if senders is not None:
-                terms = trees.where_agent(senders[self.ids], tree, optax.tree.zeros_like(tree))
-                uploads = senders.astype(jnp.int32).at[hub].set(0)
-                messages, answers = uploads[self.ids], uploads.sum(dtype=jnp.int32)
-            messages = jnp.where(self.ids == hub, answers, messages)
-        else:
-            self._network.check_all_reduce()
-            size = all_reduce_bytes(size, self.agents)
-        self._network.sizes["mean of all agents"] = size
-        when = self._accounts.average(size, messages, hub, when, self.active, senders)
-        return trees.where(when, self._mean(terms, when), tree)
-
-    def tree_sum(self, name: str, tree: PyTree, *, compress: PyTree = False) -> PyTree:
-        """Gives every agent the exact sum over all agents, using only the edges of the graph.
-
-        Partial sums travel up a spanning tree of least depth, and the total travels back down. The
-        number of communication rounds is twice the depth. A large sum is divided among several such
-        trees with different roots, so that the agents send similar numbers of bytes. A dropped
-        message is sent again, which adds rounds and bytes. Noise, offline agents and stragglers do not
-        affect the sum.
-
-        Args:
-          name: The name of the message.
-          tree: Leaves `[agents, ...]`.
-          compress: Whether the network's compression applies; a boolean, or a prefix of `tree` with
-            booleans. Each partial sum is compressed with error feedback, and all agents get the same
-            result.
-
-        Returns:
-          Leaves `[agents, ...]`. In a local step, the tree is returned unchanged.
-
-        Raises:
-          ValueError: If the graph is not static, undirected and connected.
-        """
-        network, faults = self._network, self._network.faults
-        leaves, structure = jax.tree.flatten(tree)
-        chosen = jax.tree.leaves(jax.tree.broadcast(compress, tree))
-        lossy = {k: x for k, x in enumerate(leaves) if chosen[k] and network.compressor}
-        exact = {k: x for k, x in enumerate(leaves) if k not in lossy}
-        if faults.offline or faults.straggle or network.message_noise:
-            _warn_that_exact("tree_sum", "offline agents, stragglers and noise")
-
-        selected = structure.unflatten([lossy.get(k) for k in range(len(leaves))])
-        compressor = self._fit_compressor(selected, lead=1) if lossy else None
-        division = _tree_sums.divide(shallowest_trees(network.topology), exact, lossy, compressor)
-        network.sizes[name] = sum(division.plan.share_bytes)
-        self._accounts.tree_sum(name, division.plan, self.active)
-
-        errors = self._memory.messages.get(name, optax.tree.zeros_like(lossy)) if lossy else {}
-        tiles = division.split(optax.tree.add(lossy, errors))
-        totals, new_errors = self._sum(name, exact, tiles, division)
-        totals, new_errors = totals | division.join(totals, lossy), division.join(new_errors, lossy)
-        if lossy and not self._measuring:
-            # An optimizer may skip a non-finite sum, whose errors must not enter later ones.
-            are_finite = jnp.stack([jnp.isfinite(totals[k]).all() for k in lossy])
-            # XLA would repeat `all` for every leaf, which makes the compilation time quadratic.
-            is_finite = are_finite[are_finite.argmin()]
-            self._new[name] = trees.where(self.active & is_finite, new_errors, errors)
-        return trees.where(self.active, structure.unflatten(jax.tree.leaves(totals)), tree)
-
-    def record_computation(self) -> None:
-        """Tells the clock that the agents now spend their `seconds_per_step`.
-
-        The training step and `algorithms.advance` call this when they take the gradient.
-        """
-        self._accounts.compute()
-
-    def measuring(self) -> Self:
-        """Returns a copy of the round for measurements, which counts no bytes and keeps no state."""
-        other = copy.copy(self)
-        other._measuring, other._mixed, other._reduced = True, {}, []
-        # These accounts are discarded.
-        other._accounts = Accounts(self._network, self.ids, self.step, exact=None)
-        return other
-
-    def memory(self) -> Memory:
-        """Returns the state to pass to the next step's `Network.round`."""
-        self._accounts.check_no_leaks()
-        said = self._memory.messages | self._new
-        kept = {name: memory for name, memory in said.items() if jax.tree.leaves(memory)}
-        return Memory(self._chains, kept, jnp.zeros((), bool))
-
-    def traffic(self) -> Traffic:
-        """Returns the `Traffic` of this round so far."""
-        return self._accounts.traffic(self.active, self._first_hop, self.conditions)
-
-    def scheduler(self, pattern: _events.Pattern, size: int) -> _events.Scheduler:
-        """Returns the scheduler of `algorithms.asynchronous`, for messages of `size` bytes.
-
-        :meta private:
-        """
-        return _events.Scheduler.create(self._network, pattern, size)
-
-    def take_events(
-        self, pattern: _events.Pattern, size: int, agenda: _events.Agenda
-    ) -> tuple[_events.Events, _events.Agenda]:
-        """Returns the events of an asynchronous step and the next agenda, and counts the messages.
-
-        :meta private:
-        """
-        scheduler = self.scheduler(pattern, size)
-        if self._accounts.has_messages:
-            raise ValueError(_events.CANNOT_WAIT)
-        taken, agenda = scheduler.step(agenda)
-        self._accounts.events(size, taken.sent[self.ids], taken.rounds, taken.seconds)
-        self.used_gradients = taken.updated[self.ids]
-        return taken, agenda
-
-    def of_all_agents(self, tree: PyTree) -> PyTree:
-        """Returns leaves `[N, ...]` on every device, to which an asynchronous step applies its events.
-
-        :meta private:
-        """
-        return self._block.all_gather(tree)
-
-    def _connect(self, is_first: jax.Array) -> None:
-        """Builds the links and the state of the channels, which depend on `active`."""
-        self._links, self._delivery = self._graph(0)
-        self.incoming, self.outgoing = self._links.tables.incoming, self._links.tables.outgoing
-        self._moment = Moment(is_first, self.active, self.conditions.late)
-
     def _gossip(self, message: Message) -> PyTree:
         """The average over neighbours, over all gossip steps of the network."""
         if message.channel is None:
@@ -584,77 +309,11 @@ class Round:
         self._accounts.gossip_again(message.name, channel.message_bytes(mixed), messages, lost)
         return mixed
 
-    def _fit_compressor(self, tree: PyTree, lead: int, in_pieces: bool = True) -> Piecewise:
-        """Returns the network's compressor for a message, with the layouts of the parameters in it."""
-        compressor: Any = self._network.compressor
-        if not isinstance(compressor, _piecewise.PieceCompressor):
-            return compressor  # A user's object gets whole arrays.
-        layouts = self.matrix_axes().layouts if self.matrix_axes and in_pieces else {}
-        return _piecewise.fit(compressor, tree, lead, layouts)
-
     def _fit_channel(self, channel: Channel, tree: PyTree, lead: int) -> Channel:
         if not isinstance(channel, Compressed | Feedback):
             return channel
         compressor = self._fit_compressor(tree, lead, self._network.compresses_pieces)
         return dataclasses.replace(channel, compressor=compressor)
-
-    def _graph(self, hop: jax.Array | int) -> tuple[Links, Delivery]:
-        """The links of the hop-th mix of this step, without those that are idle or have failed."""
-        network, block, conditions = self._network, self._block, self.conditions
-        topology = network.topology
-        r = (self._first_hop + hop) % topology.rounds
-        weights, incoming, outgoing = _graph_rows.graph_rows(topology, r, block)
-        if network.local_steps > 1:
-            own = block.ids[:, None] == jnp.arange(topology.agents, dtype=jnp.int32)[None]
-            weights = jnp.where(self.active, weights, own.astype(weights.dtype))
-            incoming = incoming._replace(mask=incoming.mask & self.active)
-            outgoing = outgoing._replace(mask=outgoing.mask & self.active)
-        columns = _graph_rows.weight_columns(topology, r, block.ids)
-        columns = jnp.where(self.active, columns, 0.0)
-        weights = conditions.reweigh(weights, columns, block.ids, topology.stochastic)
-        delivery = conditions.delivery(incoming, outgoing)
-        links = Links.from_rows(
-            block, weights, delivery.incoming, delivery.outgoing, network.weighted_sums
-        )
-        return links, delivery
-
-    # The next six methods are the points at which values move. The round of a site overrides them.
-
-    def _restrict(self, conditions: Conditions | Perfect) -> Conditions | Perfect:
-        """Adds real failures to the simulated ones."""
-        return conditions
-
-    def _broadcast(
-        self, channel: Channel, name: str, tree: PyTree, memory: PyTree, alike: bool, hop: Any
-    ) -> tuple[PyTree, PyTree]:
-        """Returns the values as receivers know them, and the channel's new memory."""
-        if self._measuring:
-            return tree, memory
-        return channel.send(tree, memory, self._moment_of(name, hop), alike)
-
-    def _return(self, channel: Channel, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
-        """Makes replies available to `Links.reply`."""
-        return tree
-
-    def _mean(self, tree: PyTree, when: jax.Array) -> PyTree:
-        """Returns the mean over all agents. The result is not used unless `when` is True."""
-        return self._links.mean(tree)
-
-    def _sum(
-        self, name: str, exact: Leaves, tiles: Leaves, division: Division
-    ) -> tuple[Leaves, Leaves]:
-        """Returns the sums of all leaves and the errors of the `tiles`; unused in a local step."""
-        if not tiles:
-            return self._links.sum(exact), {}
-        totals, errors = _tree_sums.compressed_sum(
-            division, self._block.all_gather(tiles), self.active
-        )
-        totals = self._links.sum(exact) | trees.stack(totals, len(self.ids))
-        return totals, jax.tree.map(lambda x: x[self.ids], errors)
-
-    def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
-        """Runs further gossip steps, in a loop that compiles as quickly as one step."""
-        return jax.lax.fori_loop(start, stop, body, carry)
 
     def _memory_of(self, channel: Channel, name: str, tree: PyTree) -> PyTree:
         """Checks the name of a new message, and returns the channel's memory for it."""
@@ -683,12 +342,23 @@ class Round:
             compression_keys = message_keys(key, name, hop, self.ids)
         return self._moment._replace(keys=noise_keys, compression_keys=compression_keys)
 
+    # The next three methods are the points at which values move. The round of a site overrides them.
 
-def _warn_that_exact(operation: str, ignored: str) -> None:
-    _messages.warn(
-        f"Round.{operation} is exact, so {ignored} do not affect it. To simulate them, use an "
-        "algorithm that gossips."
-    )
+    def _broadcast(
+        self, channel: Channel, name: str, tree: PyTree, memory: PyTree, alike: bool, hop: Any
+    ) -> tuple[PyTree, PyTree]:
+        """Returns the values as receivers know them, and the channel's new memory."""
+        if self._measuring:
+            return tree, memory
+        return channel.send(tree, memory, self._moment_of(name, hop), alike)
+
+    def _return(self, channel: Channel, name: str, tree: PyTree, is_compressed: bool) -> PyTree:
+        """Makes replies available to `Links.reply`."""
+        return tree
+
+    def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
+        """Runs further gossip steps, in a loop that compiles as quickly as one step."""
+        return jax.lax.fori_loop(start, stop, body, carry)
 
 
 def _channel_average(links: Links, own: PyTree, known: PyTree, channel: Channel) -> PyTree:

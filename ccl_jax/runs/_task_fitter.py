@@ -39,6 +39,14 @@ class TaskFitter(Fitter):
         super().__init__(run)
         assert run.task is not None
         self.task = run.task
+        # A budget of time changes these parts after the task was prepared.
+        self._parts = dataclasses.replace(
+            run.task.parts,
+            algorithm=run.algorithm,
+            network=run.network,
+            objective=run.objective,
+            schedule=run.schedule,
+        )
 
     @functools.cached_property
     def _order(self) -> Shuffler | tasks.CyclingBatches:
@@ -59,7 +67,7 @@ class TaskFitter(Fitter):
 
     @functools.cached_property
     def models_of(self) -> _components.ModelsOf:
-        in_use = jax.jit(functools.partial(evaluation_params, self.task.parts.step))
+        in_use = jax.jit(functools.partial(evaluation_params, self._parts.step))
         return lambda state: (in_use(state), state.model_state)
 
     @functools.cached_property
@@ -96,12 +104,12 @@ class TaskFitter(Fitter):
 
     def first_state(self) -> TrainState:
         _, variables, inputs, _ = self.task.initial
-        start = jax.jit(lambda variables, key: self.task.parts.start(variables, inputs, key))
+        start = jax.jit(lambda variables, key: self._parts.start(variables, inputs, key))
         return start(variables, jax.random.key(self.run.config.seed))
 
     def make_data_step(self, rollbacks: int) -> programs.Step:
         schedule = _components.schedule_after(self.run, rollbacks)
-        step = self.run.plan.wrap(dataclasses.replace(self.task.parts, schedule=schedule).step)
+        step = self.run.plan.wrap(dataclasses.replace(self._parts, schedule=schedule).step)
         is_classifier = self.task.definition.loss_fn is None
 
         def data_step(state: TrainState, _: Any, batch: Batch) -> tuple[TrainState, StepMetrics]:
@@ -138,7 +146,7 @@ class TaskFitter(Fitter):
             drawn.append(rows[position][mask[position]])
         task, batch_size = self.task, self.run.data.padded_batch_size
         return tasks.bad_examples.after_divergence(
-            task.parts,
+            self._parts,
             task.initial.variables,
             task.dataset,
             batch_size,
@@ -148,8 +156,7 @@ class TaskFitter(Fitter):
     def write_data(self) -> None:
         run, task = self.run, self.task
         task_file.write(run.directory, task.definition.metrics, task.chance, task.initial.inputs)
-        classes = tuple(map(str, range(task.initial.num_classes or 0)))
-        summary.write_partition(run, classes)
+        summary.write_partition(run)
         write_matrix_axes(run)
 
     def fetch_models(self, state: TrainState) -> dict[str, PyTree]:

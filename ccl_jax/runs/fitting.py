@@ -1,65 +1,60 @@
 """The part of the run driver that computes the steps of a run.
 
 `trainer` owns the run directory, signals, trackers, rollbacks and the summary of every run. It leaves
-the steps to a `Fitter`. Sites provide a subclass, whose step exchanges messages between its stages.
-Tasks provide another one, for their own examples, model and loss.
+the steps to a `Fitter`, of which images and tasks each have an implementation. Sites extend the one for
+images with a step that exchanges messages between its stages.
 """
 
-import functools
+import abc
 from collections.abc import Callable
 from typing import Any
 
-import jax
-
-from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.data.feeds import Feed
 from ccl_jax.runs import _components, loading, summary
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.console import Reporter
-from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
-from ccl_jax.training import TrainState, evaluation, loop, programs
+from ccl_jax.training import TrainState, loop, programs
 from ccl_jax.training.progress import Progress
 
 
-class Fitter:
+class Fitter(abc.ABC):
     """Computes all agents of a run with one compiled step."""
 
     def __init__(self, run: Run) -> None:
         self.run = run
 
-    @functools.cached_property
+    @property
+    @abc.abstractmethod
     def feed(self) -> Feed:
         """The batches of the agents in this process."""
-        return _components.make_feed(self.run)
 
-    @functools.cached_property
+    @property
+    @abc.abstractmethod
     def models_of(self) -> _components.ModelsOf:
         """Returns the parameters and statistics that are in use in a state."""
-        return _components.make_models_of(self.run)
 
-    @functools.cached_property
+    @property
+    @abc.abstractmethod
     def options(self) -> loop.Options:
         """The options of the training loop."""
-        return _components.loop_options(self.run, self.feed, self.models_of)
 
     def open_checkpoints(self) -> Checkpoints:
         """Returns the checkpoints of the agents in this process."""
         config = self.run.config
         return Checkpoints(self.run.directory.checkpoints, config.keep, metric=config.metrics()[0])
 
+    @abc.abstractmethod
     def write_data(self) -> None:
         """Writes the files that describe the data and the model before training."""
-        summary.write_data(self.run)
-        write_matrix_axes(self.run)
 
+    @abc.abstractmethod
     def first_state(self) -> TrainState:
         """Returns the state of all agents before the first step."""
-        return _components.first_state(self.run)
 
+    @abc.abstractmethod
     def make_data_step(self, rollbacks: int) -> programs.Step:
         """Returns the step that takes the items of the feed."""
-        return _components.make_data_step(self.run, self.feed, rollbacks)
 
     def place(self, state: TrainState) -> TrainState:
         """Returns a state of all agents in the form that the step takes."""
@@ -103,9 +98,9 @@ class Fitter:
         every, minutes = config.checkpoint_every, config.checkpoint_minutes
         return Autosave(saved, config.epochs, every, minutes, stop)
 
+    @abc.abstractmethod
     def fetch_models(self, state: TrainState) -> dict[str, Any]:
         """Copies the agents' models to host memory, by Flax collection."""
-        return _components.fetch_models(self.run, self.models_of(state))
 
     def summary_entries(self) -> dict[str, Any]:
         """Returns further entries of summary.json."""
@@ -115,19 +110,9 @@ class Fitter:
         """Returns entries of summary.json that are computed from the final models."""
         return {}
 
+    @abc.abstractmethod
     def loader(self, trained: summary.Trained) -> loading.Loader:
         """Returns a function that makes the `LoadedRun`, without holding on to the data."""
-        run = self.run
-        path, config, info = run.directory.path, run.config, DatasetInfo.of(run.dataset)
-        model: Any = run.model
-        row, variables, guarantee = trained.rows[-1], trained.variables, run.data.guarantee
 
-        def load() -> loading.LoadedRun:
-            with jax.enable_x64(False):
-                agents = jax.device_put(variables)
-                mean = evaluation.consensus(agents)
-            return loading.LoadedRun(
-                path, config, info, row["step"], row, model, agents, mean, privacy=guarantee
-            )
-
-        return load
+    def after_summary(self, trained: summary.Trained) -> None:  # noqa: B027 (optional)
+        """Prints further notes and draws further figures, once the results are on disk."""

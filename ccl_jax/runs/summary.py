@@ -51,16 +51,16 @@ class Trained(NamedTuple):
 
 
 def write_data(run: Run) -> None:
-    """Writes what is known of a run's data before it trains."""
+    """Writes what is known of a run's images before it trains."""
     run.directory.write_json("dataset.json", DatasetInfo.of(run.dataset)._asdict())
+    write_partition(run)
+
+
+def write_partition(run: Run) -> None:
+    """Writes how the data are divided and protected, and draws the division if they have classes."""
+    config, counts, class_names = run.config, run.class_counts, run.workload.class_names
     if run.data.guarantee is not None:
         run.directory.write_json("privacy.json", run.data.guarantee._asdict())
-    write_partition(run, run.dataset.class_names)
-
-
-def write_partition(run: Run, class_names: tuple[str, ...]) -> None:
-    """Writes how the data are divided among the agents, and draws it if the data have classes."""
-    config, counts = run.config, run.class_counts
     run.directory.write_json("partition.json", run.data.report)
     if not class_names:
         return
@@ -128,7 +128,7 @@ def write_results(
     run: Run, trained: Trained, best_checkpoint: int | None, more: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Writes the summary of a run with `more` entries, draws its figures, and returns the summary."""
-    config, rows, variables = run.config, trained.rows, trained.variables
+    config, rows = run.config, trained.rows
     summary = summarize(
         config,
         run.network.topology,
@@ -146,12 +146,7 @@ def write_results(
         summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()
     # Results are on disk before figures are drawn.
     run.directory.write_json("summary.json", summary)
-    has_images, metric = run.task is None, config.metrics()[0]
-    if has_images and (epoch := guessing_since(rows, run.dataset.test_labels)):
-        hosts.note(
-            f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
-            "been at chance level; try a lower --lr"
-        )
+    metric = config.metrics()[0]
     if rows[-1].get("samples_seen_per_agent_min") == 0:
         hosts.note(
             f"warning: {config.label}, seed {config.seed}: At least one agent has not trained on any "
@@ -160,10 +155,19 @@ def write_results(
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
     _draw(run, f"{metric.name}.png", lambda: plot)
-    uses_features = config.lambda_m or config.lambda_d or config.measure_heterogeneity
-    if has_images and variables and uses_features:
-        _draw(run, "features.png", lambda: _plot_of_features(run, variables))
     return summary
+
+
+def report_on_images(run: Run, trained: Trained) -> None:
+    """Warns about models that have fallen to guessing, and draws the features of two neighbours."""
+    config, variables = run.config, trained.variables
+    if epoch := guessing_since(trained.rows, run.dataset.test_labels):
+        hosts.note(
+            f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
+            "been at chance level; try a lower --lr"
+        )
+    if variables and (config.lambda_m or config.lambda_d or config.measure_heterogeneity):
+        _draw(run, "features.png", lambda: _plot_of_features(run, variables))
 
 
 def guessing_since(rows: Sequence[Row], labels: np.ndarray) -> int | None:

@@ -29,6 +29,7 @@ from ccl_jax.runs._components import (  # noqa: F401 (public names of this modul
     make_models_of,
     make_step,
 )
+from ccl_jax.runs._image_fitter import ImageFitter
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs._task_fitter import TaskFitter
 from ccl_jax.runs.checkpoints import Checkpoints, Stopped
@@ -291,6 +292,7 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
         with fitter.open_checkpoints() if run.is_saved else unsaved.NoCheckpoints() as saved:
             trained = _fit(fitter, saved, trackers, stop)
         summary = write_results(run, trained, saved.best(), fitter.describe_models(trained))
+        fitter.after_summary(trained)
         trackers.finish(summary)
         rows = trained.rows
         return TrainResult(summary, lambda: rows, fitter.loader(trained))
@@ -298,7 +300,7 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
 
 def make_fitter(run: Run) -> Fitter:
     """Returns the object that computes the steps of a simulated run."""
-    return Fitter(run) if run.task is None else TaskFitter(run)
+    return ImageFitter(run) if run.task is None else TaskFitter(run)
 
 
 def modelled_seconds(run: Run, steps: int) -> list[float]:
@@ -313,7 +315,7 @@ def notes(run: Run) -> list[str]:
     model = run.model.model if isinstance(run.model, in_memory.VectorModel) else run.model
     of_model = models._mode_attribute_problems(model)
     problems = [*of_graph, *known_problems.of(run.config, run.algorithm), *of_model]
-    problems += run.task.notes if run.task else ()
+    problems += run.workload.notes
     problems += known_problems.of_agents(run)
     problems += known_problems.of_losses(run)
     problems += known_problems.of_devices(run)

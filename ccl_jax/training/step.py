@@ -27,6 +27,7 @@ from ccl_jax.algorithms import (
 from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, OutlineNetwork, Round, Traffic
+from ccl_jax.network.round import StepInputs
 from ccl_jax.training import batch_statistics, example_weights, logit_adjustment, private_step, sam
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
@@ -207,8 +208,8 @@ def _start_state(
     agents, network = network.topology.agents, network.whole()
     objective = objective.on(network)
     params, model_state = trees.stack(variables, agents)
-    comm = Round(network, 0)
-    comm.matrix_axes = _lazy_matrix_axes(model, *variables, inputs)
+    matrix_axes = _lazy_matrix_axes(model, *variables, inputs)
+    comm = Round(network, 0, inputs=StepInputs(matrix_axes=matrix_axes))
     algorithm_state = algorithm.init(params, comm)
     contracts.check_start(algorithm_state, agents)
 
@@ -344,21 +345,22 @@ def make_step(
         algorithm = base.clip(algorithm, objective.clip_norm)
     local_gradients = _make_local_gradients(model, objective)
     cross_gradient = _make_cross_gradient(model, objective)
+    is_private = objective.privacy is not None
 
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
-        comm = network.round(state.step, state.memory)
         samples = jax.vmap(example_weights.counted)(batch.mask).sum(axis=1, dtype=jnp.int32)
-        if objective.privacy is None:  # The size of a Poisson sample is private.
-            comm.batch_sizes = samples
-            comm.example_weights = None if batch.mask.dtype == bool else batch.mask
         shapes = trees.shapes_of_one((state.params, state.model_state, batch.images))
-        comm.matrix_axes = _lazy_matrix_axes(model, *shapes)
+        inputs = StepInputs(matrix_axes=_lazy_matrix_axes(model, *shapes))
+        if not is_private:  # The size of a Poisson sample is private.
+            weights = None if batch.mask.dtype == bool else batch.mask
+            inputs = inputs._replace(batch_sizes=samples, example_weights=weights)
+        comm = network.round(state.step, state.memory, inputs)
         keys = _dropout_keys(state, comm)
 
         # 1. Send the parameters to the neighbours and mix.
         # 2. Update the algorithm's state, for example the quasi-global momentum.
-        mixed, algorithm_state, sent = phases.communicate(
+        mixed, algorithm_state, sent, sampled = phases.communicate(
             algorithm, state.params, state.algorithm, comm, lr
         )
 
@@ -384,38 +386,40 @@ def make_step(
             state.step, keys, mixed, known.own_stats, batch, received | adjustment
         )
         comm.record_computation()
-        if objective.privacy is None:
-            comm.losses = aux.cross_entropy
+        own_losses = None if is_private else aux.cross_entropy
         if algorithm.combine is not None:
             local_data = (batch, adjustment, keys)
             cross_grads = comm.cross(cross_gradient, known.message(sent, comm), local_data)
             grads, algorithm_state = phases.combine(
-                algorithm, grads, cross_grads, algorithm_state, comm
+                algorithm, grads, cross_grads, algorithm_state, comm, own_losses
             )
 
-        trains = samples > 0
-        if comm.used_gradients is not None:
-            trains &= comm.used_gradients
+        trains = samples > 0 if sampled is None else (samples > 0) & sampled
         model_state, kept = _skip_idle_agents(trains, aux, known.own_stats, state.kept)
         kept |= adjustment_state
-        statistics = batch_statistics.select(
-            model_state, batch_statistics.updated_leaves(model, *shapes)
-        )
-        comm.statistics = dict(statistics)
 
         # 5. Apply the local update, for example Nesterov momentum.
-        params, algorithm_state = phases.update(
-            algorithm, grads, mixed, algorithm_state, comm, lr, like=(state.params, state.algorithm)
+        is_updated = batch_statistics.updated_leaves(model, *shapes)
+        params, algorithm_state, statistics, used = phases.update(
+            algorithm,
+            grads,
+            mixed,
+            algorithm_state,
+            comm,
+            lr,
+            losses=own_losses,
+            statistics=batch_statistics.select(model_state, is_updated),
+            like=(state.params, state.algorithm),
         )
+        model_state = batch_statistics.insert(model_state, statistics)
 
         metrics = _report(grads, aux, samples, comm, lr)
-        # An asynchronous algorithm knows only after its update which gradients it has used.
-        if (used := comm.used_gradients) is not None:
-            old = (known.own_stats, {name: state.kept[name] for name in kept})
-            model_state, kept = trees.where_agent(used, (model_state, kept), old)
+        if used is not None:
+            kept = trees.where_agent(used, kept, {name: state.kept[name] for name in kept})
             metrics = _counting_only(used, metrics)
-        changed = {k: x for k, x in comm.statistics.items() if x is not statistics.get(k)}
-        model_state = batch_statistics.insert(model_state, changed)
+        if used is not None and sampled is None:
+            # An asynchronous algorithm knows only after its update which gradients it has used.
+            model_state = trees.where_agent(used, model_state, known.own_stats)
         new_state = TrainState(
             step=state.step + 1,
             params=params,
@@ -430,7 +434,7 @@ def make_step(
     def grouped(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         # The agents of a group share convolutions on a TPU. One non-finite example would change the
         # gradients of all of them, which the privacy guarantee does not cover.
-        must_isolate = objective.privacy is not None and lowering.platform() == "tpu"
+        must_isolate = is_private and lowering.platform() == "tpu"
         with lowering.in_groups(1 if must_isolate else agents_at_once):
             return step(state, batch)
 

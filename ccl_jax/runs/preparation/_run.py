@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import optax
 
-from ccl_jax import algorithms, lowering, training
+from ccl_jax import algorithms, training
 from ccl_jax.data import augment, datasets
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import parallel
@@ -17,12 +17,12 @@ from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
-    agent_groups,
     run_data,
     task_model,
 )
 from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.preparation.workloads import ImageWorkload, TaskWorkload, Workload
 from ccl_jax.runs.storage import unsaved
 
 
@@ -103,6 +103,14 @@ class Run:
         )
 
     @property
+    def workload(self) -> Workload:
+        """The data, the model and the evaluation, in one form for images and tasks.
+
+        :meta private:
+        """
+        return ImageWorkload(self) if self.task is None else TaskWorkload(self.task)
+
+    @property
     def partition(self) -> Partition:
         """The samples of each agent."""
         return self.data.partition
@@ -125,30 +133,22 @@ class Run:
     @functools.cached_property
     def seen(self) -> Seen:
         """Model and images as training sees them; of a pretrained network this may take a while."""
-        if self.task is not None:
-            raise ValueError(
-                f"The task {self.config.task} has no images. For a training loop of your own, pass its "
-                "model and loss to ccl_jax.make_train_step."
-            )
-        return self.shared_seen or self.kind.see(self.config, self.model, self.data)
+        return self.workload.see()
 
     @functools.cached_property
     def agents_at_once(self) -> int | None:
         """The setting of this name, or the number that fits the devices; None if there is no limit."""
-        if self.config.agents_at_once is not None or self.task is not None:
-            return self.config.agents_at_once
-        limit = agent_groups.device_bytes(self.plan)
-        return None if limit is None else step_memory(self).agents_at_once(limit)
+        return self.config.agents_at_once or self.workload.agents_that_fit()
 
     @property
     def start_bytes(self) -> int:
         """The bytes that each agent sends before the first step, to compute the initial model."""
-        return 0 if self.task else self.kind.start_bytes(self.config, self.seen, self.data)
+        return self.workload.start_bytes
 
     @property
     def test_size(self) -> int:
         """The number of examples on which each model is evaluated."""
-        return self.task.dataset.test.size if self.task else len(self.dataset.test_labels)
+        return self.workload.test_size
 
     def describe_exchange(self) -> str | None:
         """What sites send each other, once the step is traced; None if the data are in one place."""
@@ -158,10 +158,3 @@ class Run:
     def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:
         """Where images come from."""
         return self.data.dataset
-
-
-def step_memory(run: Run) -> agent_groups.StepMemory:
-    """Estimates the memory of a run's training step on each of its devices."""
-    parts = (run.seen, run.algorithm, run.network, run.objective, run.plan)
-    with lowering.compiled_for(run.plan.platform):
-        return agent_groups.estimate(*parts, run.data.padded_batch_size)

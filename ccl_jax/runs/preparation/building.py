@@ -29,13 +29,14 @@ from ccl_jax.runs.preparation import (
     task_model,
 )
 from ccl_jax.runs.preparation._parts import first_exact_step, make_topology  # noqa: F401 (re-exported)
-from ccl_jax.runs.preparation._run import Run, step_memory  # noqa: F401 (public names of this module)
+from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
     new_workdir,
 )
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.preparation.workloads import step_memory  # noqa: F401 (released name)
 from ccl_jax.runs.storage import formats, unsaved
 from ccl_jax.training import private_step
 from ccl_jax.training.merge import make_merge
@@ -196,19 +197,19 @@ def _build_task(
     algorithm, data = _small_agents.make_algorithm(config, objects, data, steps)
     parts = (algorithm, network, objective, schedule)
     return Run(
-        config,
-        directory,
-        data,
-        plan,
-        network,
-        algorithm,
-        task.model,
-        objective,
-        schedule,
-        augment.make("none"),
-        steps * config.epochs,
-        data.report["samples_by_agent_and_class"],
-        provenance.checksums(config, data, network.topology),
+        config=config,
+        directory=directory,
+        data=data,
+        plan=plan,
+        network=network,
+        algorithm=algorithm,
+        model=task.model,
+        objective=objective,
+        schedule=schedule,
+        augmentation=augment.make("none"),
+        steps=steps * config.epochs,
+        class_counts=data.report["samples_by_agent_and_class"],
+        checksums=provenance.checksums(config, data, network.topology),
         task=task_model.prepare(config, dataset, data, initial, *parts),
         objects=objects,
     )
@@ -269,14 +270,10 @@ def with_epoch_steps(run: Run, steps: Fraction) -> Run:
         "network": network,
         "schedule": schedule,
     }
-    task = run.task and dataclasses.replace(
-        run.task, parts=dataclasses.replace(run.task.parts, **changes)
-    )
     return dataclasses.replace(
         run,
         data=dataclasses.replace(data, period_steps=steps),
         steps=int(steps * config.epochs),
-        task=task,
         shared_seen=vars(run).get("seen", run.shared_seen),
         **changes,
     )

@@ -250,8 +250,7 @@ def _evaluations_by_step(run: Run, feed: Feed, options: loop.Options | None) -> 
 
 def examples_per_evaluation(run: Run) -> int:
     """Returns the forward passes of the tested agents and the consensus model on all test examples."""
-    agents = len(run.task.evaluator.local_agents) if run.task else run.config.agents
-    return (agents + 1) * run.test_size
+    return (run.workload.tested_agents + 1) * run.test_size
 
 
 def _steps_per_evaluation(run: Run) -> float:
@@ -277,10 +276,7 @@ def opening(run: Run, parameters: int) -> str:
     graph = f" on {run.network.topology.name}"
     if method.ignores_graph:
         graph = " (ignores the graph)"
-    size = count(parameters, "parameter")
-    subject = f"{config.model}, {size}; {config.dataset}"
-    if config.task is not None:
-        subject = f"task {config.task}, {size}"
+    subject = run.workload.describe(count(parameters, "parameter"))
     return (
         f"{config.label}{graph}, {count(config.agents, 'agent')}; {subject}; "
         f"{count(devices, device)} ({kind}); {count(run.steps, 'step')} in {count(epochs, 'epoch')}"

@@ -1,12 +1,9 @@
 """Records in the run directory how a matrix optimizer treats the parameters of the model."""
 
-import jax
-
-from ccl_jax import algorithms, models
+from ccl_jax import algorithms
 from ccl_jax.algorithms import FLATTEN
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
-from ccl_jax.training import as_functional
 
 
 def write_matrix_axes(run: Run) -> None:
@@ -16,11 +13,6 @@ def write_matrix_axes(run: Run) -> None:
     overrides = settings.get("matrix_axes", FLATTEN)
     if overrides == FLATTEN or not traces_matrix_axes(run.config):
         return
-    if run.task is not None:
-        model, variables, inputs, _ = run.task.initial
-    else:
-        model, shape = as_functional(run.seen.model), run.seen.dataset.image_shape
-        variables = models.shapes(run.seen.model, shape)
-        inputs = jax.ShapeDtypeStruct((1, *shape), "float32")
+    model, variables, inputs = run.workload.model_to_trace()
     axes = algorithms.trace_matrix_axes(model.train, *variables, inputs)
     run.directory.write_text("matrix_axes.txt", f"{axes.override(overrides)}\n")

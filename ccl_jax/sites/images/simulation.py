@@ -17,8 +17,8 @@ from ccl_jax.devices import hosts
 from ccl_jax.network import Network, Traffic
 from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
 from ccl_jax.runs import trainer
+from ccl_jax.runs._image_fitter import ImageFitter
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
@@ -69,7 +69,7 @@ class _FeedOfSite:
         return getattr(self._feed, name)
 
 
-class Training(Fitter):
+class Training(ImageFitter):
     """Computes the steps of the sites in this process. `Fitter` documents the methods.
 
     Args:

@@ -15,7 +15,7 @@ from ccl_jax.network import Memory, Network, Round
 from ccl_jax.network.channels import Channel, Compressed, Feedback
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions, Perfect
-from ccl_jax.network.round import Division, Leaves
+from ccl_jax.network.round import Division, Leaves, StepInputs
 from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites.driver.step import stages
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
@@ -76,8 +76,13 @@ class SiteNetwork(Network):
     def block(self) -> SiteBlock:
         return self._block
 
-    def round(self, step: jax.Array | int, memory: Memory = Memory()) -> Round:  # noqa: B008
-        return SiteRound(self, step, memory)
+    def round(
+        self,
+        step: jax.Array | int,
+        memory: Memory = Memory(),  # noqa: B008
+        inputs: StepInputs = StepInputs(),  # noqa: B008
+    ) -> Round:
+        return SiteRound(self, step, memory, inputs)
 
 
 class SiteRound(Round):
