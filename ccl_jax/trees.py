@@ -157,3 +157,32 @@ def where(condition: jax.Array, x: PyTree, y: PyTree) -> PyTree:
 def where_agent(chosen: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     """For each agent, `new` where `chosen [agents]`, else `old`; scalars, which all share, are new."""
     return map_stacked(lambda x, y: jnp.where(per_agent(chosen, x), x, y), new, old)
+
+
+def to_plain(tree: PyTree) -> PyTree:
+    """Converts random keys and narrow floats, which NumPy files cannot hold, without any loss."""
+
+    def convert(x: jax.Array) -> jax.Array:
+        if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+            return jax.random.key_data(x)
+        is_narrow = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
+        return x.astype(jnp.float32) if is_narrow else x
+
+    return jax.tree.map(convert, tree)
+
+
+def from_plain(tree: PyTree, like: PyTree) -> PyTree:
+    """The inverse of `to_plain`; `like` has the original dtypes."""
+
+    def convert(x: jax.Array, original: Any) -> jax.Array:
+        if isinstance(x, jax.Array) and x.dtype == original.dtype and not jax.typeof(x).weak_type:
+            return (
+                x  # This runs after every step, and jnp.asarray is slow even if it changes nothing.
+            )
+        if jnp.issubdtype(original.dtype, jax.dtypes.prng_key):
+            return jax.random.wrap_key_data(
+                x, impl=jax.random.key_impl(jnp.zeros((), original.dtype))
+            )
+        return jnp.asarray(x, original.dtype)
+
+    return jax.tree.map(convert, tree, like)

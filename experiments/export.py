@@ -10,6 +10,8 @@ Formats:
     pretrained         a directory for transformers or timm, and for --model=hub:DIR
     onnx               the whole model with its normalisation, for onnxruntime; requires jax2onnx
 
+The model of a task supports the first three formats.
+
 By default the consensus model is exported, which is the mean of all agents' models. --agent=K exports
 the model of agent K, and --agent=all stacks all agents' models. The command prints Python code that
 loads the export and predicts with it. A real site has the consensus model only at the end of its run;
@@ -37,12 +39,13 @@ from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub, to_torch
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.names import look_up
+from ccl_jax.runs._loaded_task import LoadedTask
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun
 from experiments import extensions, trained
-from experiments._support import commands, onnx_export, site_models
+from experiments._support import commands, onnx_export, site_models, task_models
 
 Arrays = dict[str, np.ndarray]
 
@@ -78,7 +81,9 @@ def export(
     _check_model(run, form, everybody)
     whose = _file_stem(run, agent)
     variables = run.agents if everybody else run.variables(agent)
-    if form == "pytorch":
+    if isinstance(run, LoadedTask):
+        arrays = task_models.to_arrays(variables)
+    elif form == "pytorch":
         arrays = to_torch(
             run.config.model,
             variables["params"],
@@ -125,6 +130,11 @@ def check(form: str) -> Format:
 
 def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
     """Raises ValueError for a model that has no such format."""
+    if isinstance(run, LoadedTask) and form not in task_models.FORMATS:
+        raise ValueError(
+            f"--format={form} supports only models of images. For a task, pass one of "
+            f"{', '.join(task_models.FORMATS)}."
+        )
     if form == "onnx" and everybody:
         raise ValueError("--format=onnx exports one model. Omit --agent, or pass --agent=NUMBER.")
     fine_tuned = isinstance(run.model, FineTuned)
@@ -148,6 +158,22 @@ def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
 
 def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str, Any]:
     """What the JSON file says."""
+    is_task = isinstance(run, LoadedTask)
+    return (task_models.describe(run, arrays) if is_task else _of_images(run, form, arrays)) | {
+        "whose": whose,
+        "format": form,
+        # A private export is meant to be shared, and a path can name people or patients.
+        "run": run.directory.name if run.config.dp_epsilon else str(run.directory.absolute()),
+        "privacy": _privacy(run),
+        "step": run.step,
+        "metrics": _metrics(run, whose),
+        "label": run.config.label,
+        "agents": run.config.agents,
+        "ccl_jax": ccl_jax.__version__,
+    }
+
+
+def _of_images(run: LoadedRun, form: str, arrays: Arrays) -> dict[str, Any]:
     info = run.dataset
     layout = {
         "image_shape": info.image_shape,
@@ -169,16 +195,6 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
         "decoding": images.DECODING,
         "preprocessing": run.preprocessing._asdict(),
         "dataset": info.name,
-        "whose": whose,
-        "format": form,
-        # A private export is meant to be shared, and a path can name people or patients.
-        "run": run.directory.name if run.config.dp_epsilon else str(run.directory.absolute()),
-        "privacy": _privacy(run),
-        "step": run.step,
-        "metrics": _metrics(run, whose),
-        "label": run.config.label,
-        "agents": run.config.agents,
-        "ccl_jax": ccl_jax.__version__,
     }
 
 
@@ -356,6 +372,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         if form == "pretrained":
             print("To predict from a list of PIL images:")
             print(predict)
+        elif isinstance(run, LoadedTask):
+            if not everybody:
+                print(task_models.how_to_predict(run))
         elif form != "pytorch" and not everybody:
             shape = ", ".join(map(str, run.dataset.image_shape))
             print(f"To predict from pixels [n, {shape}] with values 0 to {run.dataset.scale:g}:")

@@ -1,7 +1,8 @@
-"""Evaluates a trained run on its test set, or classifies your own images.
+"""Evaluates a trained run on its test set, or applies it to your own images or arrays.
 
     python -m experiments.predict --run=DIR
     python -m experiments.predict --run=DIR --images=FOLDER --output=classes.csv
+    python -m experiments.predict --run=DIR --inputs=arrays.npz --output=outputs.npz
 
 The first command prints the accuracy of each agent, recall and precision by class, and the confusion
 matrix. It also draws the matrix and the twelve most confident mistakes. The second writes the file
@@ -10,6 +11,9 @@ a terminal shows only the count per class. Images are resized, cropped to their 
 the colours of the training images, and each conversion is reported. The default model is the consensus
 model, the mean of all agents' models. For the directory of a site report, the command uses the final
 models: --agent=SITE selects a site's model, and --agent=alone:SITE the one that it trains alone.
+
+For a run of a task, the first command prints the task's metrics. The third applies its model to arrays
+in the form in which the task provides its inputs, and writes an npz or CSV file.
 """
 
 import sys
@@ -23,13 +27,14 @@ from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots, sites
 from ccl_jax.models import finetuning
+from ccl_jax.runs._loaded_task import LoadedTask
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun
 from ccl_jax.runs.preparation import in_memory, run_data
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.summary import describe_test_images, text_table
 from experiments import shown, trained
-from experiments._support import commands, csv_files, site_models
+from experiments._support import commands, csv_files, site_models, task_models
 from experiments.shown import Shown
 
 MISTAKES = 12
@@ -185,7 +190,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     values.define_texts(
         images="images to classify: an image, a folder of images, a folder with one subfolder per "
         "class, a .npz file or a table; default: the run's test set",
-        output="CSV file to write; figures are saved in the same folder",
+        inputs="for a task: npz file with the array `inputs`, or with one array per key of a dictionary "
+        "of inputs; default: the run's test set",
+        output="CSV file to write, or for a task also an npz file; figures are saved in the same folder",
         data_dir="dataset directory, if the data have moved",
     )
 
@@ -193,6 +200,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         output = None if values.output is None else commands.output(values.output)
         selection, own = site_models.select(values), values.images
         run = selection.run
+        if isinstance(run, LoadedTask):
+            _predict_with_task(run, selection.agent, values, output)
+            return
+        if values.inputs:
+            raise ValueError(f"{run.directory} is a run on images. Replace --inputs by --images.")
         if selection.is_final and not own:
             raise ValueError(
                 f"The final models of {values.run} were trained on all images, so they have no test "
@@ -210,6 +222,27 @@ def main(argv: Sequence[str] | None = None) -> int:
         _show(selection, images, bool(own), output)
 
     return commands.run(body, values, argv, __doc__)
+
+
+def _predict_with_task(
+    run: LoadedTask, agent: int | None, values: commands.FlagValues, output: Path | None
+) -> None:
+    if values.images or (output and not values.inputs):
+        raise ValueError(
+            f"{run.directory} is a run of the task {run.task.name}. Pass its inputs as "
+            "--inputs=FILE.npz."
+        )
+    if not values.inputs:
+        print(task_models.score(run, agent, values.data_dir))
+        return
+    inputs = task_models.read_inputs(run, Path(values.inputs))
+    if output is not None and output.resolve() == Path(values.inputs).resolve():
+        raise ValueError(f"--output would overwrite {values.inputs}. Choose another file.")
+    task_models.write_predictions(task_models.predict(run, inputs, agent), output)
+    if output is not None:
+        print(f"outputs of the {run.model_name(agent)}: {output}")
+    if note := task_models.scaling_note(run):
+        print(f"note: {note}", file=sys.stderr)
 
 
 def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:

@@ -1,4 +1,4 @@
-"""Trains a model together with other sites, without sharing any images.
+"""Trains a model together with other sites, without sharing any examples.
 
 Create a key at each site with experiments.site_key, and combine the entries into one site file. Then
 start this command at every site, with the same settings and its own --name and --data_dir:
@@ -12,9 +12,12 @@ DIR/<site>/<class>/ or a label file with a site column:
 
     python -m experiments.site --simulate=DIR
 
-The default model is a linear classifier on a pretrained DINOv2 backbone. With --model=resnet8, or
-with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the number of agents
-per site.
+With --task=NAME, the command trains a registered task, and accepts the flags of experiments.train. The
+task reads this site's own --data_dir.
+
+For images, the default model is a linear classifier on a pretrained DINOv2 backbone. With
+--model=resnet8, or with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the
+number of agents per site.
 
 experiments.site_report measures whether each site benefits from training together, with the same
 defaults and split.
@@ -51,6 +54,7 @@ from experiments._support import (
     saved_flags,
     site_batch_flag,
     site_flags,
+    site_task,
 )
 
 # Settings where no flag is given.
@@ -62,7 +66,7 @@ _WITHOUT = (
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
     *("devices", "batch_devices", "spmd", "distributed", "pack_seeds", "baseline"),
-    *("task", "steps_per_epoch", "eval_all_agents"),
+    "eval_all_agents",
     *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
@@ -91,6 +95,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None) -> None:
     """Chooses between a simulation and a real site; `connecting` has the flags that connect sites."""
+    at_site = connection_flags.run_directory(given, connecting)
+    if "task" in given or site_task.is_stored(at_site):
+        site_task.run(given | at_site, connecting, simulate)
+        return
     is_simulation = simulate is not None
     if is_simulation and given.keys() & {"coordinator", "data_dir"}:
         raise ValueError(

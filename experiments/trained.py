@@ -5,7 +5,6 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax.runs.loading import LoadedRun, load_run
-from ccl_jax.runs.storage import task_file
 from experiments._support.commands import FlagValues
 
 CONSENSUS, ALL = "consensus", "all"
@@ -29,11 +28,6 @@ def load(values: FlagValues) -> LoadedRun:
             f"{values.run} belongs to a study, and studies do not save models. Train the run again "
             "in Python with ccl_jax.train(ccl_jax.Config(**settings).replace(workdir=None, "
             "resume=False)), where `settings` is the content of its config.json."
-        )
-    if Path(values.run, task_file.NAME).exists():
-        raise ValueError(
-            f"{values.run} is a run of a task, but this command needs a model of images. In Python, use "
-            f"ccl_jax.load_run({values.run!r}).predict(inputs); its attribute consensus has the weights."
         )
     return load_run(values.run, values.checkpoint)
 

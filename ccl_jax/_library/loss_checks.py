@@ -27,9 +27,14 @@ def check_task(loss_fn: LossFn | None, num_classes: int | None) -> None:
             )
 
 
+def compares_examples(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> bool:
+    """Whether the loss of an example depends on the others in its batch. Only shapes are used."""
+    return _compares_examples(loss_fn, (outputs, targets), _TRIAL_EXAMPLES)
+
+
 def warn_about_privacy(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
     """Warns if a private step would split a loss over the batch. Only shapes are used."""
-    if _compares_examples(loss_fn, (outputs, targets), _TRIAL_EXAMPLES):
+    if compares_examples(loss_fn, outputs, targets):
         _messages.warn(
             "loss_fn compares the examples of a batch, but differential privacy needs a loss per "
             "example and calls loss_fn with one example at a time. Use a loss that treats each example "

@@ -236,7 +236,13 @@ class StepParts:
             return 0
         outputs = jax.eval_shape(self.for_step(self.model).forward, variables, inputs)
         if is_classifier:
-            return outputs[1].shape[-1]
+            features, logits = outputs
+            if not features.shape[-1] and (self.objective.weights or self.objective.measure):
+                raise ValueError(
+                    "The feature losses need features, but the model returns only logits. Return "
+                    "(features [batch, F], logits [batch, classes]), or remove the feature losses."
+                )
+            return logits.shape[-1]
         logits = custom_loss.logits_in(outputs)
         if logits is None or logits.shape[-1] < 2:
             raise ValueError(

@@ -6,7 +6,8 @@ McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentra
 
     z <- z + sum_{i in S} n_i (x_i - z) / sum_{i in S} n_i;   x_i <- z for all i
 
-Every agent knows all weights and can draw the sample, so neither is sent.
+Every agent knows all weights and can draw the sample, so neither is sent. With the proximal term of
+FedProx (Li et al., arXiv:1812.06127), a client adds mu (x_i - z) to each of its gradients.
 """
 
 import dataclasses
@@ -22,6 +23,7 @@ import optax
 
 from ccl_jax import ranges, trees
 from ccl_jax.algorithms import _exact, base
+from ccl_jax.algorithms._local_optimizer import LocalOptimizer
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Round
 
@@ -32,7 +34,7 @@ class FedAvgState(NamedTuple):
     """The state of `fedavg` with a server model.
 
     Attributes:
-      local: The state of each client's momentum.
+      local: The state of each client's optimizer.
       server: z after the last complete round, like the parameters.
     """
 
@@ -42,18 +44,20 @@ class FedAvgState(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Clients:
-    """The hyperparameters of `fedavg` that weight and sample its clients."""
+    """The hyperparameters of `fedavg` that need a server model."""
 
     weighting: str | None
     client_sizes: Sequence[int] | None
     clients_per_round: int | None
     client_fraction: float | None
+    proximal: float | None = None
 
     def __post_init__(self) -> None:
         if self.weighting is not None:
             base.choice("weighting", self.weighting, _exact.WEIGHTINGS)
         _check_number("clients_per_round", self.clients_per_round, ranges.WHOLE_COUNT)
         _check_number("client_fraction", self.client_fraction, ranges.UP_TO_1)
+        _check_number("proximal", self.proximal, ranges.NOT_NEGATIVE)
         if self.clients_per_round is not None and self.client_fraction is not None:
             raise ValueError(
                 "clients_per_round and client_fraction both set the number of sampled clients. "
@@ -65,7 +69,7 @@ class Clients:
     @property
     def needs_server_model(self) -> bool:
         """Whether any option is set. The trainer always passes `client_sizes`, which is not one."""
-        options = (self.weighting, self.clients_per_round, self.client_fraction)
+        options = (self.weighting, self.clients_per_round, self.client_fraction, self.proximal)
         return any(option is not None for option in options)
 
     def check_agents(self, agents: int) -> None:
@@ -110,8 +114,8 @@ def _clients_of(hyperparameters: Mapping[str, Any]) -> Clients:
     return Clients(*(hyperparameters.get(field.name) for field in dataclasses.fields(Clients)))
 
 
-def with_server_model(direction: optax.GradientTransformation, clients: Clients) -> base.Algorithm:
-    """Builds the algorithm, whose clients step along `direction`."""
+def with_server_model(optimizer: LocalOptimizer, clients: Clients) -> base.Algorithm:
+    """Builds the algorithm, whose clients take their steps with `optimizer`."""
 
     def init(params: PyTree, comm: Round) -> FedAvgState:
         # A study also builds the algorithm without data, to estimate its cost.
@@ -121,13 +125,14 @@ def with_server_model(direction: optax.GradientTransformation, clients: Clients)
                 f"number of training examples of each of the {comm.agents} agents."
             )
         clients.check_agents(comm.agents)
-        return FedAvgState(direction.init(params), trees.copy(params))
+        return FedAvgState(optimizer.init(params, comm), trees.copy(params))
 
     def update(
         grads: PyTree, params: PyTree, state: FedAvgState, comm: Round, lr: jax.Array
     ) -> tuple[PyTree, FedAvgState]:
-        updates, local = direction.update(grads, state.local, params)
-        trained = trees.axpy(-lr, updates, params)
+        if clients.proximal:
+            grads = trees.axpy(clients.proximal, optax.tree.sub(params, state.server), grads)
+        trained, local = optimizer.update(grads, params, state.local, comm, lr)
         weights = clients.weights(comm.agents, trees.sum_type(params))
 
         is_sampled = _sample(comm, clients)

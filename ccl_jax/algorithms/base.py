@@ -377,7 +377,10 @@ def check_hyperparameters(name: str, hyperparameters: Mapping[str, Any]) -> None
     """
     method = get(name)
     unknown = sorted(set(hyperparameters) - set(method.hyperparameters))
-    if unknown and not signatures.takes_any(method.build):
+    # Further options belong to an optimizer, so a method that can have none refuses them without one.
+    lacks_optimizer = (method.hyperparameters | dict(hyperparameters)).get("optimizer", "") is None
+    is_built_in = method.build.__module__.startswith("ccl_jax.")
+    if unknown and (not signatures.takes_any(method.build) or (lacks_optimizer and is_built_in)):
         raise ValueError(
             f"{name} has no hyperparameter {', '.join(unknown)}. Remove the setting. The "
             f"hyperparameters of {name} are: {', '.join(method.hyperparameters) or 'none'}."

@@ -7,12 +7,12 @@ published method.
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _exact, _fedavg, base, dsgd, graph_checks
+from ccl_jax.algorithms import _exact, _fedavg, _local_optimizer, base, dsgd, graph_checks
 
 EXACT = (
     "computes exact averages over all agents, which do not support dropped messages. Remove "
@@ -79,12 +79,29 @@ def all_reduce(
     capabilities=base.Capabilities("none"),
     graph="not used",
 )
+@_local_optimizer.building_optimizer
 def isolated(
-    *, momentum: float = 0.9, nesterov: bool = True, weight_decay: float = 1e-4
+    *,
+    momentum: float = 0.9,
+    nesterov: bool = True,
+    weight_decay: float = 1e-4,
+    optimizer: Any = None,
+    **options: Any,
 ) -> base.Algorithm:
-    """SGD of each agent on its own data; arguments as `all_reduce`."""
-    alone = dsgd.local_steps(base.sgd_direction(momentum, nesterov, weight_decay))
-    return alone._replace(communicate=lambda params, state, talk, lr: (params, state, None))
+    """Each agent trains on its own data.
+
+    Args:
+      momentum: beta.
+      nesterov: Nesterov's form of it.
+      weight_decay: lam, added to the gradient.
+      optimizer: "muon", "soap", the name of an Optax optimizer such as "adamw", or an optimizer object.
+        It replaces SGD, and receives the three settings above only if you set them.
+      **options: The other arguments of a named optimizer.
+    """
+    local = optimizer or dsgd.local_steps(base.sgd_direction(momentum, nesterov, weight_decay))
+    return base.Algorithm(
+        local.init, lambda params, state, talk, lr: (params, state, None), local.update
+    )
 
 
 @base.register(
@@ -95,6 +112,7 @@ def isolated(
     graph="star",
     check=(graph_checks.static, graph_checks.star, _fedavg.check),
 )
+@_local_optimizer.building_optimizer
 def federated_averaging(
     *,
     momentum: float = 0.0,
@@ -104,12 +122,15 @@ def federated_averaging(
     clients_per_round: int | None = None,
     client_fraction: float | None = None,
     client_sizes: Sequence[int] | None = None,
+    proximal: float | None = None,
+    optimizer: Any = None,
+    **options: Any,
 ) -> base.Algorithm:
     """Federated averaging, in rounds of the network's `local_steps`.
 
     By default, each round starts with the uniform mean of all models, and the agents' local models are
-    evaluated. With `weighting`, `clients_per_round` or `client_fraction`, each round ends with the
-    average, and the server's model after the last complete round is evaluated, as in the paper.
+    evaluated. With `weighting`, `clients_per_round`, `client_fraction` or `proximal`, each round ends
+    with the average, and the server's model after the last complete round is evaluated, as in the paper.
 
     Args:
       momentum: beta of the clients' local momentum, which they keep between rounds.
@@ -120,16 +141,21 @@ def federated_averaging(
       clients_per_round: The number of clients that are sampled in each round; by default, all.
       client_fraction: The same as a fraction of the agents, rounded down to at least one client.
       client_sizes: The number of training examples of each agent. The trainer sets it.
+      proximal: mu of FedProx (Li et al., arXiv:1812.06127). Each client adds mu / 2 times its squared
+        distance from the server's model to its loss.
+      optimizer: The clients' optimizer, as for `isolated`. They keep its state between rounds.
+      **options: The other arguments of a named optimizer.
 
     Raises:
       ValueError: If a value is out of range, or if both ways to sample clients are set.
     """
     direction = base.sgd_direction(momentum, nesterov, weight_decay)
-    clients = _fedavg.Clients(weighting, client_sizes, clients_per_round, client_fraction)
+    clients = _fedavg.Clients(weighting, client_sizes, clients_per_round, client_fraction, proximal)
     if clients.needs_server_model:
-        return _fedavg.with_server_model(direction, clients)
+        return _fedavg.with_server_model(optimizer or _local_optimizer.along(direction), clients)
 
     def communicate(params, state, talk, lr):
         return talk.average(params, over_hub=True), state, None
 
-    return dsgd.local_steps(direction)._replace(communicate=communicate)
+    local = optimizer or dsgd.local_steps(direction)
+    return base.Algorithm(local.init, communicate, local.update)

@@ -24,6 +24,7 @@ from ccl_jax.privacy._settings import PrivacySettings, check_settings
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.privacy._clipping import noisy_mean  # noqa: F401
+from ccl_jax.privacy._guarantee import guarantee_of_task  # noqa: F401
 from ccl_jax.privacy._patients import most_agents  # noqa: F401
 from ccl_jax.privacy._patients import notes as patient_notes  # noqa: F401
 from ccl_jax.privacy._patients import require as require_patients  # noqa: F401

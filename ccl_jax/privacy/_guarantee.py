@@ -8,6 +8,8 @@ from typing import NamedTuple
 from ccl_jax.data.dataset import IMAGE, PATIENT
 from ccl_jax.privacy._mechanism import Mechanism
 
+EXAMPLE, GROUP = "example", "group of training examples"
+
 
 class Guarantee(NamedTuple):
     """What a private run guarantees. The terminal, summary, report and export all show this record.
@@ -49,19 +51,35 @@ def guarantee(
             "guarantee can be much weaker."
         )
     if agents > 1:
-        # Agents sample and add noise independently, so their steps compose like those of one agent.
-        composed = dataclasses.replace(
-            mechanism,
-            steps=agents * mechanism.steps,
-            centring_steps=agents * mechanism.centring_steps,
-        )
-        epsilon = math.ceil(100 * composed.epsilon()) / 100
-        remarks.append(
-            f"Images that belong together are spread over up to {agents} agents, each of which spends "
-            f"the requested budget of {budget:g}."
-        )
+        epsilon, remark = _over_agents(mechanism, budget, agents, "Images")
+        remarks.append(remark)
     unit = " or ".join(sorted(units, key=lambda each: (each != PATIENT, each)))
     return _stated(mechanism.secret, epsilon, mechanism.delta, unit, *remarks, scope)
+
+
+def guarantee_of_task(mechanism: Mechanism, budget: float, agents: int, *remarks: str) -> Guarantee:
+    """Like `guarantee`, for the examples or the groups of a task, with further sentences."""
+    if mechanism.group_size is None:
+        return _stated(mechanism.secret, budget, mechanism.delta, EXAMPLE, *remarks)
+    epsilon, spread = budget, ""
+    if agents > 1:
+        epsilon, spread = _over_agents(mechanism, budget, agents, "Examples")
+    return _stated(mechanism.secret, epsilon, mechanism.delta, GROUP, spread, *remarks)
+
+
+def _over_agents(
+    mechanism: Mechanism, budget: float, agents: int, subject: str
+) -> tuple[float, str]:
+    """Returns the epsilon of a group that several agents hold, and a sentence that explains it."""
+    # Agents sample and add noise independently, so their steps compose like those of one agent.
+    composed = dataclasses.replace(
+        mechanism, steps=agents * mechanism.steps, centring_steps=agents * mechanism.centring_steps
+    )
+    remark = (
+        f"{subject} that belong together are spread over up to {agents} agents, each of which spends "
+        f"the requested budget of {budget:g}."
+    )
+    return math.ceil(100 * composed.epsilon()) / 100, remark
 
 
 def unrecorded_guarantee(secret: bool, budget: float, delta: float, unit: str) -> Guarantee:
@@ -76,7 +94,7 @@ def unrecorded_guarantee(secret: bool, budget: float, delta: float, unit: str) -
 
 
 def _stated(secret: bool, epsilon: float, delta: float, unit: str, *remarks: str) -> Guarantee:
-    protected = "training image" if unit == IMAGE else unit
+    protected = f"training {unit}" if unit in (IMAGE, EXAMPLE) else unit
     bound = f"epsilon {epsilon:g} and delta {delta:g} for each {protected}"
     if secret:
         claim = f"The model is differentially private with {bound}."

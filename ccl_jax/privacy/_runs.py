@@ -27,9 +27,10 @@ def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mec
     check_centring(config)
     size, rate = int(units.max()), _sampling_rate(config, units)
     if round(rate * size, 6) < 1:
+        unit = "patients" if config.dp_unit == PATIENT else "examples"
         raise ValueError(
             f"With --dp_sample_rate={rate:g}, a batch has less than one of an agent's {size:,} "
-            f"{config.dp_unit}s on average. Pass a higher rate, or remove the flag."
+            f"{unit} on average. Pass a higher rate, or remove the flag."
         )
     steps = config.epochs * steps_per_epoch(config, units)
     if steps >= 2**31:
@@ -100,7 +101,7 @@ def details(mechanism: Mechanism) -> list[str]:
 def _delta_warnings(mechanism: Mechanism) -> list[str]:
     lines = []
     if mechanism.delta * mechanism.dataset_size >= 1:
-        units = "images" if mechanism.group_size is None else "patients"
+        units = "examples" if mechanism.group_size is None else "patients"
         lines.append(
             f"delta is {mechanism.delta:g}, which permits publishing some of an agent's "
             f"{mechanism.dataset_size:,} {units}. Use a --dp_delta well below "

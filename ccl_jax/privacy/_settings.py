@@ -34,8 +34,8 @@ class PrivacySettings:
     _: dataclasses.KW_ONLY
     dp_epsilon: float | None = setting(
         None,
-        "privacy budget epsilon of each image or patient for the whole run (pip install dp-accounting); "
-        "default: no differential privacy",
+        "privacy budget epsilon of each example or patient for the whole run (pip install "
+        "dp-accounting); default: no differential privacy",
         EPSILON,
     )
     dp_delta: float = setting(
@@ -52,7 +52,8 @@ class PrivacySettings:
     )
     dp_unit: str = setting(
         "image",
-        "what the guarantee protects: image, or patient (all images of a group; see --group_column)",
+        "what the guarantee protects: image (one example), or patient (all examples of a group; see "
+        "--group_column, or train_groups of a task)",
     )
     dp_group_size: int = setting(
         8,

@@ -11,6 +11,7 @@ import numpy as np
 from flax import linen as nn
 
 from ccl_jax._library.functions import consensus
+from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
 from ccl_jax.runs._loaded_run import LoadedRun
 from ccl_jax.runs.config import Config
@@ -53,6 +54,7 @@ class LoadedTask(LoadedRun):
         task: Task,
         functions: FunctionalModel,
         agents: dict[str, PyTree],
+        privacy: Guarantee | None = None,
     ) -> "LoadedTask":
         """Returns the run with these variables, whose leaves are `[agents, ...]`."""
         no_dataset: Any = None
@@ -60,7 +62,7 @@ class LoadedTask(LoadedRun):
             agents = jax.device_put(agents)
             mean = jax.jit(consensus)(agents)
         arguments = (directory, config, no_dataset, step, row, task.model, agents, mean)
-        return cls(*arguments, task=task, functions=functions)
+        return cls(*arguments, privacy=privacy, task=task, functions=functions)
 
     def predict(self, images: PyTree, agent: int | None = None) -> PyTree:
         """Returns the outputs of the model in evaluation mode.

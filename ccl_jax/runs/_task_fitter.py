@@ -14,7 +14,8 @@ from ccl_jax._library.batching import Batch
 from ccl_jax._library.evaluation import evaluation_params
 from ccl_jax.data.feeds import Feed, Shuffler
 from ccl_jax.devices import hosts
-from ccl_jax.runs import _components, _loaded_task, _periods, loading, summary
+from ccl_jax.privacy import Sampler
+from ccl_jax.runs import _components, _loaded_task, _periods, loading, summary, warm_start
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import AUTO
 from ccl_jax.runs.fitting import Fitter
@@ -33,14 +34,19 @@ PyTree = Any
 
 
 class TaskFitter(Fitter):
-    """Computes all agents with the step of `make_train_step`. `Fitter` documents the methods."""
+    """Computes all agents with the step of `make_train_step`. `Fitter` documents the methods.
+
+    Attributes:
+      task: The task of the run.
+      parts: Its step.
+    """
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
         assert run.task is not None
         self.task = run.task
-        # A budget of time changes these parts after the task was prepared.
-        self._parts = dataclasses.replace(
+        # A budget of time or secret noise changes these parts after the task was prepared.
+        self.parts = dataclasses.replace(
             run.task.parts,
             algorithm=run.algorithm,
             network=run.network,
@@ -49,8 +55,13 @@ class TaskFitter(Fitter):
         )
 
     @functools.cached_property
-    def _order(self) -> Shuffler | tasks.CyclingBatches:
+    def order(self) -> tasks.Order:
+        """The examples that each agent draws in each step."""
         config, data = self.run.config, self.run.data
+        if data.privacy is not None:
+            groups = None if data.privacy.group_size is None else data.groups
+            sampler = Sampler(data.privacy, data.partition, config.seed, groups)
+            return tasks.PoissonBatches(data.partition, sampler)
         arguments = (data.partition, data.padded_batch_size, config.seed)
         if config.steps_per_epoch is None:
             return Shuffler(*arguments)
@@ -58,16 +69,24 @@ class TaskFitter(Fitter):
 
     @functools.cached_property
     def feed(self) -> Feed:
-        config, data = self.run.config, self.run.data
-        here = self.run.plan.agents_here(config.agents)
-        feed = tasks.TaskFeed(
-            self.task.dataset.train, self._order, slice(None) if here is None else here.tolist()
-        )
-        return _periods.with_epochs_of(data.period_steps, feed)
+        agents = self.run.plan.agents_here(self.run.config.agents)
+        train, here = self.task.dataset.train, slice(None) if agents is None else agents.tolist()
+        if isinstance(self.order, tasks.PoissonBatches):
+            return tasks.PrivateTaskFeed(train, self.order, here)
+        feed = tasks.TaskFeed(train, self.order, here)
+        return _periods.with_epochs_of(self.run.data.period_steps, feed)
+
+    def initial_variables(self) -> tuple[PyTree, PyTree]:
+        """Returns one agent's `(params, model_state)` before the first step."""
+        definition, variables = self.task.definition, self.task.initial.variables
+        if not (path := self.run.config.init_from):
+            return variables
+        drawn = _loaded_task.join_variables(definition, *variables)
+        return _loaded_task.split_variables(definition, warm_start.load_for_task(path, drawn))
 
     @functools.cached_property
     def models_of(self) -> _components.ModelsOf:
-        in_use = jax.jit(functools.partial(evaluation_params, self._parts.step))
+        in_use = jax.jit(functools.partial(evaluation_params, self.parts.step))
         return lambda state: (in_use(state), state.model_state)
 
     @functools.cached_property
@@ -103,13 +122,13 @@ class TaskFitter(Fitter):
         return _components.even_chunk_steps(self.feed.steps) if is_small else 1
 
     def first_state(self) -> TrainState:
-        _, variables, inputs, _ = self.task.initial
-        start = jax.jit(lambda variables, key: self._parts.start(variables, inputs, key))
+        variables, inputs = self.initial_variables(), self.task.initial.inputs
+        start = jax.jit(lambda variables, key: self.parts.start(variables, inputs, key))
         return start(variables, jax.random.key(self.run.config.seed))
 
     def make_data_step(self, rollbacks: int) -> programs.Step:
         schedule = _components.schedule_after(self.run, rollbacks)
-        step = self.run.plan.wrap(dataclasses.replace(self._parts, schedule=schedule).step)
+        step = self.run.plan.wrap(dataclasses.replace(self.parts, schedule=schedule).step)
         is_classifier = self.task.definition.loss_fn is None
 
         def data_step(state: TrainState, _: Any, batch: Batch) -> tuple[TrainState, StepMetrics]:
@@ -139,14 +158,16 @@ class TaskFitter(Fitter):
 
     def _bad_example_until(self, last_step: int) -> str | None:
         """Checks the examples of the last two steps. A bad gradient may show only in the next one."""
+        if self.run.privacy is not None:  # The batches may be secret.
+            return None
         drawn = []
         for step in range(max(0, last_step - 2), last_step):
-            passes, position = divmod(step, self._order.steps)
-            rows, mask = self._order.rows_and_mask(passes + 1)
+            passes, position = divmod(step, self.order.steps)
+            rows, mask = self.order.rows_and_mask(passes + 1)
             drawn.append(rows[position][mask[position]])
         task, batch_size = self.task, self.run.data.padded_batch_size
         return tasks.bad_examples.after_divergence(
-            self._parts,
+            self.parts,
             task.initial.variables,
             task.dataset,
             batch_size,
@@ -155,7 +176,13 @@ class TaskFitter(Fitter):
 
     def write_data(self) -> None:
         run, task = self.run, self.task
-        task_file.write(run.directory, task.definition.metrics, task.chance, task.initial.inputs)
+        task_file.write(
+            run.directory,
+            task.definition.metrics,
+            task.chance,
+            task.initial.inputs,
+            task.dataset.sums,
+        )
         summary.write_partition(run)
         write_matrix_axes(run)
 
@@ -196,6 +223,7 @@ class TaskFitter(Fitter):
             definition,
             model,
             trained.variables,
+            run.data.guarantee,
         )
 
     def _fetch(self, state: TrainState) -> tuple[PyTree, PyTree]:

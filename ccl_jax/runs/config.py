@@ -208,6 +208,11 @@ class Config(
             if self.steps_per_epoch is not None:
                 raise ValueError("--steps_per_epoch requires --task. Remove it, and set --epochs.")
             return
+        if self.steps_per_epoch is not None and self.dp_epsilon is not None:
+            raise ValueError(
+                "The sampling rate of a private run determines the length of its epochs. Remove "
+                "--steps_per_epoch, and set --dp_sample_rate or --batch_size."
+            )
         for name, value in _without_images().items():
             if getattr(self, name) != value:
                 raise ValueError(
@@ -280,11 +285,11 @@ IN_MEMORY = "in-memory"
 TASK = "task"
 """The value of `dataset` and `model` in a run of a task, and the default of its `partition`."""
 
-# The settings that read, change or protect images, or that select a built-in model.
+# The settings that read or change images, or that select a built-in model.
 _NEED_IMAGES = (
     *("image_size", "augment", "feature_shift", "domain", "label_noise", "renumber_labels"),
     *("labels", "label_column", "group_column", "site_column", "class_names", "skip"),
-    *("verify_checksums", "train", "init_from", "norm", "dtype", "dp_epsilon"),
+    *("verify_checksums", "train", "norm", "dtype", "dp_centring"),
 )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import _messages, algorithms, models, tasks
+from ccl_jax import _messages, algorithms, models, tasks, trees
 from ccl_jax._library import step_parts
 from ccl_jax._library.parameters import Layout
 from ccl_jax.data.dataset import DatasetInfo
@@ -31,8 +31,8 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import in_memory, python_objects, run_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.storage import task_file
-from ccl_jax.training import TrainState, evaluated_weights, evaluation
+from ccl_jax.runs.storage import site_task_file, task_file
+from ccl_jax.training import FunctionalModel, TrainState, evaluated_weights, evaluation
 from ccl_jax.training.evaluation import consensus
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.progress import Row
@@ -73,7 +73,9 @@ def load_run(
     """
     environment.check_fork()
     files = RunDirectory(directory)
-    config = _config(files)
+    if site_task_file.exists(files):
+        return _load_site_task(files, checkpoint, model)
+    config = _config(files, files.settings())
     saved = Checkpoints(files.checkpoints, metric=config.metrics()[0])
     step = saved.choose(checkpoint)
     if config.task is not None:
@@ -115,16 +117,60 @@ def _warn_about_better_epoch(files: RunDirectory, metric: Metric, loaded: Row | 
 
 
 def _load_task(files: RunDirectory, config: Config, saved: Checkpoints, step: int) -> LoadedTask:
+    task, model, shapes = _model_of_task(files, config)
+    trainable = model.trainable or task.trainable
+    agents = join_variables(task, *_models(config, shapes, saved, step, config.agents, trainable))
+    row = saved.row(step)
+    return LoadedTask.of(files.path, config, step, row, task, model, agents, _guarantee(files))
+
+
+def _load_site_task(files: RunDirectory, checkpoint: str | int, given_model: Any) -> LoadedTask:
+    """Loads the final models of a task at a real site, whose only agent is the site itself."""
+    stored = site_task_file.read(files)
+    config = _config(files, stored.settings)
+    if given_model is not None or checkpoint != "last":
+        raise ValueError(
+            f"{files.path} is a real site's run of a task, which has its own model and keeps only the "
+            "final weights. Omit `model` and the checkpoint."
+        )
+    with jax.enable_x64(False):
+        task, model, shapes = _model_of_task(files, config)
+        own, mean, row = site_task_file.read_models(files, shapes)
+    agents = trees.stack(join_variables(task, *own), 1)
+    config, guarantee = config.replace(agents=1), _guarantee(files)
+    run = LoadedTask.of(files.path, config, row["step"], row, task, model, agents, guarantee)
+    return dataclasses.replace(run, site=stored.number, consensus=join_variables(task, *mean))
+
+
+def _model_of_task(
+    files: RunDirectory, config: Config
+) -> tuple[tasks.Task, FunctionalModel, tuple[PyTree, PyTree]]:
+    """Returns the task, its model, and the shapes of one agent's variables."""
     task, stored = tasks.get(config.data_name), task_file.read(files)
     inputs = stored and stored.inputs
     if inputs is None:
-        inputs = run_data.read_task(config).train.example_inputs()
+        inputs = read_task_again(files, config).train.example_inputs()
     inputs = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), inputs)
     model, *initial = task.init(jax.random.key(config.seed), inputs)
-    shapes = jax.eval_shape(lambda: step_parts.initial_variables(*initial))
-    trainable = model.trainable or task.trainable
-    agents = join_variables(task, *_models(config, shapes, saved, step, config.agents, trainable))
-    return LoadedTask.of(files.path, config, step, saved.row(step), task, model, agents)
+    return task, model, jax.eval_shape(lambda: step_parts.initial_variables(*initial))
+
+
+def read_task_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
+    """Reads the examples of a stored run's task, which gets the sums over sites of that run."""
+    stored = task_file.read(files)
+    sums = stored.sums if stored else ()
+
+    def total(values: PyTree, call: int) -> PyTree:
+        if call >= len(sums):  # The run is from before its task summed anything.
+            return values
+        leaves = [np.array(x) if isinstance(x, list) else x for x in sums[call]]
+        return jax.tree.unflatten(jax.tree.structure(values), leaves)
+
+    site = tasks.Site(total=total)
+    if site_task_file.exists(files):
+        of_site = site_task_file.read(files)
+        site = site._replace(name=of_site.name, number=of_site.number)
+    return run_data.read_task(config, site)
 
 
 def _guarantee(files: RunDirectory) -> Guarantee | None:
@@ -164,9 +210,8 @@ def _make_model(files: RunDirectory, config: Config, info: DatasetInfo, given: A
     return python_objects.as_model(given)
 
 
-def _config(files: RunDirectory) -> Config:
+def _config(files: RunDirectory, there: dict[str, Any]) -> Config:
     """The settings of a run, of this version or an older one, whose method and model are known here."""
-    there = files.settings()
     made = there.pop("made_with", {})
     try:
         # No path of the machine that made it is asked for, and no processes are joined.

@@ -90,7 +90,8 @@ def train(
         `config.seed`. An NNX module starts from its own parameters, and is not modified.
       optimizer: An Optax optimizer, which every agent applies after gossip. It replaces the algorithm
         and the learning rate of `config`; the metric "lr" is then 1, the factor of its updates. With
-        `algorithm="tree-all-reduce"`, it is applied to the exact mean gradient instead.
+        `algorithm="tree-all-reduce"`, it is applied to the exact mean gradient instead. With "isolated"
+        or "fedavg", it takes the local steps.
       schedule: An Optax schedule, which maps the step to the learning rate of `config.algorithm`.
       topology: A networkx graph, a mixing matrix `[agents, agents]` or a `Topology`. It also sets the
         number of agents. A networkx graph gets the mixing weights that `config.weights` names.

@@ -12,6 +12,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.runs import loading
+from ccl_jax.runs.config import TASK
 from ccl_jax.runs.preparation import Run
 
 PyTree = Any
@@ -59,23 +60,38 @@ def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
             if new.shape == (*old.shape[:-1], len(classes)) and old.shape[-1] == len(old_classes):
                 new[..., columns] = old[..., old_columns]
                 arrays[name] = new
+    _check_shapes(
+        path, arrays, wanted, "Pass the --model, --train and --image_size of the earlier run."
+    )
+    return jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
+
+
+def load_for_task(path: str, variables: PyTree) -> PyTree:
+    """Like `load`, for the model of a task, whose outputs have no names to match."""
+    arrays, wanted = read(path, for_task=True).arrays, _by_name(trees.to_plain(variables))
+    _check_shapes(path, arrays, wanted, "Pass a run of a task with the same model.")
+    earlier = jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
+    return trees.from_plain(earlier, variables)
+
+
+def _check_shapes(path: str, arrays: dict[str, Any], wanted: dict[str, Any], fix: str) -> None:
     for name in wanted | arrays:
         found, needed = (list(x[name].shape) if name in x else "missing" for x in (arrays, wanted))
         if found != needed:
             raise ValueError(
-                f"{name} is {found} in {path}, but {needed} in this run's model. Pass the --model, "
-                "--train and --image_size of the earlier run."
+                f"{name} is {found} in {path}, but {needed} in this run's model. {fix}"
             )
-    return jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
 
 
 def describe(path: str, run: Run) -> str:
     """Returns the note that a run with `init_from` prints."""
-    earlier, classes = read(path), run.dataset.class_names
-    old_classes, normalisation = earlier.classes, [*run.dataset.mean, *run.dataset.std]
     text = (
         f"Starting from the model in {path}, which still reflects the data that it was trained on."
     )
+    if run.task is not None:
+        return f"{text} The task must scale its inputs as the earlier one did."
+    earlier, classes = read(path), run.dataset.class_names
+    old_classes, normalisation = earlier.classes, [*run.dataset.mean, *run.dataset.std]
     if added := [name for name in classes if name not in old_classes]:
         text += f" New classes: {', '.join(added)}."
     if removed := [name for name in old_classes if name not in classes]:
@@ -90,29 +106,36 @@ def describe(path: str, run: Run) -> str:
     return text
 
 
-def read(path: str) -> EarlierModel:
-    """Returns the model of a run directory or of an npz export."""
+def read(path: str, for_task: bool = False) -> EarlierModel:
+    """Returns the model of a run directory or of an npz export. Only a task accepts that of a task."""
     file = Path(path).expanduser()
-    if file.is_dir():
-        run = loading.load_run(file)
-        if run.config.task is not None:
-            raise ValueError(
-                f"{path} is a run of the task {run.config.task}. Pass a run on images."
-            )
-        if not run.has_consensus:
-            raise ValueError(
-                f"{path} has only this site's own model, because its run has not finished. Export it "
-                "with `python -m experiments.export --format=npz`, and pass that file at all sites."
-            )
-        info, arrays = run.dataset, _by_name(jax.device_get(run.consensus))
-        return EarlierModel(
-            arrays, list(info.class_names), run.config.model, [*info.mean, *info.std]
+    earlier = _of_run(path, loading.load_run(file)) if file.is_dir() else _of_export(path, file)
+    if earlier.model == TASK and not for_task:
+        raise ValueError(f"{path} is a run of a task. Pass a run on images.")
+    return earlier
+
+
+def _of_run(path: str, run: loading.LoadedRun) -> EarlierModel:
+    if not run.has_consensus:
+        raise ValueError(
+            f"{path} has only this site's own model, because its run has not finished. Export it "
+            "with `python -m experiments.export --format=npz`, and pass that file at all sites."
         )
+    if run.config.task is not None:
+        return EarlierModel(_by_name(jax.device_get(trees.to_plain(run.consensus))), [], TASK, [])
+    info, arrays = run.dataset, _by_name(jax.device_get(run.consensus))
+    return EarlierModel(arrays, list(info.class_names), run.config.model, [*info.mean, *info.std])
+
+
+def _of_export(path: str, file: Path) -> EarlierModel:
     try:
         about = json.loads(Path(f"{file}.json").read_bytes())
-        normalisation = [*about["normalisation"]["mean"], *about["normalisation"]["std"]]
         with np.load(file) as stored:
-            return EarlierModel(dict(stored), about["classes"], about["model"], normalisation)
+            arrays = dict(stored)
+        if "task" in about:
+            return EarlierModel(arrays, [], TASK, [])
+        normalisation = [*about["normalisation"]["mean"], *about["normalisation"]["std"]]
+        return EarlierModel(arrays, about["classes"], about["model"], normalisation)
     except (OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile):
         raise ValueError(
             f"{path} is neither a run directory nor an npz export with its JSON file. For --init_from, "

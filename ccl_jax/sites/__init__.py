@@ -6,6 +6,8 @@ The package has three layers, and each imports only those below it:
   driver           the life of a run, which knows neither images nor `Config`
   _transport       encrypted links between neighbours, which know nothing about training
 
+`tasks` trains a registered task with `train_at_site`.
+
 The names below describe sites that have images. `identity`, `site_file` and `authority` handle keys.
 """
 

@@ -1,7 +1,8 @@
 """Tasks: any examples with their model, loss and metrics, for the trainer, the commands and studies.
 
 _definition            `register`, and the checks of its arguments
-_dataset               reads and checks the examples, and holds out test and validation data
+_reading, _dataset     call the function of a task, and check its examples
+_split                 holds out test and validation data
 _missing_values        finds None and other missing values that are not NaN
 _bad_examples          finds examples outside the range of the model or the loss
 _feed                  the batches of the agents
@@ -16,10 +17,18 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.tasks import _bad_examples as bad_examples  # noqa: F401
-from ccl_jax.tasks._dataset import Split, TaskDataset, load  # noqa: F401
+from ccl_jax.tasks._dataset import TaskDataset  # noqa: F401
 from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
 from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents  # noqa: F401
-from ccl_jax.tasks._feed import CyclingBatches, TaskFeed  # noqa: F401
+from ccl_jax.tasks._feed import (  # noqa: F401
+    CyclingBatches,
+    Order,
+    PoissonBatches,
+    PrivateTaskFeed,
+    TaskFeed,
+)
+from ccl_jax.tasks._reading import Site, load  # noqa: F401
+from ccl_jax.tasks._split import Split  # noqa: F401
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]
 

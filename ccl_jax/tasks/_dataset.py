@@ -1,10 +1,8 @@
-"""Reads and checks the examples of a task, and holds out parts of them."""
+"""Checks the examples that the function of a task has returned."""
 
 import contextlib
 import dataclasses
 import hashlib
-import os
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -13,12 +11,10 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax._library import examples as example_readers
-from ccl_jax._library.batching import Batch
-from ccl_jax.data import fetch
 from ccl_jax.data.dataset import TEST_PART, TEST_SEED
-from ccl_jax.randomness import Stream, generator
 from ccl_jax.tasks import _missing_values
-from ccl_jax.tasks._definition import Task, TaskData
+from ccl_jax.tasks._definition import TaskData
+from ccl_jax.tasks._split import Split, as_32_bits
 from ccl_jax.training import custom_loss
 
 PyTree = Any
@@ -27,66 +23,6 @@ PyTree = Any
 _PIECE_BYTES = 4 << 20
 
 _IMPUTE = "Remove or impute such values."
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class Split:
-    """Some examples of a task.
-
-    Attributes:
-      name: The argument of `TaskData` that holds them, "train" or "test".
-      source: The user's examples.
-      rows: `[size]`, the positions of these examples in the source.
-      clients: `[size]`, indices of `TaskDataset.client_names`; None if the clients are unknown.
-      labels: `[size]`, the targets if they are one integer per example; otherwise None.
-    """
-
-    name: str
-    source: example_readers.Examples
-    rows: np.ndarray
-    clients: np.ndarray | None
-    labels: np.ndarray | None
-
-    @property
-    def size(self) -> int:
-        """The number of examples."""
-        return len(self.rows)
-
-    @property
-    def has_weights(self) -> bool:
-        """Whether the mask of a batch holds weights."""
-        return self.source.has_weights
-
-    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0) -> Batch:
-        """Returns the examples `rows [agents, batch]`, of which `mask` marks the real ones."""
-        return jax.tree.map(_as_32_bits, self.source.batch(self.rows[rows], mask, epoch))
-
-    def example_inputs(self) -> PyTree:
-        """Returns the inputs of the first example, with leaves `[1, ...]`."""
-        return jax.tree.map(lambda x: x[0], self.batch(np.zeros((1, 1), int)).inputs)
-
-    def select(self, positions: np.ndarray) -> "Split":
-        """Returns the examples at some positions."""
-        clients, labels = (None if x is None else x[positions] for x in (self.clients, self.labels))
-        return Split(self.name, self.source, self.rows[positions], clients, labels)
-
-    def by_client(self) -> dict[int, np.ndarray]:
-        """Returns the positions of each client's examples. Without clients, all belong to client 0."""
-        if self.clients is None:
-            return {0: np.arange(self.size)}
-        order = np.argsort(self.clients, kind="stable")
-        clients, starts = np.unique(self.clients[order], return_index=True)
-        return dict(zip(clients.tolist(), np.split(order, starts[1:]), strict=True))
-
-    def hold_out(self, fraction: float, seed: int) -> tuple["Split", "Split"]:
-        """Returns the remaining and the held-out examples. Every client keeps at least one example."""
-        is_held = np.zeros(self.size, bool)
-        for client, positions in self.by_client().items():
-            rng = generator(Stream.HOLD_OUT, seed, client)
-            # Rounding at random lets small clients contribute their share, too.
-            count = min(int(fraction * len(positions) + rng.random()), len(positions) - 1)
-            is_held[rng.permutation(positions)[:count]] = True
-        return self.select(np.flatnonzero(~is_held)), self.select(np.flatnonzero(is_held))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -100,6 +36,9 @@ class TaskDataset:
       client_names: The names of all clients, in sorted order.
       checksum: The SHA-256 of all examples and their clients.
       notes: Remarks for the user, one line each.
+      validation: The task's own validation examples, if it has any.
+      given: The training examples as the task has returned them, with the names of any columns.
+      sums: The results of the task's calls of `sum_over_sites`.
     """
 
     name: str
@@ -108,6 +47,9 @@ class TaskDataset:
     client_names: tuple[str, ...]
     checksum: str
     notes: tuple[str, ...]
+    validation: Split | None = None
+    given: Any = None
+    sums: tuple[PyTree, ...] = ()
 
     def locate(self, split: Split, position: int) -> str:
         """Returns where the user finds an example, as in "row 7 of train (client north)"."""
@@ -127,83 +69,22 @@ class _BadValueError(ValueError):
         self.row, self.fix = position[0], fix
 
 
-def load(
-    task: Task,
-    data_dir: str | None,
-    download: bool = True,
-    mirror: str | None = None,
-    progress: bool = True,
-) -> TaskDataset:
-    """Calls the function of a task, downloads its files if necessary, and checks the examples."""
-    data = _read(task, data_dir, download and fetch.is_allowed(), mirror, progress)
-    if not isinstance(data, TaskData):
-        raise ValueError(
-            f"The function of the task {task.name} returns a {type(data).__name__}. Return "
-            "ccl_jax.tasks.TaskData(train=(inputs, targets), test=(inputs, targets))."
-        )
-    try:
-        return _checked(task.name, data, is_classifier=task.loss_fn is None)
-    except ValueError as error:
-        raise ValueError(f"task {task.name}: {error}") from error
-
-
-def _read(
-    task: Task, data_dir: str | None, may_download: bool, mirror: str | None, progress: bool
-) -> TaskData:
-    path = None if data_dir is None else Path(os.path.expanduser(data_dir))
-    # As for datasets, a download may create the last folder of the path.
-    may_be_created = path and task.download and may_download and path.parent.is_dir()
-    if path is not None and not path.exists() and not may_be_created:
-        raise ValueError(f"The path {path} does not exist. Check --data_dir.")
-    if task.download is None:
-        try:
-            return task.read(path)
-        except FileNotFoundError as error:
-            raise ValueError(_missing(task, error)) from error
-        except (TypeError, AttributeError) as error:
-            if path is not None or "NoneType" not in str(error):
-                raise
-            raise ValueError(
-                f"The task {task.name} failed without a data directory ({error}). Pass --data_dir."
-            ) from error
-
-    parent = path or fetch.cache()
-    folder = parent / task.download.folder
-    errors = []
-    for place in filter(None, (path, folder)):
-        try:
-            return task.read(place)
-        except (FileNotFoundError, NotADirectoryError) as error:
-            errors.append(error)
-    if parent.is_file():
-        raise ValueError(_missing(task, errors[0]))
-    if not may_download:
-        raise ValueError(
-            f"{_missing(task, errors[0])} To download the files, omit --nodownload and unset "
-            f"{fetch.SWITCH}."
-        )
-    fetch.fetch(task.download, parent, mirror, progress=progress)
-    try:
-        return task.read(folder)
-    except FileNotFoundError as error:
-        raise ValueError(_missing(task, error)) from error
-
-
-def _missing(task: Task, error: OSError) -> str:
-    reason = str(error).rstrip(".")
-    return f"The task {task.name} cannot read its files ({reason}). Check --data_dir."
-
-
-def _checked(name: str, data: TaskData, is_classifier: bool) -> TaskDataset:
-    if data.test_clients is not None and (data.test is None or data.train_clients is None):
-        raise ValueError("test_clients requires test and train_clients. Pass both, or remove it.")
-    _check_columns(data)
-    checksum = hashlib.sha256()
-    given = {"train": (data.train, data.train_clients), "test": (data.test, data.test_clients)}
-    splits, clients = {}, {}
+def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 0) -> TaskDataset:
+    """Checks the result of a task's function. `Split` documents `first_client`."""
+    given = {
+        "train": (data.train, data.train_clients),
+        "test": (data.test, data.test_clients),
+        "validation": (data.validation, data.validation_clients),
+    }
+    checksum, splits, clients = hashlib.sha256(), {}, {}
     for split, (examples, names) in given.items():
-        if examples is None and split == "test":
+        if split != "train" and names is not None and (examples is None or "train" not in clients):
+            raise ValueError(
+                f"{split}_clients requires {split} and train_clients. Pass both, or remove it."
+            )
+        if examples is None and split != "train":
             continue
+        _check_columns(data.train, split, examples)
         try:
             splits[split] = _read_split(split, examples, is_classifier, checksum)
         except _BadValueError as error:
@@ -218,30 +99,44 @@ def _checked(name: str, data: TaskData, is_classifier: bool) -> TaskDataset:
         unique, indices = np.unique(np.concatenate(list(clients.values())), return_inverse=True)
         client_names = tuple(map(str, unique.tolist()))
         checksum.update(indices.astype(np.int64).tobytes())
-        by_split = np.split(indices, [splits["train"].size])
+        by_split = np.split(indices, np.cumsum([splits[split].size for split in clients]))
         for split, of_split in zip(clients, by_split, strict=False):
             splits[split] = dataclasses.replace(splits[split], clients=of_split)
 
-    notes = []
+    splits["train"] = dataclasses.replace(splits["train"], first_client=first_client)
+    if data.train_groups is not None:
+        named = _as_clients("train_groups", data.train_groups, splits["train"].size, "group")
+        groups = np.unique(named, return_inverse=True)[1]
+        checksum.update(groups.astype(np.int64).tobytes())
+        splits["train"] = dataclasses.replace(splits["train"], groups=groups)
+
+    notes, unit = [], "examples" if data.train_groups is None else "groups"
     if "test" not in splits:
         splits["train"], splits["test"] = splits["train"].hold_out(TEST_PART, TEST_SEED)
         if not splits["test"].size:
             raise ValueError(
                 "No test examples can be held out, because every client keeps at least one of its few "
-                "examples. Pass test to TaskData."
+                f"{unit}. Pass test to TaskData."
             )
         whose = "each client's" if clients else "the"
         notes.append(
-            f"The task {name} has no test data, so {TEST_PART:.0%} of {whose} examples are held out, "
+            f"The task {name} has no test data, so {TEST_PART:.0%} of {whose} {unit} are held out, "
             "the same in every run."
         )
     return TaskDataset(
-        name, splits["train"], splits["test"], client_names, checksum.hexdigest(), tuple(notes)
+        name,
+        splits["train"],
+        splits["test"],
+        client_names,
+        checksum.hexdigest(),
+        tuple(notes),
+        splits.get("validation"),
+        data.train,
     )
 
 
 def _read_split(name: str, examples: Any, is_classifier: bool, checksum: Any) -> Split:
-    """Checks the examples of "train" or "test", and adds them to the checksum."""
+    """Checks the examples of one argument of `TaskData`, and adds them to the checksum."""
     if isinstance(examples, tuple | list) and len(examples) in (2, 3):
         _refuse_missing(name, _missing_values.in_arrays(tuple(examples)))
         source = example_readers.of(name, _as_arrays(name, examples, is_classifier))
@@ -267,16 +162,16 @@ def _refuse_missing(name: str, missing: _missing_values.Missing | None) -> None:
         )
 
 
-def _check_columns(data: TaskData) -> None:
+def _check_columns(training: Any, split: str, others: Any) -> None:
     """Tables become arrays by position, so the labels of pandas must agree."""
     train, test = (
         {path: trees.pandas_labels(x)[1:] for path, x in jax.tree.leaves_with_path(examples)}
-        for examples in (data.train, data.test)
+        for examples in (training, others)
     )
     for path in train.keys() & test.keys():
         if train[path] and test[path] and train[path] != test[path]:
             raise ValueError(
-                f"train and test have different columns: {train[path][0]!s:.200} and "
+                f"train and {split} have different columns: {train[path][0]!s:.200} and "
                 f"{test[path][0]!s:.200}. Select the same columns, in the same order."
             )
 
@@ -310,12 +205,12 @@ def _as_arrays(name: str, examples: Any, is_classifier: bool) -> Any:
     return inputs, targets, *weights
 
 
-def _as_clients(name: str, clients: Any, size: int) -> np.ndarray:
+def _as_clients(name: str, clients: Any, size: int, kind: str = "client") -> np.ndarray:
     """Returns `[size]` integers or strings."""
     values = np.asarray(clients)
     if values.shape != (size,):
         raise ValueError(
-            f"{name} has shape {list(values.shape)}, but there are {size:,} examples. Pass one client "
+            f"{name} has shape {list(values.shape)}, but there are {size:,} examples. Pass one {kind} "
             "per example."
         )
     if (
@@ -328,7 +223,7 @@ def _as_clients(name: str, clients: Any, size: int) -> np.ndarray:
         is_whole = isinstance(value, float) and value.is_integer()
         if not (is_whole or isinstance(value, str | int | np.integer)):
             raise ValueError(
-                f"{name}[{row}] is {value!r}. Give every example a client, as an integer or a string."
+                f"{name}[{row}] is {value!r}. Give every example a {kind}, as an integer or a string."
             )
     if values.dtype.kind == "O":  # As from pandas.
         values = np.array(values.tolist())
@@ -359,7 +254,7 @@ def _labels_in(targets: PyTree) -> np.ndarray | None:
 
 def _check_numbers(name: str, values: np.ndarray, first_row: int) -> None:
     """Raises ValueError for a value that is not finite, or that does not fit in 32 bits."""
-    converted = _as_32_bits(values)
+    converted = as_32_bits(values)
     is_float = jnp.issubdtype(values.dtype, jnp.inexact)
     is_wrong = ~np.isfinite(converted) if is_float else converted != values
     if not is_wrong.any():
@@ -370,11 +265,3 @@ def _check_numbers(name: str, values: np.ndarray, first_row: int) -> None:
     if np.isfinite(value):
         fix = f"It does not fit in {converted.dtype}, so rescale it."
     raise _BadValueError(name, value, position, fix)
-
-
-def _as_32_bits(x: np.ndarray) -> np.ndarray:
-    """The trainer computes without 64-bit types."""
-    if x.dtype.kind not in "fiu" or x.dtype.itemsize <= 4:
-        return x
-    with np.errstate(over="ignore"):
-        return x.astype(f"{x.dtype.kind}4")

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import importlib
+import inspect
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -37,6 +38,11 @@ class TaskData(NamedTuple):
       test: The test examples, in the same form. By default, 20% of each client's examples are held out.
       train_clients: `[examples]` integers or strings, the client of each training example.
       test_clients: The same for the test examples. A client may have only one kind of examples.
+      validation: Your own validation examples. A run with `--validation`, and so the tuning of a study,
+        evaluates on them and trains on all of `train`. Other runs do not use them.
+      validation_clients: The client of each validation example.
+      train_groups: `[examples]` integers or strings, such as the patient of each training example. A
+        group is held out as a whole or not at all, and `--dp_unit=patient` protects it as a whole.
 
     Example:
       >>> x, y = np.ones((4, 3)), np.array([0, 1, 0, 1])
@@ -48,9 +54,12 @@ class TaskData(NamedTuple):
     test: Any = None
     train_clients: Any = None
     test_clients: Any = None
+    validation: Any = None
+    validation_clients: Any = None
+    train_groups: Any = None
 
 
-ReadFn = Callable[[Any], TaskData]
+ReadFn = Callable[..., TaskData]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -126,7 +135,13 @@ def register(
     """Registers a task under a name, for `Config(task=NAME)`, `--task=NAME` and studies.
 
     The decorated function reads the examples. It receives the path from `--data_dir`, or None, and
-    returns `TaskData`.
+    returns `TaskData`. At a real site, it returns only that site's examples. It also receives the
+    following arguments, if it has parameters of these names:
+
+    - `sum_over_sites(values)` sums a pytree of numbers over all real sites. A simulation reads the
+      examples of all clients at once, so there it returns the values. Use it for the statistics that
+      scale the inputs, and make the same calls in the same order at every site.
+    - `site` is the name of the real site, or None in a simulation.
 
     Args:
       name: The name of the task.
@@ -135,8 +150,8 @@ def register(
       params: One agent's initial parameters, or a function that maps a random key to them.
       model_state: The other variables of a `FunctionalModel`.
       loss_fn: As for `make_train_step`. By default, the loss is the cross-entropy, and the model must
-        return `(features, logits)`. The batches of small agents are padded. If the loss compares the
-        examples of a batch, as a Cox or contrastive loss does, define it as
+        return the logits or `(features, logits)`. The batches of small agents are padded. If the loss
+        compares the examples of a batch, as a Cox or contrastive loss does, define it as
         `loss_fn(outputs, targets, mask)`, and exclude the examples whose `mask` is False. The test loss
         is then a mean over batches of `eval_batch_size` examples.
       metrics: `Metric` objects, or the names "loss", "accuracy", "balanced_accuracy", "macro_f1" and
@@ -176,7 +191,9 @@ def register(
     checked_metrics = _as_metrics(metrics, is_classifier=loss_fn is None)
 
     def enter(read: ReadFn) -> ReadFn:
-        signatures.check_callable(f"task {name}", read, "data_dir")
+        optional = dict.fromkeys(optional_parameters(read))
+        with_optional = functools.partial(read, **optional) if optional else read
+        signatures.check_callable(f"task {name}", with_optional, "data_dir")
         _register_built_in_tasks()
         check_free("task", name, read.__module__, {key: x.read for key, x in REGISTRY.items()})
         REGISTRY[name] = Task(
@@ -229,6 +246,15 @@ def get(name: str) -> Task:
     """
     _register_built_in_tasks()
     return look_up_own("task", name, REGISTRY)
+
+
+def optional_parameters(read: ReadFn) -> list[str]:
+    """Returns which of the arguments `sum_over_sites` and `site` the function of a task takes."""
+    try:
+        _, *parameters = inspect.signature(read).parameters
+    except (TypeError, ValueError):
+        return []
+    return [name for name in ("sum_over_sites", "site") if name in parameters]
 
 
 def _register_built_in_tasks() -> None:

@@ -26,9 +26,9 @@ from ccl_jax._library.evaluation import Scoring
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.devices import hosts
 from ccl_jax.randomness import Stream, generator
-from ccl_jax.tasks._dataset import Split
 from ccl_jax.tasks._definition import Task
 from ccl_jax.tasks._groups import GroupScorer, stack_of_one
+from ccl_jax.tasks._split import Split
 from ccl_jax.training import scores
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.scorer import Variables
@@ -166,6 +166,13 @@ class Evaluator:
             pooled = self._scoring.compute(scores.join(own), _apply_if_defined)
             recorded |= {f"own_{x.name}_pooled": pooled[x.name] for x in self._metrics}
         return Evaluation(recorded)
+
+    def of_one(self, variables: Variables) -> Scores:
+        """Returns the metrics of one model on all test examples."""
+        variables = jax.device_get(variables)
+        totals = self._groups.calibrate(variables)
+        on_all = totals("all", stack_of_one(variables), 0)[0]
+        return self._scoring.compute(on_all, self._apply_or_warn)
 
     def by_client(self, stacked: Variables) -> dict[int, Scores]:
         """Returns the metrics of each client's test examples.

@@ -8,10 +8,11 @@ import jax
 import numpy as np
 
 from ccl_jax._library.batching import Batch
-from ccl_jax.data.feeds import Shuffler
+from ccl_jax.data.feeds import PADDING, Shuffler
 from ccl_jax.data.partition import Partition
+from ccl_jax.privacy import PrivateBatch, Sampler
 from ccl_jax.randomness import Stream, generator
-from ccl_jax.tasks._dataset import Split
+from ccl_jax.tasks._split import Split
 
 PyTree = Any
 
@@ -48,12 +49,36 @@ class CyclingBatches:
         return batches[:, np.arange(self.batch_size) % per_step]
 
 
+@dataclasses.dataclass(frozen=True)
+class PoissonBatches:
+    """The batches of a private run. With a secret mechanism, they differ in every call."""
+
+    partition: Partition
+    sampler: Sampler
+
+    @property
+    def steps(self) -> int:
+        """The number of steps of an epoch."""
+        return self.sampler.steps
+
+    @property
+    def batch_size(self) -> int:
+        """The length of a batch, including its padding."""
+        return self.sampler.batch_size
+
+    def rows_and_mask(self, epoch: int) -> tuple[np.ndarray, np.ndarray]:
+        """Returns positions in the training set and their mask, both `[steps, agents, batch]`."""
+        rows = self.sampler.indices(epoch, slice(None))
+        return np.where(rows == PADDING, 0, rows), rows != PADDING
+
+
+Order = Shuffler | CyclingBatches | PoissonBatches
+
+
 class TaskFeed:
     """A `feeds.Feed` whose items are the batches that the step of `make_train_step` takes."""
 
-    def __init__(
-        self, examples: Split, order: Shuffler | CyclingBatches, here: slice | Sequence[int]
-    ) -> None:
+    def __init__(self, examples: Split, order: Order, here: slice | Sequence[int]) -> None:
         self._examples, self._order = examples, order
         self.agents, self.steps, self.here = order.partition.agents, order.steps, here
         self.constants: PyTree = ()
@@ -78,3 +103,21 @@ class TaskFeed:
     def _batch(self, rows: np.ndarray, mask: np.ndarray | None, epoch: int) -> Batch:
         batch = self._examples.batch(rows, mask, epoch - 1)
         return batch if self._has_mask else batch._replace(mask=None)
+
+
+class PrivateTaskFeed(TaskFeed):
+    """A `TaskFeed` of Poisson samples, with the keys of their noise."""
+
+    def __init__(self, examples: Split, order: PoissonBatches, here: slice | Sequence[int]) -> None:
+        super().__init__(examples, order, here)
+        self._sampler, self._has_mask = order.sampler, True
+        inputs, targets, _ = self.item
+        mask = jax.ShapeDtypeStruct((self.agents, order.batch_size), bool)
+        keys = self._sampler.noise_keys(1, [0])
+        key = jax.ShapeDtypeStruct((self.agents, keys.shape[-1]), keys.dtype)
+        self.item = PrivateBatch(inputs, targets, mask, key)
+
+    def epoch(self, epoch: int, start: int = 0) -> Iterator[Any]:
+        keys = self._sampler.noise_keys(epoch, self.here)[start:]
+        for batch, key in zip(super().epoch(epoch, start), keys, strict=True):
+            yield PrivateBatch(*batch, key)

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax.tasks._dataset import Split
+from ccl_jax.tasks._split import Split
 from ccl_jax.training import scores
 from ccl_jax.training.scorer import BatchResult, Scorer, Variables
 from ccl_jax.training.scores import Totals

@@ -5,7 +5,9 @@ regression predicts the disease from 13 inputs. The task "heart" standardises th
 all training rows, and "heart-flamby" with those of each hospital, as FLamby does.
 """
 
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
 import numpy as np
@@ -30,6 +32,7 @@ DOWNLOAD = Download(
 )
 
 Rows = tuple[np.ndarray, np.ndarray]
+Sum = Callable[[Any], Any]
 
 
 def read_hospital(folder: Path, hospital: str) -> tuple[Rows, Rows]:
@@ -54,21 +57,50 @@ def read_hospital(folder: Path, hospital: str) -> tuple[Rows, Rows]:
     return (inputs[train], labels[train]), (inputs[test], labels[test])
 
 
-def read(folder: Path, has_shared_scaling: bool) -> tasks.TaskData:
-    """Returns the standardised rows of all hospitals."""
-    train, test = zip(*(read_hospital(folder, hospital) for hospital in HOSPITALS), strict=True)
-    pooled = np.concatenate([inputs for inputs, _ in train])
-    references = [pooled if has_shared_scaling else inputs for inputs, _ in train]
+def _unchanged(values: Any) -> Any:
+    return values
+
+
+def _mean_and_deviation(inputs: np.ndarray, sum_over_sites: Sum = _unchanged) -> Rows:
+    count, sums = sum_over_sites((len(inputs), inputs.sum(axis=0)))
+    mean = sums / count
+    squares = sum_over_sites(np.square(inputs - mean).sum(axis=0))
+    return mean, np.sqrt(squares / (count - 1)) + 1e-9
+
+
+def _hospitals_at(folder: Path, site: str | None) -> Sequence[str]:
+    """A real site reads the file of its name, or else all files that it has."""
+    if site is None:
+        return HOSPITALS
+    if site in HOSPITALS:
+        return [site]
+    return [x for x in HOSPITALS if (folder / f"processed.{x}.data").exists()] or HOSPITALS
+
+
+def read(
+    folder: Path,
+    has_shared_scaling: bool,
+    sum_over_sites: Sum = _unchanged,
+    site: str | None = None,
+) -> tasks.TaskData:
+    """Returns the standardised rows of all hospitals, or of those at a real site."""
+    hospitals = _hospitals_at(folder, site)
+    train, test = zip(*(read_hospital(folder, hospital) for hospital in hospitals), strict=True)
+    if has_shared_scaling:
+        pooled = np.concatenate([inputs for inputs, _ in train])
+        scalings = [_mean_and_deviation(pooled, sum_over_sites)] * len(hospitals)
+    else:
+        scalings = [_mean_and_deviation(inputs) for inputs, _ in train]
 
     def join(split: tuple[Rows, ...]) -> Rows:
         scaled = [
-            (inputs - reference.mean(axis=0)) / (reference.std(axis=0, ddof=1) + 1e-9)
-            for (inputs, _), reference in zip(split, references, strict=True)
+            (inputs - mean) / deviation
+            for (inputs, _), (mean, deviation) in zip(split, scalings, strict=True)
         ]
         return np.concatenate(scaled), np.concatenate([labels for _, labels in split])
 
     def clients(split: tuple[Rows, ...]) -> np.ndarray:
-        return np.repeat(HOSPITALS, [len(labels) for _, labels in split])
+        return np.repeat(hospitals, [len(labels) for _, labels in split])
 
     return tasks.TaskData(join(train), join(test), clients(train), clients(test))
 
@@ -91,9 +123,11 @@ MODEL = nn.Dense(1, kernel_init=nn.initializers.variance_scaling(1 / 3, "fan_in"
     num_classes=2,
     download=DOWNLOAD,
 )
-def with_shared_scaling(data_dir: Path) -> tasks.TaskData:
+def with_shared_scaling(
+    data_dir: Path, sum_over_sites: Sum = _unchanged, site: str | None = None
+) -> tasks.TaskData:
     """Standardises all hospitals alike, which keeps the differences between their patients."""
-    return read(data_dir, has_shared_scaling=True)
+    return read(data_dir, has_shared_scaling=True, sum_over_sites=sum_over_sites, site=site)
 
 
 @tasks.register(
@@ -104,6 +138,6 @@ def with_shared_scaling(data_dir: Path) -> tasks.TaskData:
     num_classes=2,
     download=DOWNLOAD,
 )
-def with_own_scaling(data_dir: Path) -> tasks.TaskData:
+def with_own_scaling(data_dir: Path, site: str | None = None) -> tasks.TaskData:
     """Standardises each hospital with its own training rows."""
-    return read(data_dir, has_shared_scaling=False)
+    return read(data_dir, has_shared_scaling=False, site=site)

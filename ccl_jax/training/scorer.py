@@ -231,6 +231,8 @@ def _evaluate_batch(
         else:
             means[name] = _mean_and_weight(values, local.mask)
     rows = class_metrics.as_rows(outputs, local.labels, local.mask) if needs_rows else None
+    if loss_fn is None and not outputs[0].shape[-1]:  # The model itself returns only logits.
+        outputs = outputs[1]
     kept = (outputs, local.labels), example_weights.counted(local.mask)
     return BatchResult(means, scalars, rows, kept if keeps_outputs else None)
 

@@ -112,8 +112,8 @@ def build_with_objects(
         private_step.check_algorithm(algorithm)
 
     if config.task is not None:
-        with jax.enable_x64(False), precision(config):  # As in training.
-            return _build_task(config, directory, dataset, plan or make_plan(config), objects)
+        run = build_task(config, directory, dataset, plan or make_plan(config), objects)
+        return _with_secret_if_asked(run)
 
     # Data before the graph: a graph of far too many agents would not fit in memory.
     format = directory.format if config.resume else formats.FORMAT
@@ -164,14 +164,38 @@ def build_with_objects(
         checksums,
         objects=objects,
     )
-    began_secret = config.resume and "privacy" in directory.made_with()
-    return run.with_secret_noise() if config.dp_secret or began_secret else run
+    return _with_secret_if_asked(run)
+
+
+def _with_secret_if_asked(run: Run) -> Run:
+    began_secret = run.config.resume and "privacy" in run.directory.made_with()
+    return run.with_secret_noise() if run.config.dp_secret or began_secret else run
+
+
+def build_task(
+    config: Config,
+    directory: RunDirectory,
+    dataset: Any,
+    plan: parallel.Plan,
+    objects: Objects,
+    divide: task_data.Divide = task_data.divide,
+) -> Run:
+    """The second half of `build_with_objects` for a task, whose examples may be read already.
+
+    A real site passes its own `divide`, which asks the other sites for their sizes.
+    """
+    with jax.enable_x64(False), precision(config):  # As in training.
+        return _build_task(config, directory, dataset, plan, objects, divide)
 
 
 def _build_task(
-    config: Config, directory: RunDirectory, dataset: Any, plan: parallel.Plan, objects: Objects
+    config: Config,
+    directory: RunDirectory,
+    dataset: Any,
+    plan: parallel.Plan,
+    objects: Objects,
+    divide: task_data.Divide,
 ) -> Run:
-    """The second half of `build_with_objects` for a task, whose examples may be read already."""
     task_data.check_settings(config)
     capabilities.check_platform(algorithms.get(config.algorithm), plan.platform)
     dataset = dataset or run_data.read_task(config)
@@ -180,7 +204,7 @@ def _build_task(
     task = tasks.get(dataset.name)
     initial = task_model.initialize(task, dataset, config.seed)
     dataset = task_data.select(config, dataset)
-    data = task_data.divide(config, dataset, initial.num_classes)
+    data = divide(config, dataset, initial.num_classes)
     config, steps = config.replace(batch_size=data.batch_size), data.steps_per_epoch
     _check_length(config, steps)
 
@@ -188,6 +212,7 @@ def _build_task(
     network, objective, schedule = _parts.make_parts(
         config, objects, num_classes, steps, plan.blocks, data=data
     )
+    objective = dataclasses.replace(objective, privacy=data.privacy)
     if config.class_weights is not None:
         classes = list(map(str, range(num_classes)))
         weights = class_weights(config.class_weights, classes, data.class_totals)

@@ -26,7 +26,7 @@ from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
 PLACEHOLDER = "object"
 _MODEL_PREFIX = f"{PLACEHOLDER}:"
 _OPTIMIZER_HPARAM = f"optimizer={PLACEHOLDER}"
-_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco")
+_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco", "isolated", "fedavg")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,9 +165,10 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
             "would replace. Remove either the algorithm or the optimizer."
         )
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
-    # The weighting belongs to the average, not to the optimizer.
-    is_exact = config.algorithm in (tree_all_reduce.NAME, "diloco")
-    others = tuple(x for x in config.hparam if not (is_exact and x.startswith("weighting=")))
+    # These belong to the average, not to the optimizer.
+    of_average = ("weighting=", "clients_per_round=", "client_fraction=", "proximal=")
+    has_average = config.algorithm in (tree_all_reduce.NAME, "diloco", "fedavg")
+    others = tuple(x for x in config.hparam if not (has_average and x.startswith(of_average)))
     _check_unset(config.replace(hparam=others), "optimizer", ignored, "Set it in the optimizer")
     algorithm = config.algorithm if config.algorithm in _WITH_OPTIMIZER else "optax"
     return config.replace(

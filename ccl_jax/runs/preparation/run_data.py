@@ -58,6 +58,8 @@ _FEW_STEPS = 3
 # Where no other batch size is asked for.
 _USUAL_BATCH = 32
 
+UNLINKED_RECORDS = "Unlinked records of one person at several sites each spend this budget."
+
 
 @dataclasses.dataclass(frozen=True)
 class Data:
@@ -103,14 +105,7 @@ class Data:
         """The privacy statement of a private run; None for other runs."""
         if self.privacy is None:
             return None
-        budget = self.budget or self.privacy.epsilon()
-        agents = most_agents(self._groups_by_agent)
-        scope = ""
-        if self.sites is not None and len(self.partition.indices) > 1:
-            scope = "Unlinked records of one person at several sites each spend this budget."
-        if len(self._local_shards) < len(self.partition.indices):
-            scope += " Each of the other sites states the unit for its own images."
-        stated = guarantee(self.privacy, budget, self._units, agents, scope)
+        stated = self._guarantee_of(self.privacy, self.budget or self.privacy.epsilon())
         if not self.has_earlier_model:
             return stated
         remark = (
@@ -118,6 +113,14 @@ class Data:
             "delta for the data that it used. If it was not private, these data have no guarantee."
         )
         return stated._replace(statement=f"{stated.statement} {remark}")
+
+    def _guarantee_of(self, mechanism: Mechanism, budget: float) -> Guarantee:
+        scope = ""
+        if self.sites is not None and len(self.partition.indices) > 1:
+            scope = UNLINKED_RECORDS
+        if len(self._local_shards) < len(self.partition.indices):
+            scope += " Each of the other sites states the unit for its own images."
+        return guarantee(mechanism, budget, self._units, most_agents(self._groups_by_agent), scope)
 
     @property
     def privacy_notes(self) -> list[str]:
@@ -324,10 +327,10 @@ def first_set(config: Config) -> AnyDataset:
     return read_source(config, list_sources(config)[0])
 
 
-def read_task(config: Config) -> tasks.TaskDataset:
+def read_task(config: Config, site: tasks.Site = tasks.Site()) -> tasks.TaskDataset:  # noqa: B008
     """Reads the examples of a run's task."""
     task, shows_progress = tasks.get(cast(str, config.task)), config.progress and not config.quiet
-    return tasks.load(task, config.data_dir, config.download, config.mirror, shows_progress)
+    return tasks.load(task, config.data_dir, config.download, config.mirror, shows_progress, site)
 
 
 def all_sets(config: Config, first: AnyDataset | None = None) -> list[AnyDataset]:

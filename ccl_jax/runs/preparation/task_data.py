@@ -1,11 +1,12 @@
 """Divides the examples of a task among the agents of a run."""
 
 import dataclasses
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import numpy as np
 
-from ccl_jax import tasks
+from ccl_jax import privacy, tasks
 from ccl_jax.data import heterogeneity, partition
 from ccl_jax.data.dataset import TEST_SEED
 from ccl_jax.data.partition import Partition
@@ -19,12 +20,57 @@ BY_CLIENT = (TASK, "users", "sites")
 """The partitions that keep the examples of each client together."""
 
 
+@dataclasses.dataclass(frozen=True)
+class DividedTask(run_data.Data):
+    """The data of a run of a task. At a real site, the other sites' positions lie beyond its own."""
+
+    dataset: TaskDataset  # type: ignore[assignment]
+
+    @property
+    def privacy_notes(self) -> list[str]:
+        """The guarantee of a private run and any warnings about it, one line each."""
+        if self.privacy is None or self.guarantee is None:
+            return []
+        notes = [*privacy.mechanism_details(self.privacy), self.guarantee.statement]
+        if self.groups is not None and self.privacy.group_size is None:
+            notes.append(
+                "To protect each group of train_groups as a whole, pass --dp_unit=patient."
+            )
+        return notes
+
+    @property
+    def _local_shards(self) -> list[np.ndarray]:
+        return [shard for shard in self.partition.indices if shard.max() < self.dataset.train.size]
+
+    def _guarantee_of(self, mechanism: privacy.Mechanism, budget: float) -> privacy.Guarantee:
+        remarks = [
+            "This starts from the training examples as the task provides them. It does not cover how "
+            "examples are held out, or preprocessing that combines them, such as scaling by their mean."
+        ]
+        if self.dataset.sums:
+            remarks.append(
+                "In particular, the task computes exact statistics with sum_over_sites. They affect the "
+                "model, and all real sites learn them."
+            )
+        if len(self._local_shards) < self.partition.agents:
+            remarks.append(run_data.UNLINKED_RECORDS)
+        agents = privacy.most_agents(self._groups_by_agent)
+        return privacy.guarantee_of_task(mechanism, budget, agents, *remarks)
+
+
+Divide = Callable[[Config, TaskDataset, int | None], DividedTask]
+
+
 def select(config: Config, dataset: TaskDataset) -> TaskDataset:
     """Returns the examples that a run trains on and evaluates on."""
     train, test = dataset.train, dataset.test
     if config.train_samples is not None:
         train = _sample("--train_samples", train, config.train_samples, config.seed)
-    if config.validation:
+    if config.validation and dataset.validation is not None:
+        test = dataset.validation
+        note = "The task has its own validation examples, so --validation holds out no others."
+        dataset = dataclasses.replace(dataset, notes=(*dataset.notes, note))
+    elif config.validation:
         train, held_out = train.hold_out(config.validation, config.seed)
         if not held_out.size:
             raise ValueError(
@@ -47,13 +93,13 @@ def _sample(flag: str, split: Split, size: int, *seed: int) -> Split:
     return split.select(np.sort(generator(Stream.TAKE, *seed).permutation(split.size)[:size]))
 
 
-def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run_data.Data:
-    """Returns the data of a run, given the result of `select`.
+def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> DividedTask:
+    """Returns the data of a simulation, given the result of `select`.
 
     `num_classes` is None unless every example has a class label.
     """
     shards = _partition(config, dataset, has_labels=num_classes is not None)
-    notes = [*dataset.notes, *_client_notes(config, dataset)]
+    notes = _client_notes(config, dataset)
     batch_size, batch_notes = run_data.choose_batch_size(config.batch_size, shards)
     if config.quantity_alpha is not None:
         shards = heterogeneity.quantity_skew(shards, config.quantity_alpha, config.seed, batch_size)
@@ -61,11 +107,45 @@ def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run
         notes += batch_notes
     if config.alpha != Config.alpha and not config.partition.startswith("dirichlet"):
         notes.append("--alpha has no effect on a task without --partition=dirichlet.")
+    counts = np.stack([class_counts(dataset.train, x, num_classes) for x in shards.indices])
+    units = np.array([count_protected(config, dataset, shard) for shard in shards.indices])
+    return divided(config.replace(batch_size=batch_size), dataset, shards, counts, units, notes)
 
-    counts, labels = shards.sizes[:, None], dataset.train.labels
-    if num_classes is not None and labels is not None:
-        of_agents = (labels[shard] for shard in shards.indices)
-        counts = np.stack([np.bincount(x[x >= 0], minlength=num_classes) for x in of_agents])
+
+def class_counts(train: Split, positions: np.ndarray, num_classes: int | None) -> np.ndarray:
+    """Returns the `[classes]` counts of some examples; without classes, their number as `[1]`."""
+    if num_classes is None or train.labels is None:
+        return np.array([len(positions)])
+    labels = train.labels[positions]
+    return np.bincount(labels[labels >= 0], minlength=num_classes)
+
+
+def count_protected(config: Config, dataset: TaskDataset, positions: np.ndarray) -> int:
+    """Returns the number of some training examples, or of their groups if privacy protects these."""
+    if config.dp_unit != privacy.PATIENT:
+        return len(positions)
+    if dataset.train.groups is None:
+        raise ValueError(
+            f"--dp_unit=patient needs the group of every example, but the task {dataset.name} has none. "
+            "Return train_groups in its TaskData, or remove --dp_unit."
+        )
+    return len(np.unique(dataset.train.groups[positions]))
+
+
+def divided(
+    config: Config,
+    dataset: TaskDataset,
+    shards: Partition,
+    counts: np.ndarray,
+    units: np.ndarray,
+    notes: Sequence[str] = (),
+) -> DividedTask:
+    """Returns the data of a run, given each agent's `class_counts` and `count_protected`."""
+    if config.dp_epsilon is not None and dataset.train.has_weights:
+        raise ValueError(
+            f"The task {dataset.name} has weights, but privacy clips the gradient of each example. Pass "
+            "the weights in the targets and apply them in loss_fn, or remove --dp_epsilon."
+        )
     report: dict[str, Any] = {
         "partition": shards.name,
         "samples": partition.size_summary(shards)._asdict(),
@@ -77,9 +157,20 @@ def divide(config: Config, dataset: TaskDataset, num_classes: int | None) -> run
             for client, agent in agent_of_client(config, dataset, shards).items()
         },
     }
-    # Only the code for images reads `Data.dataset` as images, and a run of a task does not call it.
-    data = run_data.Data(cast(Any, dataset), shards, (), (), report, tuple(notes), batch_size)
-    return dataclasses.replace(data, fixed_steps=config.steps_per_epoch)
+    return DividedTask(
+        dataset=dataset,
+        partition=shards,
+        shifts=(),
+        degrees=(),
+        report=report,
+        notes=(*dataset.notes, *notes),
+        batch_size=config.batch_size,
+        privacy=privacy.for_run(config, units),
+        groups=dataset.train.groups,
+        budget=config.dp_epsilon,
+        has_earlier_model=bool(config.init_from),
+        fixed_steps=config.steps_per_epoch,
+    )
 
 
 def agent_of_client(config: Config, dataset: TaskDataset, shards: Partition) -> dict[int, int]:
@@ -87,7 +178,8 @@ def agent_of_client(config: Config, dataset: TaskDataset, shards: Partition) -> 
     clients = dataset.train.clients
     if clients is None or config.partition not in BY_CLIENT:
         return {}
-    pairs = ((x, agent) for agent, shard in enumerate(shards.indices) for x in set(clients[shard]))
+    here = [(agent, x) for agent, x in enumerate(shards.indices) if x.max() < len(clients)]
+    pairs = ((client, agent) for agent, shard in here for client in set(clients[shard]))
     return {int(client): agent for client, agent in sorted(pairs)}
 
 

@@ -15,7 +15,8 @@ import numpy as np
 import optax
 
 from ccl_jax import algorithms, tasks, trees
-from ccl_jax._library import arguments, step_parts
+from ccl_jax._library import arguments, loss_checks, step_parts
+from ccl_jax._library.batching import Batch
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
@@ -99,8 +100,8 @@ def _count_logits(task: Task, dataset: TaskDataset, outputs: PyTree) -> int:
         return jax.eval_shape(arguments.checked_outputs, outputs)[1].shape[-1]
     except ValueError:
         raise ValueError(
-            f"{subject}, but its model returns {_form(outputs)}. Return (features [batch, F], logits "
-            f"[batch, classes]), {fix}"
+            f"{subject}, but its model returns {_form(outputs)}. Return logits [batch, classes] or "
+            f"(features [batch, F], logits), with two classes or more, {fix}"
         ) from None
 
 
@@ -139,6 +140,8 @@ def prepare(
             parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
         batch = dataset.train.batch(np.zeros((1, data.padded_batch_size), int))
         scorer.Scorer(parts, initial.variables, batch, ())
+        if objective.privacy is not None:
+            _check_private_loss(task, initial, batch)
         samples = config.epochs * data.steps_per_epoch * config.agents * data.padded_batch_size
         bad_example = tasks.bad_examples.before_training(
             parts, initial.variables, dataset, data.padded_batch_size, samples
@@ -170,6 +173,16 @@ def prepare(
         )
     chance = _chance(task, evaluator.untrained, initial.num_classes)
     return PreparedTask(task, dataset, initial, parts, evaluator, chance, tuple(notes))
+
+
+def _check_private_loss(task: Task, initial: InitialModel, batch: Batch) -> None:
+    inputs, targets = trees.shapes_of_one((batch.inputs, batch.labels))
+    outputs = jax.eval_shape(initial.model.forward, initial.variables, inputs)
+    if task.loss_fn is not None and loss_checks.compares_examples(task.loss_fn, outputs, targets):
+        raise ValueError(
+            "Its loss_fn compares the examples of a batch, but differential privacy needs a loss per "
+            "example. Use a loss that treats each example independently, or remove --dp_epsilon."
+        )
 
 
 def _checked_evaluator(

@@ -289,21 +289,28 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     `run` is the one to predict with and to export, if the directory is that of several.
     """
     again = [*program(), f"--workdir={directory}", "--resume", f"--epochs={2 * config.epochs}"]
-    tool = lambda name, *words: [*launcher.words(name), *words]
-    # In a notebook, the command line starts the kernel and not the run.
-    in_notebook = hasattr(sys.modules["__main__"], "get_ipython")
-    chosen = [f"--run={run or directory}", *([] if in_notebook else extensions())]
-    others = [] if run else ["ANOTHER_RUN"]
+    compare = [*launcher.words("compare"), str(directory), *([] if run else ["ANOTHER_RUN"])]
+    is_final = config.final_merge or config.dp_epsilon or config.budget_seconds
+    commands = [compare] if is_final or _is_in_notebook() else [compare, again]
+    lines = [f"  {shlex.join(words)}" for words in commands]
+    return "\n".join([what_next_with_model(run or directory, config), *lines])
+
+
+def what_next_with_model(run: Path, config: Config) -> str:
+    """The commands that predict with the model of a run, and that export it."""
+    chosen = [f"--run={run}", *([] if _is_in_notebook() else extensions())]
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
-    of_images = [tool("predict", *chosen), tool("export", *chosen, f"--format={form}")]
-    is_final = config.final_merge or config.dp_epsilon or config.budget_seconds
     commands = [
-        *([] if config.task else of_images),
-        tool("compare", str(directory), *others),
-        *([] if is_final or in_notebook else [again]),
+        [*launcher.words("predict"), *chosen],
+        [*launcher.words("export"), *chosen, f"--format={form}"],
     ]
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
+
+
+def _is_in_notebook() -> bool:
+    """In a notebook, the command line starts the kernel and not the run."""
+    return hasattr(sys.modules["__main__"], "get_ipython")
 
 
 def resume_command(directory: Path) -> str:

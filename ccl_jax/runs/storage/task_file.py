@@ -1,7 +1,8 @@
 """task.json, which a run of a task has instead of dataset.json.
 
-It holds the task's metrics, the values with which a diverged run counts, and the shapes of the inputs.
-Results can therefore be read without the task's code, and models can be loaded without its data.
+It holds the task's metrics, the values with which a diverged run counts, the shapes of the inputs, and
+the statistics that the task has summed. Results can therefore be read without the task's code, and
+models can be loaded without its data.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,15 +27,21 @@ class TaskFile(NamedTuple):
       chance: The value with which a diverged run counts, for each recorded key that has one.
       inputs: The shapes of an example batch; None if it has other containers than dictionaries, lists
         and tuples.
+      sums: The leaves of each result of the task's `sum_over_sites`, as numbers and nested lists.
     """
 
     metrics: tuple[Metric, ...]
     chance: dict[str, float]
     inputs: PyTree
+    sums: Sequence[list[Any]] = ()
 
 
 def write(
-    directory: RunDirectory, metrics: Sequence[Metric], chance: Mapping[str, float], inputs: PyTree
+    directory: RunDirectory,
+    metrics: Sequence[Metric],
+    chance: Mapping[str, float],
+    inputs: PyTree,
+    sums: Sequence[PyTree] = (),
 ) -> None:
     """Writes the file, given an example batch of inputs."""
     try:
@@ -42,7 +49,8 @@ def write(
     except TypeError:
         shapes = None
     described = [metric.to_json() for metric in metrics]
-    directory.write_json(NAME, {"metrics": described, "chance": chance, "inputs": shapes})
+    content = {"metrics": described, "chance": chance, "inputs": shapes}
+    directory.write_json(NAME, content | {"sums": [jax.tree.leaves(x) for x in sums]})
 
 
 def read(directory: RunDirectory) -> TaskFile | None:
@@ -52,7 +60,9 @@ def read(directory: RunDirectory) -> TaskFile | None:
     try:
         stored = directory.read_json(NAME)
         metrics = tuple(Metric(**entry) for entry in stored["metrics"])
-        return TaskFile(metrics, dict(stored["chance"]), _decode(stored["inputs"]))
+        return TaskFile(
+            metrics, dict(stored["chance"]), _decode(stored["inputs"]), stored.get("sums", ())
+        )
     except (KeyError, TypeError, ValueError, AttributeError):
         raise ValueError(f"{directory.path / NAME} is damaged. Restore it.") from None
 

@@ -46,6 +46,23 @@ class Scan(NamedTuple):
     has_non_finite: bool = False
 
 
+class OrderedData(NamedTuple):
+    """A form of the argument `data` with which a task draws the batches of its simulation.
+
+    Attributes:
+      examples: The examples.
+      given: The data from which they were selected, with the names of any columns.
+      steps: The number of steps of an epoch.
+      order: Maps an epoch, counted from 1, to its rows and their mask, both `[steps, batch]`. A private
+        run does not use it.
+    """
+
+    examples: examples.Examples
+    given: Any
+    steps: int
+    order: Callable[[int], tuple[np.ndarray, np.ndarray]]
+
+
 class SiteData:
     """The checked arguments of `train_at_site` that describe the data.
 
@@ -80,8 +97,12 @@ class SiteData:
         self.site_batch_size = site_batches.checked_size(
             "site_batch_size", site_batch_size, batch_size
         )
-        _check_marked_gaps("data", data)
-        self.examples = examples.of("data", data, weights)
+        self._ordered = data if isinstance(data, OrderedData) else None
+        if self._ordered is None:
+            _check_marked_gaps("data", data)
+            self.examples = examples.of("data", data, weights)
+        else:
+            self.examples, data = self._ordered.examples, self._ordered.given
         self._size = self.examples.size
         read_first = functools.partial(self.examples.take, np.zeros(1, int))
         self._has_weights = self.examples.has_weights
@@ -112,7 +133,7 @@ class SiteData:
         self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
         self.is_whole_batch = self.site_batch_size == batch_size
         if not self.is_whole_batch:
-            if self.examples.is_in_memory:
+            if self.examples.is_in_memory and isinstance(data, tuple | list):
                 batching.warn_about_ignored_labels(
                     batching.as_arrays(*data[:2])[1], self.examples.weights
                 )
@@ -127,22 +148,29 @@ class SiteData:
 
     def rows_of(self, sizes: Sequence[int], site: int, step: int, batch: Any) -> np.ndarray:
         """Returns the numbers of the examples in one of the `batches`, unless the run is private."""
-        epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
-        rows, _ = feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+        epoch, position = divmod(step, self._epoch_steps(sizes))
+        rows, _ = self._order(sizes, site, epoch)
         return rows[position] if self.is_whole_batch else rows[position][batch.origin[1][0]]
+
+    def _epoch_steps(self, sizes: Sequence[int]) -> int:
+        return self._ordered.steps if self._ordered else -(-max(sizes) // self._batch_size)
+
+    def _order(self, sizes: Sequence[int], site: int, epoch: int) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the rows of an epoch, which counts from 0, and their mask."""
+        if self._ordered is not None:
+            return self._ordered.order(epoch + 1)
+        rows, mask = feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
+        return rows, feeds.filled(mask) if self._fills_empty_batches else mask
 
     def _batch_function(self, sizes: Sequence[int], site: int, length: int) -> Callable[[int], Any]:
         """Returns a function from the number of a step to its batch of `length` examples."""
         if self._privacy is not None:
             return self._private_batch_function(self._privacy)
 
-        @functools.lru_cache(maxsize=2)
-        def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
-            rows, mask = feeds.order_of_agent(sizes, site, self._batch_size, epoch + 1, self._seed)
-            return rows, feeds.filled(mask) if self._fills_empty_batches else mask
+        order = functools.lru_cache(maxsize=2)(functools.partial(self._order, sizes, site))
 
         def batch_of(step: int) -> batching.Batch:
-            epoch, position = divmod(step, -(-max(sizes) // self._batch_size))
+            epoch, position = divmod(step, self._epoch_steps(sizes))
             rows, mask = (x[None, position] for x in order(epoch))
             source_epoch = 0 if self._repeats_first_epoch else epoch
             if length == self._batch_size:

@@ -15,6 +15,7 @@ from ccl_jax import trees
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training.step import TrainState
+from ccl_jax.trees import from_plain, to_plain
 
 MODEL_FILE, BEST_FILE = "model.npz", "best.npz"
 
@@ -170,35 +171,6 @@ def _digest(x: Any) -> str:
     x = jnp.asarray(x)
     values = jax.random.key_data(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else x
     return f"{trees.form(values)} {fingerprints.digest([values])}"
-
-
-def to_plain(tree: PyTree) -> PyTree:
-    """Converts random keys and narrow floats, which NumPy files cannot hold, without any loss."""
-
-    def convert(x: jax.Array) -> jax.Array:
-        if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-            return jax.random.key_data(x)
-        is_narrow = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
-        return x.astype(jnp.float32) if is_narrow else x
-
-    return jax.tree.map(convert, tree)
-
-
-def from_plain(tree: PyTree, like: PyTree) -> PyTree:
-    """The inverse of `to_plain`; `like` has the original dtypes."""
-
-    def convert(x: jax.Array, original: Any) -> jax.Array:
-        if isinstance(x, jax.Array) and x.dtype == original.dtype and not jax.typeof(x).weak_type:
-            return (
-                x  # This runs after every step, and jnp.asarray is slow even if it changes nothing.
-            )
-        if jnp.issubdtype(original.dtype, jax.dtypes.prng_key):
-            return jax.random.wrap_key_data(
-                x, impl=jax.random.key_impl(jnp.zeros((), original.dtype))
-            )
-        return jnp.asarray(x, original.dtype)
-
-    return jax.tree.map(convert, tree, like)
 
 
 def _by_name(params: PyTree, model_state: PyTree) -> dict[str, Any]:

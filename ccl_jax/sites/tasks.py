@@ -1,0 +1,167 @@
+"""Trains a registered task at a real site, with `train_at_site`.
+
+The site builds the same `Run` as a simulation, from its own examples and the sizes of the other sites.
+It therefore takes the same steps, on the same batches.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax import tasks
+from ccl_jax._library.evaluation import evaluation_params
+from ccl_jax.data.class_weights import BALANCED
+from ccl_jax.data.partition import Partition
+from ccl_jax.devices import hosts, parallel
+from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs._task_fitter import TaskFitter
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import building, provenance, run_data, task_data
+from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.storage import site_task_file, task_file
+from ccl_jax.sites.arrays import SiteResult, sum_over_sites, train_at_site
+from ccl_jax.sites.arrays._data import OrderedData
+from ccl_jax.sites.driver import run_identity
+from ccl_jax.training import private_step
+from ccl_jax.training.progress import Row
+
+PyTree = Any
+
+# The arguments of `train_at_site` that `sum_over_sites` has as well.
+_OF_SUMS = ("sites", "name", "key", "listen", "patience", "proxy")
+
+
+def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -> Row:
+    """Trains to the end of the run, and evaluates the models on this site's test examples.
+
+    Args:
+      config: The settings of the same run as a simulation, with one agent per site.
+      names: The names of all sites, in sorted order.
+      connection: The arguments of `train_at_site` that describe this site, such as `sites` and `name`.
+
+    Returns:
+      The scores, which stay at this site.
+    """
+    directory, number = RunDirectory(config.workdir or ""), names.index(connection["name"])
+    fitter = _prepare(config, directory, names, connection)
+    run, task = fitter.run, fitter.task
+    for note in trainer.notes(run):
+        hosts.note(f"note: {note}")
+    # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
+    if not (directory.path / run_identity.SITE_FILE).exists():
+        _write_description(fitter, connection["name"], number)
+    params, model_state = fitter.initial_variables()
+    with jax.enable_x64(False), preparation.precision(config):
+        result = train_at_site(
+            fitter.parts.step,
+            params,
+            _ordered_data(fitter, number),
+            model_state=model_state,
+            batch_size=None if run.privacy else run.data.padded_batch_size,
+            steps=run.steps,
+            seed=config.seed,
+            groups=task.dataset.train.groups if run.privacy and run.privacy.group_size else None,
+            workdir=directory.path,
+            checkpoint_every=config.checkpoint_every * run.data.steps_per_epoch,
+            checkpoint_minutes=config.checkpoint_minutes,
+            progress=config.progress and not config.quiet,
+            **connection,
+        )
+        _write_description(fitter, connection["name"], number)
+        return _evaluate_and_save(fitter, result)
+
+
+def _prepare(
+    config: Config, directory: RunDirectory, names: Sequence[str], connection: Mapping[str, Any]
+) -> TaskFitter:
+    """Reads and checks this site's examples, and builds the run together with the other sites."""
+    preparation.check_settings(config)
+    algorithm = Objects().make_algorithm(config)  # Raises before any other site is involved.
+    if config.dp_epsilon is not None:
+        private_step.check_algorithm(algorithm)
+    total = functools.partial(
+        sum_over_sites,
+        topology=preparation.make_topology(config),
+        workdir=directory.path,
+        **{name: connection[name] for name in _OF_SUMS if name in connection},
+    )
+    name = connection["name"]
+    site = tasks.Site(
+        name, names.index(name), lambda values, call: total(values, label=f"task-{call + 1}")
+    )
+    dataset = run_data.read_task(config, site)
+    if foreign := sorted(set(dataset.client_names) & set(names) - {name}):
+        raise ValueError(
+            f"The data of the site {name} include the client {foreign[0]}, which is another site, so "
+            "its examples would count twice. Pass a --data_dir with only this site's examples."
+        )
+    divide = functools.partial(_divide, site.number, functools.partial(total, label="sizes"))
+    run = building.build_task(config, directory, dataset, parallel.Plan(1), Objects(), divide)
+    return TaskFitter(run.with_secret_noise())
+
+
+def _divide(
+    site: int, total: Any, config: Config, dataset: tasks.TaskDataset, num_classes: int | None
+) -> task_data.DividedTask:
+    """Returns the data of all sites, of which the others are known only by their sizes."""
+    own, is_here = np.arange(dataset.train.size), np.arange(config.agents) == site
+    values = {
+        "examples": is_here * len(own),
+        "protected": is_here * task_data.count_protected(config, dataset, own),
+    }
+    own_counts = task_data.class_counts(dataset.train, own, num_classes)
+    if (
+        config.class_weights == BALANCED
+    ):  # The sizes of the classes stay here unless they are needed.
+        values["classes"] = own_counts
+    totals = total(values)
+
+    others = np.where(is_here, 0, totals["examples"])
+    starts = np.where(is_here, 0, len(own) + np.cumsum(others) - others)
+    pairs = zip(starts, totals["examples"], strict=True)
+    shards = Partition("sites", tuple(np.arange(x, x + size, dtype=np.int32) for x, size in pairs))
+    # Only the sum of these rows is used.
+    counts = np.outer(is_here, totals.get("classes", own_counts))
+    batch_size, _ = run_data.choose_batch_size(config.batch_size, shards)
+    config = config.replace(batch_size=batch_size)
+    return task_data.divided(config, dataset, shards, counts, totals["protected"])
+
+
+def _ordered_data(fitter: TaskFitter, site: int) -> OrderedData:
+    def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
+        rows, mask = fitter.order.rows_and_mask(epoch)
+        return rows[:, site], mask[:, site]
+
+    dataset, steps = fitter.task.dataset, fitter.run.data.steps_per_epoch
+    return OrderedData(dataset.train.as_examples(), dataset.given, steps, order)
+
+
+def _write_description(fitter: TaskFitter, name: str, number: int) -> None:
+    run, task = fitter.run, fitter.task
+    metrics, inputs = task.definition.metrics, task.initial.inputs
+    task_file.write(run.directory, metrics, task.chance, inputs, task.dataset.sums)
+    if run.data.guarantee is not None:
+        run.directory.write_json("privacy.json", run.data.guarantee._asdict())
+    settings = dataclasses.asdict(run.config) | {"made_with": provenance.made_with()}
+    site_task_file.write(run.directory, site_task_file.SiteTaskFile(settings, name, number))
+
+
+def _evaluate_and_save(fitter: TaskFitter, result: SiteResult) -> Row:
+    run, task = fitter.run, fitter.task
+    stacked = evaluation_params(fitter.parts.step, result.state), result.state.model_state
+    own = jax.tree.map(lambda x: x[0], stacked)
+    if run.config.final_merge:
+        own = result.consensus
+    row: Row = {"step": result.summary["steps"], "epoch": run.config.epochs}
+    row["test_examples"] = task.dataset.test.size
+    for whose, variables in (("own", own), ("consensus", result.consensus)):
+        scores = task.evaluator.of_one(variables)
+        row |= {f"{whose}_{metric.name}": scores[metric.name] for metric in task.definition.metrics}
+    run.directory.write_json("scores.json", row)
+    site_task_file.write_models(run.directory, own, result.consensus, row)
+    return row

@@ -1,0 +1,120 @@
+"""Calls the function of a task, in a simulation or at a real site, and downloads its files."""
+
+import copy
+import dataclasses
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax.data import fetch
+from ccl_jax.tasks._dataset import TaskDataset, checked
+from ccl_jax.tasks._definition import Task, TaskData, optional_parameters
+
+PyTree = Any
+
+
+class Site(NamedTuple):
+    """The place at which a task is read. The default is a simulation, which holds all clients.
+
+    Attributes:
+      name: The name of the real site.
+      number: Its position among the sites, in the order of their names.
+      total: `total(values, call)` returns the sum over all sites for a call, counted from 0.
+    """
+
+    name: str | None = None
+    number: int = 0
+    total: Callable[[PyTree, int], PyTree] = lambda values, call: values
+
+
+def load(
+    task: Task,
+    data_dir: str | None,
+    download: bool = True,
+    mirror: str | None = None,
+    progress: bool = True,
+    site: Site = Site(),  # noqa: B008
+) -> TaskDataset:
+    """Calls the function of a task, downloads its files if necessary, and checks the examples."""
+    sums: list[PyTree] = []
+
+    def sum_over_sites(values: PyTree) -> PyTree:
+        sums.append(jax.tree.map(_as_64_bits, site.total(values, len(sums))))
+        return jax.tree.map(copy.copy, sums[-1])
+
+    def read(path: Path | None) -> TaskData:
+        sums.clear()  # The function may have failed in another folder.
+        offered = {"sum_over_sites": sum_over_sites, "site": site.name}
+        return task.read(path, **{name: offered[name] for name in optional_parameters(task.read)})
+
+    reader = dataclasses.replace(task, read=read)
+    data = _read(reader, data_dir, download and fetch.is_allowed(), mirror, progress)
+    if not isinstance(data, TaskData):
+        raise ValueError(
+            f"The function of the task {task.name} returns a {type(data).__name__}. Return "
+            "ccl_jax.tasks.TaskData(train=(inputs, targets), test=(inputs, targets))."
+        )
+    try:
+        dataset = checked(task.name, data, task.loss_fn is None, site.number)
+    except ValueError as error:
+        raise ValueError(f"task {task.name}: {error}") from error
+    return dataclasses.replace(dataset, sums=tuple(sums))
+
+
+def _as_64_bits(x: Any) -> Any:
+    """Gives a simulation the types that `ccl_jax.sum_over_sites` returns."""
+    if type(x) in (bool, int, float):
+        return x
+    array = np.asarray(x)
+    return array.astype(np.int64 if array.dtype.kind in "biu" else np.float64)
+
+
+def _read(
+    task: Task, data_dir: str | None, may_download: bool, mirror: str | None, progress: bool
+) -> TaskData:
+    path = None if data_dir is None else Path(os.path.expanduser(data_dir))
+    # As for datasets, a download may create the last folder of the path.
+    may_be_created = path and task.download and may_download and path.parent.is_dir()
+    if path is not None and not path.exists() and not may_be_created:
+        raise ValueError(f"The path {path} does not exist. Check --data_dir.")
+    if task.download is None:
+        try:
+            return task.read(path)
+        except FileNotFoundError as error:
+            raise ValueError(_missing(task, error)) from error
+        except (TypeError, AttributeError) as error:
+            if path is not None or "NoneType" not in str(error):
+                raise
+            raise ValueError(
+                f"The task {task.name} failed without a data directory ({error}). Pass --data_dir."
+            ) from error
+
+    parent = path or fetch.cache()
+    folder = parent / task.download.folder
+    errors = []
+    for place in filter(None, (path, folder)):
+        try:
+            return task.read(place)
+        except (FileNotFoundError, NotADirectoryError) as error:
+            errors.append(error)
+    if parent.is_file():
+        raise ValueError(_missing(task, errors[0]))
+    if not may_download:
+        raise ValueError(
+            f"{_missing(task, errors[0])} To download the files, omit --nodownload and unset "
+            f"{fetch.SWITCH}."
+        )
+    fetch.fetch(task.download, parent, mirror, progress=progress)
+    try:
+        return task.read(folder)
+    except FileNotFoundError as error:
+        raise ValueError(_missing(task, error)) from error
+
+
+def _missing(task: Task, error: OSError) -> str:
+    reason = str(error).rstrip(".")
+    return f"The task {task.name} cannot read its files ({reason}). Check --data_dir."

@@ -1,0 +1,125 @@
+"""The training, validation or test examples of a task, and how a part of them is held out."""
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import numpy as np
+
+from ccl_jax._library import examples as example_readers
+from ccl_jax._library.batching import Batch
+from ccl_jax.randomness import Stream, generator
+
+PyTree = Any
+
+_BLOCK_EXAMPLES = 256
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Split:
+    """Some examples of a task.
+
+    Attributes:
+      name: The argument of `TaskData` that holds them, such as "train".
+      source: The user's examples.
+      rows: `[size]`, the positions of these examples in the source.
+      clients: `[size]`, indices of `TaskDataset.client_names`; None if the clients are unknown.
+      labels: `[size]`, the targets if they are one integer per example; otherwise None.
+      groups: `[size]` integers that are equal for examples that belong together; None if unknown.
+      first_client: At a real site, the number that its first client has in a simulation. The same
+        examples are then held out in both.
+    """
+
+    name: str
+    source: example_readers.Examples
+    rows: np.ndarray
+    clients: np.ndarray | None
+    labels: np.ndarray | None
+    groups: np.ndarray | None = None
+    first_client: int = 0
+
+    @property
+    def size(self) -> int:
+        """The number of examples."""
+        return len(self.rows)
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether the mask of a batch holds weights."""
+        return self.source.has_weights
+
+    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0) -> Batch:
+        """Returns the examples `rows [agents, batch]`, of which `mask` marks the real ones."""
+        return jax.tree.map(as_32_bits, self.source.batch(self.rows[rows], mask, epoch))
+
+    def as_examples(self) -> example_readers.Examples:
+        """Returns these examples in the form that a real site reads."""
+        return _Selection(self)
+
+    def example_inputs(self) -> PyTree:
+        """Returns the inputs of the first example, with leaves `[1, ...]`."""
+        return jax.tree.map(lambda x: x[0], self.batch(np.zeros((1, 1), int)).inputs)
+
+    def select(self, positions: np.ndarray) -> "Split":
+        """Returns the examples at some positions."""
+        columns = {name: getattr(self, name) for name in ("rows", "clients", "labels", "groups")}
+        chosen = {name: x[positions] for name, x in columns.items() if x is not None}
+        return dataclasses.replace(self, **chosen)
+
+    def by_client(self) -> dict[int, np.ndarray]:
+        """Returns the positions of each client's examples. Without clients, all belong to client 0."""
+        if self.clients is None:
+            return {0: np.arange(self.size)}
+        order = np.argsort(self.clients, kind="stable")
+        clients, starts = np.unique(self.clients[order], return_index=True)
+        return dict(zip(clients.tolist(), np.split(order, starts[1:]), strict=True))
+
+    def hold_out(self, fraction: float, seed: int) -> tuple["Split", "Split"]:
+        """Returns the remaining and the held-out examples.
+
+        The fraction applies to each client's groups, or without groups to its examples, of which the
+        client keeps at least one. A group that several clients share belongs to the first of them.
+        """
+        groups = np.arange(self.size) if self.groups is None else self.groups
+        is_free, held = np.ones(groups.max() + 1, bool), []
+        for client, positions in self.by_client().items():
+            own = np.unique(groups[positions])
+            own = own[is_free[own]]
+            is_free[own] = False
+            rng = generator(Stream.HOLD_OUT, seed, self.first_client + client)
+            # Rounding at random lets small clients contribute their share, too.
+            count = min(int(fraction * len(own) + rng.random()), len(own) - 1)
+            held.append(rng.permutation(own)[:count])
+        is_held = np.isin(groups, np.concatenate(held))
+        return self.select(np.flatnonzero(~is_held)), self.select(np.flatnonzero(is_held))
+
+
+class _Selection(example_readers.Examples):
+    """The examples of a `Split`, without the others in its source."""
+
+    def __init__(self, split: Split) -> None:
+        self._source, self._rows, self.size = split.source, split.rows, split.size
+        self.is_in_memory, self.may_be_random = (
+            self._source.is_in_memory,
+            self._source.may_be_random,
+        )
+        if self._source.weights is not None:
+            self.weights = as_32_bits(self._source.weights[self._rows])
+
+    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
+        return jax.tree.map(as_32_bits, self._source.take(self._rows[rows], epoch))
+
+    def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
+        for start in range(0, self.size, _BLOCK_EXAMPLES):
+            rows = np.arange(start, min(start + _BLOCK_EXAMPLES, self.size))
+            for position, tree in enumerate(self.take(rows)):
+                yield from ((leaf, position == 1) for leaf in jax.tree.leaves(tree))
+
+
+def as_32_bits(x: np.ndarray) -> np.ndarray:
+    """The trainer computes without 64-bit types."""
+    if x.dtype.kind not in "fiu" or x.dtype.itemsize <= 4:
+        return x
+    with np.errstate(over="ignore"):
+        return x.astype(f"{x.dtype.kind}4")

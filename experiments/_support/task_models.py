@@ -1,0 +1,188 @@
+"""The parts of experiments.predict and experiments.export that handle the model of a task."""
+
+import sys
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+from flax import linen as nn
+
+from ccl_jax import graphs, make_train_step, tasks, trees
+from ccl_jax._library import arguments, step_parts
+from ccl_jax.runs import loading, preparation, summary
+from ccl_jax.runs._loaded_task import LoadedTask, split_variables
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import task_data
+from ccl_jax.runs.storage import task_file
+from experiments import extensions
+from experiments._support import commands, csv_files
+
+PyTree = Any
+Arrays = dict[str, np.ndarray]
+
+FORMATS = ("npz", "safetensors", "orbax")
+
+
+def score(run: LoadedTask, agent: int | None, data_dir: str | None) -> str:
+    """Returns a table of the task's metrics on the test examples of the run."""
+    config, task = run.config, run.task
+    config = config if data_dir is None else config.replace(data_dir=data_dir)
+    dataset = loading.read_task_again(RunDirectory(run.directory), config)
+    test = task_data.select(config, dataset).test
+    variables = split_variables(task, run.variables(agent))
+    _, step = make_train_step(
+        run.functions, graphs.make("ring", 1), "isolated", learning_rate=0.1, loss_fn=task.loss_fn
+    )
+    with jax.enable_x64(False), preparation.precision(config):
+        evaluator = tasks.Evaluator(task, step_parts.of(step), variables, test, {}, 1, [0])
+    scores = evaluator.untrained  # These are the scores of the model that it was given.
+    rows = [
+        [x.heading, f"{x.scale * scores[x.name]:{summary.number_format(x)}}"] for x in task.metrics
+    ]
+    return (
+        f"{config.label}, {run.model_name(agent)}, step {run.step}, on {test.size:,} "
+        f"{summary.describe_test_images(config)}:\n{summary.text_table(['metric', 'value'], rows)}"
+    )
+
+
+def read_inputs(run: LoadedTask, path: Path) -> PyTree:
+    """Reads an npz file that has an array for each leaf of the task's inputs."""
+    stored = task_file.read(RunDirectory(run.directory))
+    if stored is None or stored.inputs is None:
+        raise ValueError(
+            f"The inputs of the task {run.task.name} are not arrays in dictionaries, lists or tuples. "
+            "In Python, use ccl_jax.load_run(DIR).predict(inputs)."
+        )
+    try:
+        with np.load(path) as file:
+            arrays = dict(file)
+    except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile):
+        raise ValueError(
+            f"{path} is missing or is not an npz file of numbers. Write it with "
+            "numpy.savez(path, inputs=array)."
+        ) from None
+    wanted = _by_name(stored.inputs, "inputs")
+    if len(wanted) == len(arrays) == 1:
+        arrays = dict(zip(wanted, arrays.values(), strict=True))
+    if missing := [name for name in wanted if name not in arrays]:
+        raise ValueError(
+            f"{path} has no array {missing[0]}. It has {', '.join(arrays) or 'none'}, but the task "
+            f"needs {', '.join(wanted)}. Save the arrays under these names."
+        )
+    leaves = [_as_input(f"{name} in {path}", arrays[name], like) for name, like in wanted.items()]
+    if len({len(leaf) for leaf in leaves}) > 1:
+        raise ValueError(
+            f"The arrays in {path} differ in length. Pass one row per example in each."
+        )
+    return jax.tree.unflatten(jax.tree.structure(stored.inputs), leaves)
+
+
+def _as_input(name: str, array: np.ndarray, like: Any) -> np.ndarray:
+    if array.ndim != len(like.shape) or array.shape[1:] != like.shape[1:] or not len(array):
+        shape = ", ".join(["examples", *map(str, like.shape[1:])])
+        raise ValueError(f"{name} has the shape {list(array.shape)}. Pass an array [{shape}].")
+    if array.dtype.kind not in "biuf":
+        raise ValueError(f"{name} has the type {array.dtype}. Convert it to {like.dtype}.")
+    with np.errstate(invalid="ignore", over="ignore"):
+        converted = array.astype(like.dtype)
+    is_wrong = converted != array if like.dtype.kind in "biu" else ~np.isfinite(converted)
+    for position in np.argwhere(is_wrong)[:1].tolist():
+        raise ValueError(
+            f"{name} has {array[tuple(position)]} at the position {position}, but the task needs "
+            f"finite values of {like.dtype}. Remove or replace such values."
+        )
+    return converted
+
+
+def predict(run: LoadedTask, inputs: PyTree, agent: int | None) -> Arrays:
+    """Returns the outputs by name. Those of a classifier are its classes, probabilities and logits."""
+    count, size = len(jax.tree.leaves(inputs)[0]), run.task.eval_batch_size
+    pieces = []
+    for start in range(0, count, size):
+        rows = np.arange(start, start + size) % count  # One shape needs only one compilation.
+        outputs = run.predict(jax.tree.map(lambda x, rows=rows: x[rows], inputs), agent)
+        if run.task.loss_fn is None:
+            _, logits = arguments.checked_outputs(outputs)
+            probabilities = jax.nn.softmax(logits)
+            named = {
+                "class": logits.argmax(axis=-1),
+                "probabilities": probabilities,
+                "logits": logits,
+            }
+        else:
+            named = _by_name(trees.to_plain(outputs), "outputs")
+        # A model may also return values of the whole batch, such as an auxiliary loss.
+        pieces.append({name: np.asarray(x) for name, x in named.items() if x.shape[:1] == (size,)})
+    return {name: np.concatenate([x[name] for x in pieces])[:count] for name in pieces[0]}
+
+
+def write_predictions(outputs: Arrays, path: Path | None) -> None:
+    """Writes an npz file if the path ends in .npz, and otherwise CSV, by default to the terminal."""
+    if path is not None and path.suffix == ".npz":
+        with commands.whole(path) as partial, partial.open("wb") as file:
+            np.savez(file, allow_pickle=False, **outputs)
+        return
+    header, columns = [], []
+    for name, array in outputs.items():
+        for index in np.ndindex(array.shape[1:]):
+            header.append(name + "".join(f"[{k}]" for k in index))
+            columns.append(list(map(str, array[:, *index])))
+    rows = [header, *map(list, zip(*columns, strict=True))]
+    if path is None:
+        csv_files.write_rows(sys.stdout, rows)
+        return
+    with commands.new_text(path) as text:
+        csv_files.write_rows(text, rows)
+
+
+def scaling_note(run: LoadedTask) -> str | None:
+    """Returns a reminder if the task computes statistics, with which it probably scales its inputs."""
+    if not _sums(run):
+        return None
+    return (
+        f"The inputs must be scaled as the task {run.task.name} scales its own. The results of its "
+        f"sum_over_sites are in {run.directory / task_file.NAME}."
+    )
+
+
+def to_arrays(variables: PyTree) -> Arrays:
+    """Returns the arrays of an export, by their paths."""
+    return _by_name(trees.to_plain(variables), "")
+
+
+def describe(run: LoadedTask, arrays: Arrays) -> dict[str, Any]:
+    """Returns the entries of an export's JSON file that describe the model."""
+    stored = task_file.read(RunDirectory(run.directory))
+    inputs = _by_name(stored.inputs, "inputs") if stored and stored.inputs is not None else {}
+    return {
+        "task": run.task.name,
+        "inputs": {name: [str(x.dtype), "examples", *x.shape[1:]] for name, x in inputs.items()},
+        # A private export is meant to be shared, and these statistics are exact.
+        **({} if run.config.dp_epsilon else {"sums": _sums(run)}),
+        "arrays": {name: [str(x.dtype), *x.shape] for name, x in arrays.items()},
+    }
+
+
+def how_to_predict(run: LoadedTask) -> str:
+    """Returns a sentence and Python code that use the `variables` of one exported model."""
+    if not isinstance(run.task.model, nn.Module):
+        return "variables['params'] and variables['model_state'] hold the leaves by their paths."
+    files = [f"extensions.load({str(Path(file).absolute())!r}); " for file in extensions.LOADED]
+    first = "from experiments import extensions; " + "".join(files) if files else ""
+    return (
+        "To predict from inputs as the task provides them:\n"
+        f"{first}import ccl_jax, jax; task = ccl_jax.tasks.get({run.task.name!r}); "
+        "model, *_ = task.init(jax.random.key(0), inputs); params = variables.pop('params'); "
+        "outputs = model.evaluate(params, variables, inputs)"
+    )
+
+
+def _sums(run: LoadedTask) -> list[Any]:
+    stored = task_file.read(RunDirectory(run.directory))
+    return list(stored.sums) if stored else []
+
+
+def _by_name(tree: PyTree, default: str) -> dict[str, Any]:
+    return {trees.name_of(path) or default: x for path, x in jax.tree.leaves_with_path(tree)}

@@ -1,0 +1,177 @@
+"""experiments.site --task: the same task and flags as in a simulation, on each site's own file."""
+
+import concurrent.futures
+import json
+import shutil
+import sys
+
+import jax
+import numpy as np
+import pytest
+from flax import linen as nn
+
+import ccl_jax
+from ccl_jax.tasks import heart
+from experiments import cli, export, predict, site, train
+from tests.sites.test_heart_example import write_hospitals
+from tests.support import real_sites
+
+SIZES = {"a": 50, "b": 21, "c": 4}
+
+
+class Net(nn.Module):
+    @nn.compact
+    def __call__(self, x, train=False):
+        features = nn.Dropout(0.2, deterministic=not train)(nn.tanh(nn.Dense(4)(x)))
+        return features, nn.Dense(3)(features)
+
+
+def read(data_dir, sum_over_sites):
+    """The task has no test set, so the sites must also hold out the examples of the simulation."""
+    files = {path.stem: np.load(path) for path in sorted(data_dir.glob("*.npz"))}
+    x, y = (np.concatenate([file[key] for file in files.values()]) for key in "xy")
+    clients = np.repeat(list(files), [len(file["y"]) for file in files.values()])
+    count, total = sum_over_sites((len(x), x.sum(axis=0)))
+    return ccl_jax.tasks.TaskData((x - total / count, y), train_clients=clients)
+
+
+@pytest.fixture
+def folder(tmp_path, registries):
+    ccl_jax.tasks.register("shapes", model=Net(), metrics=["accuracy"])(read)
+    rng = np.random.default_rng(0)
+    for place in ("all", *SIZES):
+        (tmp_path / "data" / place).mkdir(parents=True)
+    for shift, (name, size) in enumerate(SIZES.items()):
+        x = rng.normal(5 + shift, size=(size, 3))
+        for place in ("all", name):
+            np.savez(tmp_path / "data" / place / f"{name}.npz", x=x, y=x.argmax(axis=1))
+    real_sites.write_site_file(tmp_path, SIZES)
+    return tmp_path
+
+
+def simulate(folder, *flags):
+    argv = ["train", *flags, f"--data_dir={folder}/data/all", f"--workdir={folder}/simulation"]
+    assert (
+        cli.run_main(train.main, train.DEFAULTS, None, [*argv, "--devices=1", "--nofigures"]) == 0
+    )
+    return ccl_jax.load_run(folder / "simulation")
+
+
+def site_flags(folder, name):
+    own = [f"--name={name}", f"--data_dir={folder}/data/{name}", f"--workdir={folder}/{name}"]
+    return [f"--sites={folder}/sites.toml", *own]
+
+
+def at_sites(folder, *flags):
+    def run(name):
+        return site.main(["site", *flags, *site_flags(folder, name)])
+
+    with concurrent.futures.ThreadPoolExecutor(len(SIZES)) as pool:
+        return list(pool.map(run, SIZES))
+
+
+def assert_close(found, wanted):
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=2e-5), found, wanted)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--lambda_m=0.1 --lambda_d=0.1 --validation=0.3 --class_weights=balanced",
+        "--algorithm=tree-all-reduce --hparam=optimizer=adam --lr=0.01 --steps_per_epoch=5",
+        "--algorithm=fedavg --topology=star --local_steps=5 --hparam=weighting=samples "
+        "--hparam=proximal=0.1 --hparam=optimizer=adam --lr=0.01",
+        "--algorithm=diloco --local_steps=5 --lr=0.01",
+        "--algorithm=isolated",
+        "--final_merge --topology=chain --logit_adjustment=1",
+    ],
+)
+def test_sites_equal_the_simulation(flags, folder):
+    flags = ["--task=shapes", "--epochs=3", "--batch_size=8", "--seed=3", *flags.split()]
+    simulation = simulate(folder, *flags)
+    assert at_sites(folder, *flags) == [0, 0, 0]
+    clients = json.loads((folder / "simulation/summary.json").read_text())["clients"]
+    for agent, name in enumerate(SIZES):
+        run = ccl_jax.load_run(folder / name)
+        assert (run.site, run.step) == (agent, simulation.step)
+        assert_close(run.consensus, simulation.consensus)
+        assert_close(run.variables(0), simulation.variables(agent))
+        assert run.row["test_examples"] == clients[name]["test_examples"]
+        assert run.row["own_loss"] == pytest.approx(clients[name]["loss"], abs=1e-4)
+
+
+def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
+    flags = ["--task=shapes", "--batch_size=8", "--schedule=constant"]
+    assert at_sites(folder, *flags, "--epochs=1") == [0, 0, 0]
+    scores = json.loads((folder / "b/scores.json").read_text())
+    capsys.readouterr()
+    # Without the other sites, the task gets the stored sums.
+    assert predict.main(["predict", f"--run={folder}/b"]) == 0
+    assert f"{scores['consensus_loss']:#.4g}" in capsys.readouterr().out
+    assert export.main(["export", f"--run={folder}/b", "--format=npz"]) == 0
+
+    assert site.main(["site", *flags, "--epochs=1", "--lr=0.5", *site_flags(folder, "b")]) == 2
+    assert ccl_jax.load_run(folder / "b").config.lr == 0.1
+    assert at_sites(folder, *flags, "--epochs=2") == [0, 0, 0]
+    longer = simulate(folder, *flags, "--epochs=2")
+    assert_close(ccl_jax.load_run(folder / "c").consensus, longer.consensus)
+
+
+def test_private_sites_have_secret_noise_and_name_the_sums(folder):
+    flags = ["--task=shapes", "--epochs=1", "--dp_epsilon=3", "--algorithm=tree-all-reduce"]
+    simulation = simulate(folder, *flags)
+    assert at_sites(folder, *flags) == [0, 0, 0]
+    runs = [ccl_jax.load_run(folder / name) for name in SIZES]
+    assert runs[0].privacy.private and not simulation.privacy.private
+    assert runs[0].step == simulation.step and runs[0].privacy.epsilon == 3
+    assert "exact statistics with sum_over_sites" in runs[0].privacy.statement
+    assert_close(runs[0].consensus, runs[2].consensus)
+
+
+@pytest.mark.parametrize(
+    "flag, message",
+    [
+        ("--agents=2", "one agent at each of the 3 sites"),
+        ("--check", "--check applies only to images"),
+        ("--on_divergence=skip", "supports only --on_divergence=stop"),
+        ("--model=resnet8", "applies only to image datasets"),
+        ("--algorithm=nothing", "nothing"),
+    ],
+)
+def test_bad_flags_are_refused_before_any_site_is_contacted(flag, message, folder, capsys):
+    assert site.main(["site", "--task=shapes", flag, *site_flags(folder, "a")]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_the_examples_of_another_site_are_refused(folder, capsys):
+    shutil.copy(folder / "data/b/b.npz", folder / "data/a")
+    ccl_jax.tasks.register("shapes", model=Net())(lambda path: read(path, lambda x: x))
+    assert site.main(["site", "--task=shapes", *site_flags(folder, "a")]) == 2
+    assert "include the client b, which is another site" in capsys.readouterr().err
+
+
+def test_four_hospitals_survive_a_killed_site_and_equal_the_simulation(tmp_path):
+    (tmp_path / "data/all").mkdir(parents=True)
+    write_hospitals(tmp_path / "data/all")
+    for name in heart.HOSPITALS:
+        (tmp_path / "data" / name).mkdir()
+        shutil.copy(tmp_path / f"data/all/processed.{name}.data", tmp_path / "data" / name)
+    real_sites.write_site_file(tmp_path, heart.HOSPITALS)
+    flags = ["--task=heart", "--epochs=100", "--lr=0.03", "--checkpoint_every=10"]
+
+    def start(name):
+        command = [sys.executable, "-m", "experiments.site", *flags, *site_flags(tmp_path, name)]
+        sites.run(name, [*command, "--patience=inf"])
+
+    with real_sites.Processes(tmp_path) as sites:
+        for name in heart.HOSPITALS:
+            start(name)
+        sites.wait_until(lambda: any((tmp_path / "va/checkpoints").glob("[0-9]*")))
+        sites.kill("va")
+        assert not (tmp_path / "va/summary.json").exists()
+        start("va")
+        sites.wait()
+    assert "Resuming" in sites.log("va") and "consensus model" in sites.log("va")
+    simulation = simulate(tmp_path, *flags)
+    for agent, name in enumerate(heart.HOSPITALS):
+        assert_close(ccl_jax.load_run(tmp_path / name).variables(0), simulation.variables(agent))
