@@ -31,9 +31,7 @@ def check_labels(program: UserProgram, name: str, data: SiteData | HeldOutData) 
     if program.parts.objective.loss_fn is not None or data.examples is None:
         return
     model_state, inputs = trees.shapes_of_one((program.model_state_shapes, program.batch.inputs))
-    outputs = jax.eval_shape(
-        program.parts.model.evaluate, program.layout.shapes, model_state, inputs
-    )
+    outputs = jax.eval_shape(program.parts.outputs, (program.layout.shapes, model_state), inputs)
     if (largest := data.scan.largest_label) >= (classes := outputs[1].shape[-1]):
         labels = [x for x in _suspects.in_data(data.examples) if x.array == "targets"]
         row = f" in row {max(labels, key=lambda x: x.value).position[0]}" if labels else ""
