@@ -1,10 +1,10 @@
 """Measures the `seconds_per_step` of the study `equal_time_rivals`.
 
-    taskset -c 0 python -m experiments.benchmark.equal_time experiments/results/equal_time/step_times.json
+    taskset -c 0 python -m experiments.benchmark.equal_time step_times.json
 
-One agent alone computes its gradient and its update. The cost of compression and of CCL is the extra time
-of a step of all 16 agents, divided by 16. All steps are timed in alternating rounds, and scaled so that
-the reference step takes `REFERENCE_SECONDS`. The result therefore hardly depends on the machine's speed.
+One agent alone computes its gradient and its update. The cost of compression and of CCL is the extra
+time of a step of all 16 agents, divided by 16. All steps are timed in alternating rounds, and scaled so
+that the reference step takes `REFERENCE_SECONDS`, whatever the speed of the machine.
 """
 
 import argparse

@@ -16,5 +16,5 @@ def test_the_plan_has_the_measured_times(network):
     measured = sources.read("equal_time/step_times.json")
     for job in catalogue.load("equal_time_rivals", network).tuning_jobs():
         seconds = measured[equal_time.name_of(equal_time.own_step(job.config))]["seconds_per_step"]
-        ratio = np.min(job.config.seconds_per_step) / seconds
+        ratio = np.min(job.config.speeds().seconds_per_step) / seconds
         assert 0.74 < ratio < 1.01 if job.method in REUSED else ratio == pytest.approx(1)
