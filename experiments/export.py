@@ -44,6 +44,7 @@ from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.storage import task_file
 from experiments import extensions, trained
 from experiments._support import commands, onnx_export, site_models, task_models
 
@@ -344,7 +345,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         if form is None:
             raise ValueError(f"--format is required. Choose one of {names}.")
         format_, everybody = check(form), values.agent == trained.ALL
-        if form == "onnx":
+        is_task = values.run is not None and Path(values.run, task_file.NAME).exists()
+        if form == "onnx" and not is_task:
             onnx_export.check_installed()
         selection = site_models.select(values, allow_all=True)
         run, agent = selection.run, trained.ALL if everybody else selection.agent

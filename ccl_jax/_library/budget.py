@@ -67,5 +67,7 @@ def enforce(
     present = ("cuda", "rocm") if backend == "gpu" else (backend,)
     jax.lax.platform_dependent(default=lambda: None, **dict.fromkeys(present, warn_if_spent))
     no_key: Any = ()  # The key never changes, and `where` does not accept its type.
+    if len(jax.tree.leaves(state.memory)) < len(jax.tree.leaves(new_state.memory)):
+        state = state._replace(memory=new_state.memory)  # A fingerprint's step begins without one.
     kept = trees.where(is_spent, state._replace(key=no_key), new_state._replace(key=no_key))
     return kept._replace(key=state.key), metrics._replace(taken=metrics.taken & ~is_spent)

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -10,6 +10,7 @@ import jax
 import numpy as np
 from flax import linen as nn
 
+from ccl_jax import tasks
 from ccl_jax._library.functions import consensus
 from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
@@ -43,6 +44,7 @@ class LoadedTask(LoadedRun):
 
     task: Task
     functions: FunctionalModel
+    columns: Mapping[str, list[str]]
 
     @classmethod
     def of(
@@ -54,7 +56,8 @@ class LoadedTask(LoadedRun):
         task: Task,
         functions: FunctionalModel,
         agents: dict[str, PyTree],
-        privacy: Guarantee | None = None,
+        privacy: Guarantee | None,
+        columns: Mapping[str, list[str]],
     ) -> "LoadedTask":
         """Returns the run with these variables, whose leaves are `[agents, ...]`."""
         no_dataset: Any = None
@@ -62,7 +65,7 @@ class LoadedTask(LoadedRun):
             agents = jax.device_put(agents)
             mean = jax.jit(consensus)(agents)
         arguments = (directory, config, no_dataset, step, row, task.model, agents, mean)
-        return cls(*arguments, privacy=privacy, task=task, functions=functions)
+        return cls(*arguments, privacy=privacy, task=task, functions=functions, columns=columns)
 
     def predict(self, images: PyTree, agent: int | None = None) -> PyTree:
         """Returns the outputs of the model in evaluation mode.
@@ -71,6 +74,7 @@ class LoadedTask(LoadedRun):
           images: The inputs, as the task provides them, with leaves `[examples, ...]`.
           agent: The agent whose model is used; None for the consensus model.
         """
+        tasks.columns.check(tasks.columns.of_inputs(images), self.columns, self._name)
         variables = split_variables(self.task, self.variables(agent))
         with jax.enable_x64(False), preparation.precision(self.config):  # As in training.
             return self._forward(variables, jax.tree.map(_as_array, images))

@@ -82,7 +82,8 @@ class TaskFitter(Fitter):
         if not (path := self.run.config.init_from):
             return variables
         drawn = _loaded_task.join_variables(definition, *variables)
-        return _loaded_task.split_variables(definition, warm_start.load_for_task(path, drawn))
+        earlier = warm_start.load_for_task(path, drawn, self.task.dataset.columns)
+        return _loaded_task.split_variables(definition, earlier)
 
     @functools.cached_property
     def models_of(self) -> _components.ModelsOf:
@@ -175,16 +176,17 @@ class TaskFitter(Fitter):
         )
 
     def write_data(self) -> None:
-        run, task = self.run, self.task
-        task_file.write(
-            run.directory,
-            task.definition.metrics,
-            task.chance,
-            task.initial.inputs,
-            task.dataset.sums,
+        self.write_task()
+        summary.write_partition(self.run)
+        write_matrix_axes(self.run)
+
+    def write_task(self) -> None:
+        """Writes task.json."""
+        task, dataset = self.task, self.task.dataset
+        content = task_file.TaskFile(
+            task.definition.metrics, task.chance, task.initial.inputs, dataset.sums, dataset.columns
         )
-        summary.write_partition(run)
-        write_matrix_axes(run)
+        task_file.write(self.run.directory, content)
 
     def fetch_models(self, state: TrainState) -> dict[str, PyTree]:
         return _loaded_task.join_variables(self.task.definition, *self._fetch(state))
@@ -224,6 +226,7 @@ class TaskFitter(Fitter):
             model,
             trained.variables,
             run.data.guarantee,
+            self.task.dataset.columns,
         )
 
     def _fetch(self, state: TrainState) -> tuple[PyTree, PyTree]:

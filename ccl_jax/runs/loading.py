@@ -7,7 +7,7 @@ probabilities = run.predict(images, agent=3)     # of one agent's
 
 import dataclasses
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -120,26 +120,33 @@ def _load_task(files: RunDirectory, config: Config, saved: Checkpoints, step: in
     task, model, shapes = _model_of_task(files, config)
     trainable = model.trainable or task.trainable
     agents = join_variables(task, *_models(config, shapes, saved, step, config.agents, trainable))
-    row = saved.row(step)
-    return LoadedTask.of(files.path, config, step, row, task, model, agents, _guarantee(files))
+    stored = _guarantee(files), _columns(files)
+    return LoadedTask.of(files.path, config, step, saved.row(step), task, model, agents, *stored)
 
 
 def _load_site_task(files: RunDirectory, checkpoint: str | int, given_model: Any) -> LoadedTask:
     """Loads the final models of a task at a real site, whose only agent is the site itself."""
     stored = site_task_file.read(files)
     config = _config(files, stored.settings)
-    if given_model is not None or checkpoint != "last":
+    if given_model is not None:
+        raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
+    if checkpoint != "last":
         raise ValueError(
-            f"{files.path} is a real site's run of a task, which has its own model and keeps only the "
-            "final weights. Omit `model` and the checkpoint."
+            f"{files.path} is a real site's run of a task, of which only the final models can be "
+            "loaded. Omit the checkpoint."
         )
     with jax.enable_x64(False):
         task, model, shapes = _model_of_task(files, config)
         own, mean, row = site_task_file.read_models(files, shapes)
     agents = trees.stack(join_variables(task, *own), 1)
-    config, guarantee = config.replace(agents=1), _guarantee(files)
-    run = LoadedTask.of(files.path, config, row["step"], row, task, model, agents, guarantee)
+    config, further = config.replace(agents=1), (_guarantee(files), _columns(files))
+    run = LoadedTask.of(files.path, config, row["step"], row, task, model, agents, *further)
     return dataclasses.replace(run, site=stored.number, consensus=join_variables(task, *mean))
+
+
+def _columns(files: RunDirectory) -> Mapping[str, list[str]]:
+    stored = task_file.read(files)
+    return stored.columns if stored else {}
 
 
 def _model_of_task(
@@ -170,7 +177,9 @@ def read_task_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
     if site_task_file.exists(files):
         of_site = site_task_file.read(files)
         site = site._replace(name=of_site.name, number=of_site.number)
-    return run_data.read_task(config, site)
+    dataset = run_data.read_task(config, site)
+    tasks.columns.check(dataset.columns, _columns(files), str(files.path))
+    return dataset
 
 
 def _guarantee(files: RunDirectory) -> Guarantee | None:

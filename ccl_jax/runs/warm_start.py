@@ -2,14 +2,14 @@
 
 import json
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from ccl_jax import trees
+from ccl_jax import tasks, trees
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.runs import loading
 from ccl_jax.runs.config import TASK
@@ -26,12 +26,14 @@ class EarlierModel(NamedTuple):
       classes: Its class names.
       model: Its setting `model`.
       normalisation: The means and standard deviations of its inputs.
+      columns: The names of the columns of a task's inputs.
     """
 
     arrays: dict[str, Any]
     classes: list[str]
     model: str
     normalisation: list[float]
+    columns: Mapping[str, list[str]] = {}
 
 
 def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
@@ -66,9 +68,11 @@ def load(path: str, variables: PyTree, classes: Sequence[str]) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
 
 
-def load_for_task(path: str, variables: PyTree) -> PyTree:
+def load_for_task(path: str, variables: PyTree, columns: Mapping[str, list[str]]) -> PyTree:
     """Like `load`, for the model of a task, whose outputs have no names to match."""
-    arrays, wanted = read(path, for_task=True).arrays, _by_name(trees.to_plain(variables))
+    stored = read(path, for_task=True)
+    tasks.columns.check(columns, stored.columns, path)
+    arrays, wanted = stored.arrays, _by_name(trees.to_plain(variables))
     _check_shapes(path, arrays, wanted, "Pass a run of a task with the same model.")
     earlier = jax.tree.unflatten(jax.tree.structure(variables), [arrays[name] for name in wanted])
     return trees.from_plain(earlier, variables)
@@ -121,8 +125,9 @@ def _of_run(path: str, run: loading.LoadedRun) -> EarlierModel:
             f"{path} has only this site's own model, because its run has not finished. Export it "
             "with `python -m experiments.export --format=npz`, and pass that file at all sites."
         )
-    if run.config.task is not None:
-        return EarlierModel(_by_name(jax.device_get(trees.to_plain(run.consensus))), [], TASK, [])
+    if isinstance(run, loading.LoadedTask):
+        arrays = _by_name(jax.device_get(trees.to_plain(run.consensus)))
+        return EarlierModel(arrays, [], TASK, [], run.columns)
     info, arrays = run.dataset, _by_name(jax.device_get(run.consensus))
     return EarlierModel(arrays, list(info.class_names), run.config.model, [*info.mean, *info.std])
 
@@ -133,7 +138,7 @@ def _of_export(path: str, file: Path) -> EarlierModel:
         with np.load(file) as stored:
             arrays = dict(stored)
         if "task" in about:
-            return EarlierModel(arrays, [], TASK, [])
+            return EarlierModel(arrays, [], TASK, [], about["columns"])
         normalisation = [*about["normalisation"]["mean"], *about["normalisation"]["std"]]
         return EarlierModel(arrays, about["classes"], about["model"], normalisation)
     except (OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile):

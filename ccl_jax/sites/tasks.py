@@ -6,7 +6,7 @@ It therefore takes the same steps, on the same batches.
 
 import dataclasses
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -23,7 +23,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import building, provenance, run_data, task_data
 from ccl_jax.runs.preparation.python_objects import Objects
-from ccl_jax.runs.storage import site_task_file, task_file
+from ccl_jax.runs.storage import site_task_file
 from ccl_jax.sites.arrays import SiteResult, sum_over_sites, train_at_site
 from ccl_jax.sites.arrays._data import OrderedData
 from ccl_jax.sites.driver import run_identity
@@ -84,7 +84,7 @@ def _prepare(
     algorithm = Objects().make_algorithm(config)  # Raises before any other site is involved.
     if config.dp_epsilon is not None:
         private_step.check_algorithm(algorithm)
-    total = functools.partial(
+    total: Callable[..., PyTree] = functools.partial(
         sum_over_sites,
         topology=preparation.make_topology(config),
         workdir=directory.path,
@@ -94,19 +94,31 @@ def _prepare(
     site = tasks.Site(
         name, names.index(name), lambda values, call: total(values, label=f"task-{call + 1}")
     )
-    dataset = run_data.read_task(config, site)
+    try:
+        dataset = run_data.read_task(config, site)
+    except ValueError as error:
+        if "workdir" not in str(error) and any(directory.path.glob("sum-task-*.json")):
+            fix = "If that changes the task's stored sums, restart all sites with a new --workdir."
+            raise ValueError(f"{error} {fix}") from error
+        raise
     if foreign := sorted(set(dataset.client_names) & set(names) - {name}):
         raise ValueError(
             f"The data of the site {name} include the client {foreign[0]}, which is another site, so "
             "its examples would count twice. Pass a --data_dir with only this site's examples."
         )
-    divide = functools.partial(_divide, site.number, functools.partial(total, label="sizes"))
+    divide = functools.partial(
+        _divide, site.number, functools.partial(total, label="numbers-of-examples")
+    )
     run = building.build_task(config, directory, dataset, parallel.Plan(1), Objects(), divide)
     return TaskFitter(run.with_secret_noise())
 
 
 def _divide(
-    site: int, total: Any, config: Config, dataset: tasks.TaskDataset, num_classes: int | None
+    site: int,
+    total: Callable[..., PyTree],
+    config: Config,
+    dataset: tasks.TaskDataset,
+    num_classes: int | None,
 ) -> task_data.DividedTask:
     """Returns the data of all sites, of which the others are known only by their sizes."""
     own, is_here = np.arange(dataset.train.size), np.arange(config.agents) == site
@@ -142,9 +154,8 @@ def _ordered_data(fitter: TaskFitter, site: int) -> OrderedData:
 
 
 def _write_description(fitter: TaskFitter, name: str, number: int) -> None:
-    run, task = fitter.run, fitter.task
-    metrics, inputs = task.definition.metrics, task.initial.inputs
-    task_file.write(run.directory, metrics, task.chance, inputs, task.dataset.sums)
+    run = fitter.run
+    fitter.write_task()
     if run.data.guarantee is not None:
         run.directory.write_json("privacy.json", run.data.guarantee._asdict())
     settings = dataclasses.asdict(run.config) | {"made_with": provenance.made_with()}

@@ -3,6 +3,7 @@
 _definition            `register`, and the checks of its arguments
 _reading, _dataset     call the function of a task, and check its examples
 _split                 holds out test and validation data
+_columns               compares the columns of tables with those of an earlier run
 _missing_values        finds None and other missing values that are not NaN
 _bad_examples          finds examples outside the range of the model or the loss
 _feed                  the batches of the agents
@@ -17,6 +18,7 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 # isort: split
 # For other packages of this project; not part of the public API.
 from ccl_jax.tasks import _bad_examples as bad_examples  # noqa: F401
+from ccl_jax.tasks import _columns as columns  # noqa: F401
 from ccl_jax.tasks._dataset import TaskDataset  # noqa: F401
 from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
 from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents  # noqa: F401

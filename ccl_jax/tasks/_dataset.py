@@ -12,7 +12,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax._library import examples as example_readers
 from ccl_jax.data.dataset import TEST_PART, TEST_SEED
-from ccl_jax.tasks import _missing_values
+from ccl_jax.tasks import _columns, _missing_values
 from ccl_jax.tasks._definition import TaskData
 from ccl_jax.tasks._split import Split, as_32_bits
 from ccl_jax.training import custom_loss
@@ -50,6 +50,11 @@ class TaskDataset:
     validation: Split | None = None
     given: Any = None
     sums: tuple[PyTree, ...] = ()
+
+    @property
+    def columns(self) -> dict[str, list[str]]:
+        """The names of the columns of any tables among the inputs."""
+        return _columns.of_inputs(self.given[0]) if isinstance(self.given, tuple | list) else {}
 
     def locate(self, split: Split, position: int) -> str:
         """Returns where the user finds an example, as in "row 7 of train (client north)"."""

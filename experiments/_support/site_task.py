@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax.devices import hosts, sharing
-from ccl_jax.runs import signals, summary
+from ccl_jax.runs import summary
+from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.reporting import console
@@ -47,8 +48,11 @@ def run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None)
 
     size = site_batch_flag.of_real_site(connecting.get("site_batch_size"))
     directory = Path(config.workdir or "")
-    with signals.resumable("repeat this command"):
+    try:
         scores = site_tasks.train(config, names, connecting | {"site_batch_size": size})
+    except Stopped as stopped:
+        stopped.args = (str(stopped).replace("Repeat the call", "Repeat the command"),)
+        raise
     hosts.tell(_table(config, connecting["name"], scores))
     hosts.tell(f"run directory: {directory}")
     hosts.tell(console.what_next_with_model(directory, config))

@@ -55,13 +55,14 @@ def read_inputs(run: LoadedTask, path: Path) -> PyTree:
             f"The inputs of the task {run.task.name} are not arrays in dictionaries, lists or tuples. "
             "In Python, use ccl_jax.load_run(DIR).predict(inputs)."
         )
+    if not path.is_file():
+        raise ValueError(f"The file {path} does not exist. Check --inputs.")
     try:
         with np.load(path) as file:
             arrays = dict(file)
     except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile):
         raise ValueError(
-            f"{path} is missing or is not an npz file of numbers. Write it with "
-            "numpy.savez(path, inputs=array)."
+            f"{path} is not an npz file of numbers. Write it with numpy.savez(path, inputs=array)."
         ) from None
     wanted = _by_name(stored.inputs, "inputs")
     if len(wanted) == len(arrays) == 1:
@@ -80,9 +81,11 @@ def read_inputs(run: LoadedTask, path: Path) -> PyTree:
 
 
 def _as_input(name: str, array: np.ndarray, like: Any) -> np.ndarray:
-    if array.ndim != len(like.shape) or array.shape[1:] != like.shape[1:] or not len(array):
+    if array.ndim != len(like.shape) or array.shape[1:] != like.shape[1:]:
         shape = ", ".join(["examples", *map(str, like.shape[1:])])
         raise ValueError(f"{name} has the shape {list(array.shape)}. Pass an array [{shape}].")
+    if not len(array):
+        raise ValueError(f"{name} is empty. Pass at least one example.")
     if array.dtype.kind not in "biuf":
         raise ValueError(f"{name} has the type {array.dtype}. Convert it to {like.dtype}.")
     with np.errstate(invalid="ignore", over="ignore"):
@@ -115,7 +118,14 @@ def predict(run: LoadedTask, inputs: PyTree, agent: int | None) -> Arrays:
             named = _by_name(trees.to_plain(outputs), "outputs")
         # A model may also return values of the whole batch, such as an auxiliary loss.
         pieces.append({name: np.asarray(x) for name, x in named.items() if x.shape[:1] == (size,)})
-    return {name: np.concatenate([x[name] for x in pieces])[:count] for name in pieces[0]}
+    joined = {name: np.concatenate([x[name] for x in pieces])[:count] for name in pieces[0]}
+    for array in joined.values():
+        for row, *_ in np.argwhere(np.isnan(array))[:1]:
+            raise ValueError(
+                f"The model's output for row {row} is NaN. Check that row for a value outside the "
+                "model's range, such as a category beyond an embedding."
+            )
+    return joined
 
 
 def write_predictions(outputs: Arrays, path: Path | None) -> None:
@@ -159,6 +169,7 @@ def describe(run: LoadedTask, arrays: Arrays) -> dict[str, Any]:
     return {
         "task": run.task.name,
         "inputs": {name: [str(x.dtype), "examples", *x.shape[1:]] for name, x in inputs.items()},
+        "columns": run.columns,
         # A private export is meant to be shared, and these statistics are exact.
         **({} if run.config.dp_epsilon else {"sums": _sums(run)}),
         "arrays": {name: [str(x.dtype), *x.shape] for name, x in arrays.items()},

@@ -36,6 +36,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "neighbors": speed.neighbors,
     "published": accuracy.published,
     "situations": accuracy.situations,
+    "many_sites_compressed": lambda path: many_sites.table_of_compression(sources.read(path)),
     "many_sites": lambda path: many_sites.table(sources.read(path)),
     "slow_links": lambda path: slow_links.table(sources.read(path)),
     "steps": speed.steps,

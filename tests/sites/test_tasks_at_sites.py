@@ -119,6 +119,7 @@ def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
 
 def test_private_sites_have_secret_noise_and_name_the_sums(folder):
     flags = ["--task=shapes", "--epochs=1", "--dp_epsilon=3", "--algorithm=tree-all-reduce"]
+    flags.append("--compression=int8")
     simulation = simulate(folder, *flags)
     assert at_sites(folder, *flags) == [0, 0, 0]
     runs = [ccl_jax.load_run(folder / name) for name in SIZES]

@@ -6,6 +6,7 @@ import json
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pandas as pd
 import pytest
 from flax import linen as nn
 from flax import nnx
@@ -93,7 +94,7 @@ def test_a_private_task_takes_the_steps_of_the_library(groups, classifier):
     run, result = ccl_jax.prepare(config), ccl_jax.train(config, save=False)
     assert run.privacy.dataset_size == (40 if groups is None else 10)
     assert result["privacy"]["epsilon"] == 2 and not result["privacy"]["private"]
-    assert "preprocessing that combines them" in result["privacy"]["statement"]
+    assert "preprocessing that combines examples" in result["privacy"]["statement"]
 
     model, params, _ = tasks.get("toy").init(jax.random.key(0), X[:1])
     ring = ccl_jax.graphs.make("ring", 2)
@@ -194,3 +195,28 @@ def test_predict_names_a_bad_array(arrays, message, classifier, tmp_path, capsys
     np.savez(tmp_path / "x.npz", **arrays)
     assert predict.main(["predict", f"--run={tmp_path}", f"--inputs={tmp_path}/x.npz"]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_run_refuses_tables_whose_columns_have_changed(register, tmp_path, capsys):
+    def with_columns(names):
+        data = tasks.TaskData((pd.DataFrame(X, columns=list(names)), Y))
+        return register(data, model=nn.Dense(3), loss_fn=None, metrics=())
+
+    ccl_jax.train(with_columns("abc").replace(workdir=str(tmp_path)))
+    assert export.main(["export", f"--run={tmp_path}", "--format=npz"]) == 0
+    config, message = with_columns("acb"), "Column 1 of inputs is c, but it was b"
+    with pytest.raises(ValueError, match=message):
+        ccl_jax.load_run(tmp_path).predict(pd.DataFrame(X, columns=list("acb")))
+    for path in (tmp_path, tmp_path / "export/consensus.npz"):
+        with pytest.raises(ValueError, match=message):
+            ccl_jax.train(config.replace(init_from=str(path)), save=False)
+    assert predict.main(["predict", f"--run={tmp_path}"]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_predict_names_a_row_without_a_result(register, tmp_path, capsys):
+    config = register(tasks.TaskData((Y, Y)), model=nn.Embed(3, 3), loss_fn=None, metrics=())
+    ccl_jax.train(config.replace(workdir=str(tmp_path)))
+    np.savez(tmp_path / "x.npz", inputs=[0, 1, 30])
+    assert predict.main(["predict", f"--run={tmp_path}", f"--inputs={tmp_path}/x.npz"]) == 2
+    assert "output for row 2 is NaN" in capsys.readouterr().err

@@ -204,7 +204,7 @@ def _build_task(
     task = tasks.get(dataset.name)
     initial = task_model.initialize(task, dataset, config.seed)
     dataset = task_data.select(config, dataset)
-    data = divide(config, dataset, initial.num_classes)
+    data: run_data.Data = divide(config, dataset, initial.num_classes)
     config, steps = config.replace(batch_size=data.batch_size), data.steps_per_epoch
     _check_length(config, steps)
 

@@ -44,8 +44,8 @@ class DividedTask(run_data.Data):
 
     def _guarantee_of(self, mechanism: privacy.Mechanism, budget: float) -> privacy.Guarantee:
         remarks = [
-            "This starts from the training examples as the task provides them. It does not cover how "
-            "examples are held out, or preprocessing that combines them, such as scaling by their mean."
+            "The guarantee does not cover the choice of held-out examples, or preprocessing that "
+            "combines examples, such as scaling by their mean."
         ]
         if self.dataset.sums:
             remarks.append(

@@ -49,8 +49,8 @@
                           (`stored_failure`) and the results of shorter runs (`earlier_results`);
                           the recommended preset renews its eigenvectors rarely, except in earlier runs
                           (`recommended_preset`, and `first_format` in program.json);
-                          task.json has `sums`, and a real site's run of a task has the files of
-                          `site_task_file`
+                          task.json has `sums` and `columns`, and a real site's run of a task has the
+                          files of `site_task_file`
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -28,29 +28,26 @@ class TaskFile(NamedTuple):
       inputs: The shapes of an example batch; None if it has other containers than dictionaries, lists
         and tuples.
       sums: The leaves of each result of the task's `sum_over_sites`, as numbers and nested lists.
+      columns: The names of the columns of any tables among the inputs.
     """
 
     metrics: tuple[Metric, ...]
     chance: dict[str, float]
     inputs: PyTree
-    sums: Sequence[list[Any]] = ()
+    sums: Sequence[Any] = ()
+    columns: Mapping[str, list[str]] = {}
 
 
-def write(
-    directory: RunDirectory,
-    metrics: Sequence[Metric],
-    chance: Mapping[str, float],
-    inputs: PyTree,
-    sums: Sequence[PyTree] = (),
-) -> None:
-    """Writes the file, given an example batch of inputs."""
+def write(directory: RunDirectory, content: TaskFile) -> None:
+    """Writes the file. The `inputs` may be an example batch, and the `sums` any pytrees."""
+    metrics, chance, inputs, sums, columns = content
     try:
         shapes = _encode(inputs)
     except TypeError:
         shapes = None
     described = [metric.to_json() for metric in metrics]
-    content = {"metrics": described, "chance": chance, "inputs": shapes}
-    directory.write_json(NAME, content | {"sums": [jax.tree.leaves(x) for x in sums]})
+    stored = {"metrics": described, "chance": chance, "inputs": shapes, "columns": columns}
+    directory.write_json(NAME, stored | {"sums": [jax.tree.leaves(x) for x in sums]})
 
 
 def read(directory: RunDirectory) -> TaskFile | None:
@@ -61,7 +58,11 @@ def read(directory: RunDirectory) -> TaskFile | None:
         stored = directory.read_json(NAME)
         metrics = tuple(Metric(**entry) for entry in stored["metrics"])
         return TaskFile(
-            metrics, dict(stored["chance"]), _decode(stored["inputs"]), stored.get("sums", ())
+            metrics,
+            dict(stored["chance"]),
+            _decode(stored["inputs"]),
+            stored.get("sums", ()),
+            stored.get("columns", {}),
         )
     except (KeyError, TypeError, ValueError, AttributeError):
         raise ValueError(f"{directory.path / NAME} is damaged. Restore it.") from None

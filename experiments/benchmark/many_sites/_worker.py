@@ -18,21 +18,42 @@ PORT, BATCH_SIZE, EXCHANGES, DILOCO_STEPS = 9911, 8, 14, 2
 
 # The number of square matrices, and their side.
 MODELS = {"8 layers, 2 MB": (8, 256), "1 layer, 2 MB": (1, 724), "8 layers, 100 kB": (8, 56)}
+RESNET, _IMAGE_SHAPE, _CLASSES = "ResNet-8, 312 kB", (16, 16, 3), 10
+
+
+def _perceptron(name: str) -> tuple[Callable[..., Any], Any]:
+    import jax
+
+    def model(weights: list[jax.Array], x: jax.Array) -> jax.Array:
+        for matrix in weights:
+            x = jax.numpy.tanh(x @ matrix)
+        return x
+
+    layers, side = MODELS[name]
+    weights = np.random.default_rng(0).standard_normal((layers, side, side), np.float32)
+    return model, list(weights / np.float32(side**0.5))
+
+
+def _resnet(images: np.ndarray) -> tuple[Callable[..., Any], Any]:
+    import jax
+
+    import ccl_jax
+
+    module = ccl_jax.models.make("resnet8", _CLASSES)
+    params = jax.jit(module.init)(jax.random.key(0), images[:1])
+    return lambda params, x: module.apply(params, x)[1], params
 
 
 def train_at_site(
     case: Mapping[str, Any], folder: Path, rank: int, x: np.ndarray, tick: Callable[[], None]
 ) -> None:
     """Trains with Adam, including TLS and checkpoints."""
-    import jax
     import optax
 
     import ccl_jax
 
-    def model(weights: list[jax.Array], x: jax.Array) -> jax.Array:
-        for matrix in weights:
-            x = jax.numpy.tanh(x @ matrix)
-        return x
+    model, params = _resnet(x) if case["model"] == RESNET else _perceptron(case["model"])
+    targets = x.reshape(len(x), -1)[:, :_CLASSES] if case["model"] == RESNET else x
 
     def on_step(state: Any, _: Any) -> None:
         if int(state.step) % local_steps == 0:
@@ -48,12 +69,10 @@ def train_at_site(
         compression=case["compression"],
         local_steps=local_steps,
     )
-    layers, side = MODELS[case["model"]]
-    weights = np.random.default_rng(0).standard_normal((layers, side, side), np.float32)
     ccl_jax.train_at_site(
         step,
-        list(weights / np.float32(side**0.5)),
-        (x, x),
+        params,
+        (x, targets),
         batch_size=BATCH_SIZE,
         steps=EXCHANGES * local_steps,
         sites=folder / "sites.toml",
@@ -94,8 +113,8 @@ def main() -> None:
     """Prints a pair of the time and the processor time for each exchange."""
     folder, rank = Path(sys.argv[1]), int(sys.argv[2])
     case = json.loads((folder / "case.json").read_text())
-    _, side = MODELS[case["model"]]
-    x = np.random.default_rng(rank + 1).standard_normal((8 * BATCH_SIZE, side), np.float32)
+    shape = _IMAGE_SHAPE if case["model"] == RESNET else MODELS[case["model"]][1:]
+    x = np.random.default_rng(rank + 1).standard_normal((8 * BATCH_SIZE, *shape), np.float32)
     times: list[tuple[float, float]] = []
     train = train_with_torch if case["algorithm"] == "PyTorch" else train_at_site
     train(case, folder, rank, x, lambda: times.append((time.monotonic(), time.process_time())))

@@ -2,7 +2,7 @@
 
     python -m experiments.benchmark.many_sites RECORDS.jsonl
 
-The command measures the cases that have no record yet, and prints the table. It needs Linux, and 12 GB
+The command measures the cases that have no record yet, and prints the tables. It needs Linux, and 12 GB
 of memory. If PyTorch is in another environment, set CCL_TORCH_PYTHON to its interpreter.
 """
 
@@ -74,6 +74,9 @@ ROWS = (
     Case(SMALL, 80, 8, "full"),
     Case(SMALL, 80, 16, "ring"),
 )
+# Small models, over links so slow that the processors of a small machine are not the limit.
+COMPRESSED_ROWS = tuple(Case(x, 0, 16, "ring", megabits=1) for x in (SMALL, _worker.RESNET))
+_COMPRESSIONS = ("none", "int8", "int4")
 
 
 def cases_of(row: Case) -> list[Case]:
@@ -148,12 +151,22 @@ def table(records: Sequence[Record]) -> Table:
     return [*header, "PyTorch", "ccl_jax", "with int4"], [cells(x) for x in ROWS if x in seconds]
 
 
+def table_of_compression(records: Sequence[Record]) -> Table:
+    """Returns the seconds per exchange of small models, with their ratios to those in float32."""
+    seconds, rows = _seconds_by_case(records), []
+    for row in COMPRESSED_ROWS:
+        plain, *others = (seconds[row._replace(compression=x)] for x in _COMPRESSIONS)
+        rows.append([row.model, f"{plain:.2f}", *(f"{x:.2f} ({x / plain:.2f}×)" for x in others)])
+    return ["model", "float32", *_COMPRESSIONS[1:]], rows
+
+
 def main() -> None:
     """Runs the command."""
     parser = argparse.ArgumentParser(description="Times the sums of many sites, next to PyTorch.")
     parser.add_argument("file", type=Path, help="the file of records")
     file = parser.parse_args().file
-    for case in itertools.chain.from_iterable(map(cases_of, ROWS)):
+    compressed = [row._replace(compression=x) for row in COMPRESSED_ROWS for x in _COMPRESSIONS]
+    for case in itertools.chain(*map(cases_of, ROWS), compressed):
         if case in _seconds_by_case(read(file)):
             continue
         if not separate_hosts.is_supported():
@@ -164,4 +177,4 @@ def main() -> None:
         print(f"{', '.join(map(str, case))}: {record['seconds']:.2f} s", flush=True)
         with file.open("a") as records:
             print(json.dumps(record), file=records)
-    print(markdown(table(read(file))))
+    print(markdown(table(read(file))), markdown(table_of_compression(read(file))), sep="\n\n")
