@@ -91,7 +91,7 @@ def autodoc_directive(name: str) -> str:
     # Fields are described by the Attributes section of the class.
     fields = ", ".join(getattr(target, "__annotations__", {}))
     options = [":members:", f":exclude-members: {fields or '__init__'}"]
-    if target.__mro__[1].__module__.startswith("ccl_jax."):
+    if target is ccl_jax.network.Round:  # Its methods are divided among private base classes.
         options.append(":inherited-members:")
     return f".. autoclass:: {name}\n" + "".join(f"   {option}\n" for option in options)
 

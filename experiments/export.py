@@ -39,11 +39,10 @@ from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub, to_torch
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.names import look_up
-from ccl_jax.runs._loaded_task import LoadedTask
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
-from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.loading import LoadedRun, LoadedTask
 from ccl_jax.runs.storage import task_file
 from experiments import extensions, trained
 from experiments._support import commands, onnx_export, site_models, task_models

@@ -27,9 +27,8 @@ from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots, sites
 from ccl_jax.models import finetuning
-from ccl_jax.runs._loaded_task import LoadedTask
 from ccl_jax.runs.config import IN_MEMORY
-from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.loading import LoadedRun, LoadedTask
 from ccl_jax.runs.preparation import in_memory, run_data
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.summary import describe_test_images, text_table

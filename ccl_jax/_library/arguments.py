@@ -131,17 +131,20 @@ def is_float(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jnp.inexact)
 
 
+def classifier_outputs(outputs: Any) -> Outputs:
+    """Like `checked_outputs`, but the logits of two classes or more may come alone, with 0 features."""
+    are_logits = getattr(outputs, "ndim", None) == 2 and outputs.shape[1] > 1
+    return checked_outputs((outputs[:, :0], outputs) if are_logits else outputs)
+
+
 def checked_outputs(outputs: Any) -> Outputs:
-    """Returns a classifier's (features, logits) in at least float32. Logits alone get 0 features."""
-    if getattr(outputs, "ndim", None) == 2 and outputs.shape[1] > 1:
-        outputs = outputs[:, :0], outputs
+    """Checks that a model returned (features, logits), and converts them to at least float32."""
     is_pair = isinstance(outputs, (tuple, list)) and len(outputs) == 2
     if not is_pair or any(getattr(x, "ndim", None) != 2 for x in outputs):
         raise ValueError(
             f"The model returns {jax.tree.map(trees.form, outputs)}. It must return the pair "
-            "(features [batch, F], logits [batch, classes]), or only the logits, of two classes or "
-            "more. The features are usually the input of the last linear layer. For other outputs, "
-            "pass a loss_fn to make_train_step."
+            "(features [batch, F], logits [batch, classes]); the features are usually the input of "
+            "the last linear layer. For other outputs, pass a loss_fn to make_train_step."
         )
     features, logits = outputs
     return features.astype(trees.sum_type(features)), logits.astype(trees.sum_type(logits))

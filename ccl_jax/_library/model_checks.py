@@ -50,7 +50,7 @@ def as_functional(model: Any) -> FunctionalModel:
 
 def for_step(model: FunctionalModel, is_classifier: bool) -> FunctionalModel:
     """Returns the model with fast convolutions, and a classifier also with checked outputs."""
-    check = arguments.checked_outputs if is_classifier else lambda outputs: outputs
+    check = arguments.classifier_outputs if is_classifier else lambda outputs: outputs
 
     def train(*args: PyTree) -> tuple[PyTree, PyTree]:
         outputs, model_state = model.train(*args)

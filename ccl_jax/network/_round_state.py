@@ -78,7 +78,7 @@ class RoundState:
         """`[agents]`, the total weight of each agent's batch; without weights, its size."""
         if self.example_weights is None:
             return self.batch_sizes
-        return jnp.sum(self.example_weights.reshape(len(self.ids), -1), axis=1)
+        return jnp.asarray(self.example_weights.reshape(len(self.ids), -1).sum(axis=1))
 
     @property
     def agents(self) -> int:

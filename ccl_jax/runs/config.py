@@ -299,7 +299,7 @@ def _without_images() -> dict[str, Any]:
 
 
 def _task_defaults() -> dict[str, Any]:
-    return _without_images() | {"partition": TASK}
+    return _without_images() | {"partition": TASK, "init_from": Config.init_from}
 
 
 # The argument of `train` that accepts an object in place of a setting.

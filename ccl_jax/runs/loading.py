@@ -13,9 +13,10 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import _messages, algorithms, models, tasks, trees
+from ccl_jax import _messages, algorithms, graphs, models, tasks, trees
 from ccl_jax._library import step_parts
 from ccl_jax._library.parameters import Layout
+from ccl_jax._library.train_step import make_train_step
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import environment
 from ccl_jax.models import pretrained
@@ -24,11 +25,11 @@ from ccl_jax.network import Network, Round
 from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
 from ccl_jax.runs._loaded_run import LoadedRun
-from ccl_jax.runs._loaded_task import LoadedTask, join_variables
+from ccl_jax.runs._loaded_task import LoadedTask, join_variables, split_variables
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import in_memory, python_objects, run_data
+from ccl_jax.runs.preparation import in_memory, python_objects, run_data, task_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import site_task_file, task_file
@@ -156,13 +157,28 @@ def _model_of_task(
     task, stored = tasks.get(config.data_name), task_file.read(files)
     inputs = stored and stored.inputs
     if inputs is None:
-        inputs = read_task_again(files, config).train.example_inputs()
+        inputs = _read_task_again(files, config).train.example_inputs()
     inputs = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), inputs)
     model, *initial = task.init(jax.random.key(config.seed), inputs)
     return task, model, jax.eval_shape(lambda: step_parts.initial_variables(*initial))
 
 
-def read_task_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
+def score_task(
+    run: LoadedTask, agent: int | None, data_dir: str | None
+) -> tuple[dict[str, float], int]:
+    """Returns the metrics of one model on its run's test examples, and the number of these."""
+    config, task = run.config.replace(data_dir=data_dir or run.config.data_dir), run.task
+    test = task_data.select(config, _read_task_again(RunDirectory(run.directory), config)).test
+    variables, alone = split_variables(task, run.variables(agent)), graphs.make("ring", 1)
+    _, step = make_train_step(
+        run.functions, alone, "isolated", learning_rate=0.1, loss_fn=task.loss_fn
+    )
+    with jax.enable_x64(False), preparation.precision(config):
+        evaluator = tasks.Evaluator(task, step_parts.of(step), variables, test, {}, 1, [0])
+        return evaluator.of_one(variables), test.size
+
+
+def _read_task_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
     """Reads the examples of a stored run's task, which gets the sums over sites of that run."""
     stored = task_file.read(files)
     sums = stored.sums if stored else ()

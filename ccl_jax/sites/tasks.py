@@ -18,14 +18,13 @@ from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts, parallel
 from ccl_jax.runs import preparation, trainer
-from ccl_jax.runs._task_fitter import TaskFitter
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import building, provenance, run_data, task_data
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import site_task_file
-from ccl_jax.sites.arrays import SiteResult, sum_over_sites, train_at_site
-from ccl_jax.sites.arrays._data import OrderedData
+from ccl_jax.runs.trainer import TaskFitter
+from ccl_jax.sites.arrays import OrderedData, SiteResult, sum_over_sites, train_at_site
 from ccl_jax.sites.driver import run_identity
 from ccl_jax.training import private_step
 from ccl_jax.training.progress import Row

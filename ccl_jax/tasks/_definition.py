@@ -6,7 +6,7 @@ import importlib
 import inspect
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import jax
 from flax import linen as nn
@@ -26,11 +26,19 @@ PyTree = Any
 _BUILT_IN_MODULES = ("ccl_jax.tasks.heart", "ccl_jax.tasks.shakespeare")
 
 
-class TaskData(NamedTuple):
+class _FourFields(NamedTuple):
+    train: Any
+    test: Any = None
+    train_clients: Any = None
+    test_clients: Any = None
+
+
+class TaskData(_FourFields):
     """The examples of a task, which its registered function returns.
 
     Arrays of 64 bits are converted to float32 and int32. Before training, the run checks that no
     value is missing or infinite, and that the untrained model has a finite loss on the examples.
+    The last three attributes are passed by keyword, and are not entries of the tuple.
 
     Attributes:
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
@@ -50,13 +58,28 @@ class TaskData(NamedTuple):
       True
     """
 
-    train: Any
-    test: Any = None
-    train_clients: Any = None
-    test_clients: Any = None
     validation: Any = None
     validation_clients: Any = None
     train_groups: Any = None
+
+    def __new__(
+        cls,
+        train: Any,
+        test: Any = None,
+        train_clients: Any = None,
+        test_clients: Any = None,
+        *,
+        validation: Any = None,
+        validation_clients: Any = None,
+        train_groups: Any = None,
+    ) -> Self:
+        data = super().__new__(cls, train, test, train_clients, test_clients)
+        data.validation, data.validation_clients = validation, validation_clients
+        data.train_groups = train_groups
+        return data
+
+    def _replace(self, **changes: Any) -> Self:
+        return type(self)(**self._asdict() | vars(self) | changes)
 
 
 ReadFn = Callable[..., TaskData]

@@ -9,12 +9,10 @@ import jax
 import numpy as np
 from flax import linen as nn
 
-from ccl_jax import graphs, make_train_step, tasks, trees
-from ccl_jax._library import arguments, step_parts
-from ccl_jax.runs import loading, preparation, summary
-from ccl_jax.runs._loaded_task import LoadedTask, split_variables
+from ccl_jax import trees
+from ccl_jax.runs import loading, summary
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.preparation import task_data
+from ccl_jax.runs.loading import LoadedTask
 from ccl_jax.runs.storage import task_file
 from experiments import extensions
 from experiments._support import commands, csv_files
@@ -28,21 +26,12 @@ FORMATS = ("npz", "safetensors", "orbax")
 def score(run: LoadedTask, agent: int | None, data_dir: str | None) -> str:
     """Returns a table of the task's metrics on the test examples of the run."""
     config, task = run.config, run.task
-    config = config if data_dir is None else config.replace(data_dir=data_dir)
-    dataset = loading.read_task_again(RunDirectory(run.directory), config)
-    test = task_data.select(config, dataset).test
-    variables = split_variables(task, run.variables(agent))
-    _, step = make_train_step(
-        run.functions, graphs.make("ring", 1), "isolated", learning_rate=0.1, loss_fn=task.loss_fn
-    )
-    with jax.enable_x64(False), preparation.precision(config):
-        evaluator = tasks.Evaluator(task, step_parts.of(step), variables, test, {}, 1, [0])
-    scores = evaluator.untrained  # These are the scores of the model that it was given.
+    scores, size = loading.score_task(run, agent, data_dir)
     rows = [
         [x.heading, f"{x.scale * scores[x.name]:{summary.number_format(x)}}"] for x in task.metrics
     ]
     return (
-        f"{config.label}, {run.model_name(agent)}, step {run.step}, on {test.size:,} "
+        f"{config.label}, {run.model_name(agent)}, step {run.step}, on {size:,} "
         f"{summary.describe_test_images(config)}:\n{summary.text_table(['metric', 'value'], rows)}"
     )
 
@@ -107,7 +96,9 @@ def predict(run: LoadedTask, inputs: PyTree, agent: int | None) -> Arrays:
         rows = np.arange(start, start + size) % count  # One shape needs only one compilation.
         outputs = run.predict(jax.tree.map(lambda x, rows=rows: x[rows], inputs), agent)
         if run.task.loss_fn is None:
-            _, logits = arguments.checked_outputs(outputs)
+            logits = np.asarray(
+                outputs[1] if isinstance(outputs, tuple | list) else outputs, np.float32
+            )
             probabilities = jax.nn.softmax(logits)
             named = {
                 "class": logits.argmax(axis=-1),

@@ -22,7 +22,7 @@ from experiments.study.table_formats import markdown
 COMPRESSIONS = ("none", "int4", "int2")
 _IMAGE_TASK = "small CIFAR-10, SOAP"
 _TEXT_TASKS = {
-    "GPT, SOAP": (_text_tasks.small_gpt, recommended.METHODS["recommended"]),
+    "GPT, SOAP": (_text_tasks.small_gpt, recommended.METHODS["every step"]),
     # The learning rate is that of examples/lora_sites.py.
     "LoRA, AdamW": (
         _text_tasks.lora,

@@ -78,7 +78,7 @@ assert all(0.2 < x["consensus_accuracy"] < 0.4 for x in records)
     "own_method": Tutorial(
         small={
             # The study loads the same files as the single run.
-            r"(?s)%%bash\npython -m experiments.digits.*": "",
+            r"(?s)%%bash\npython -m experiments.train.*": "",
             "epochs = 30": "epochs = 2",
             "batch_size = 10": "batch_size = 40",
             r"seeds = \[0, 1, 2, 3, 4\]": "seeds = [0]",

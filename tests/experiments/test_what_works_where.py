@@ -1,6 +1,5 @@
 """Runs every cell of the manual's table "What works where"."""
 
-import concurrent.futures
 import re
 
 import numpy as np
@@ -8,7 +7,7 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
-from experiments import cli, export, predict, site, train
+from experiments import cli, export, predict, train
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
 
 SECTION = (real_sites.ROOT / "docs/running.md").read_text().partition("## What works where")[2]
@@ -49,14 +48,11 @@ def run(tmp_path, registries):
                 f"--workdir={tmp_path / folder / name}",
             ]
 
-        def at_site(name):
-            return site.main([*of_site(name), f"--sites={tmp_path}/sites.toml", f"--name={name}"])
-
         if command == "train":
             argv = [*of_site("a"), "--agents=2", "--devices=1", "--partition=iid"]
             return {cli.run_main(train.main, train.DEFAULTS, None, argv)}, tmp_path / folder / "a"
-        with concurrent.futures.ThreadPoolExecutor(2) as pool:
-            return set(pool.map(at_site, "ab")), tmp_path / folder / "a"
+        sites = [[*of_site(x)[1:], f"--sites={tmp_path}/sites.toml", f"--name={x}"] for x in "ab"]
+        return set(real_sites.exit_codes_in_threads(sites)), tmp_path / folder / "a"
 
     return run
 

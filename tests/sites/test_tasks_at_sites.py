@@ -1,6 +1,5 @@
 """experiments.site --task: the same task and flags as in a simulation, on each site's own file."""
 
-import concurrent.futures
 import json
 import shutil
 import sys
@@ -63,11 +62,7 @@ def site_flags(folder, name):
 
 
 def at_sites(folder, *flags):
-    def run(name):
-        return site.main(["site", *flags, *site_flags(folder, name)])
-
-    with concurrent.futures.ThreadPoolExecutor(len(SIZES)) as pool:
-        return list(pool.map(run, SIZES))
+    return real_sites.exit_codes_in_threads([[*flags, *site_flags(folder, x)] for x in SIZES])
 
 
 def assert_close(found, wanted):

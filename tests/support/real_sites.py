@@ -61,6 +61,19 @@ def run_in_threads(flags_by_site):
         list(pool.map(run, flags_by_site))
 
 
+def exit_codes_in_threads(flags_by_site):
+    """Like `run_in_threads`, but through the command's handling of errors."""
+    codes = []
+
+    def run_all():
+        with concurrent.futures.ThreadPoolExecutor(len(flags_by_site)) as pool:
+            codes.extend(pool.map(site.main, [["site", *flags] for flags in flags_by_site]))
+
+    # A command changes global state, which threads that end in any order would not restore.
+    assert commands.guard(run_all) == 0
+    return codes
+
+
 @contextlib.contextmanager
 def serving(workdir):
     """Runs --serve for a finished site in a thread, until the context ends."""

@@ -287,7 +287,7 @@ def test_a_malformed_task_is_refused_before_training(register, message):
         ({"agents": 5}, "4 clients, but there are 5 agents"),
         ({"partition": "dirichlet"}, "needs one class label per example"),
         ({"model": "resnet8"}, "applies only to image datasets"),
-        ({"dp_epsilon": 1.0}, "applies only to image datasets"),
+        ({"norm": "group"}, "applies only to image datasets"),
         ({"label_smoothing": 0.1}, "built-in cross-entropy"),
         ({"task": "hart"}, "did you mean 'heart'"),
     ],

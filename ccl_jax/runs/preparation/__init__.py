@@ -3,7 +3,6 @@
 building                    the names below
 run_data, own_images        the dataset, its partition, and defaults for a user's own images
 task_data, task_model       the examples, the model and the step of a registered task
-workloads                   one interface to both, which `Run.workload` returns
 in_memory, python_objects   the arrays and objects that `train` accepts in place of names
 model_kinds, location       the interfaces that fine-tuning and sites implement
 provenance                  versions and checksums, which a resumed run must match

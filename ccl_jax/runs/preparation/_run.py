@@ -1,13 +1,15 @@
-"""A run whose parts are built and checked."""
+"""A run whose parts are built and checked, and the interface to its images or its task."""
 
 import dataclasses
 import functools
 from pathlib import Path
+from typing import Any, NoReturn, Protocol
 
+import jax
 import numpy as np
 import optax
 
-from ccl_jax import algorithms, training
+from ccl_jax import algorithms, lowering, models, training
 from ccl_jax.data import augment, datasets
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import parallel
@@ -17,13 +19,17 @@ from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
+    agent_groups,
     run_data,
     task_model,
 )
 from ccl_jax.runs.preparation.model_kinds import ModelKind, Seen, kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
-from ccl_jax.runs.preparation.workloads import ImageWorkload, TaskWorkload, Workload
 from ccl_jax.runs.storage import unsaved
+from ccl_jax.training import FunctionalModel, as_functional
+from ccl_jax.training.scorer import Variables
+
+PyTree = Any
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,7 +109,7 @@ class Run:
         )
 
     @property
-    def workload(self) -> Workload:
+    def workload(self) -> "Workload":
         """The data, the model and the evaluation, in one form for images and tasks.
 
         :meta private:
@@ -158,3 +164,127 @@ class Run:
     def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:
         """Where images come from."""
         return self.data.dataset
+
+
+class Workload(Protocol):
+    """The data, the model and the evaluation of a run. `trainer.make_fitter` computes its steps."""
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The names of the classes; empty if the examples have no class labels."""
+
+    @property
+    def test_size(self) -> int:
+        """The number of examples on which each model is evaluated."""
+
+    @property
+    def tested_agents(self) -> int:
+        """The number of agents whose models are evaluated on all of these examples."""
+
+    @property
+    def start_bytes(self) -> int:
+        """The bytes that each agent sends before the first step, to compute the initial model."""
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Warnings about the model, one line each."""
+
+    def describe(self, size: str) -> str:
+        """Returns the names of the model and the data, given the model's size as text."""
+
+    def model_to_trace(self) -> tuple[FunctionalModel, Variables, PyTree]:
+        """Returns the trained model, with one agent's variables and inputs or their shapes."""
+
+    def agents_that_fit(self) -> int | None:
+        """Returns how many agents a device can compute at once; None if there is no known limit."""
+
+    def see(self) -> Seen:
+        """Computes `Run.seen`."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ImageWorkload:
+    """A built-in, registered or pretrained model on a dataset of images."""
+
+    run: Run
+    notes: tuple[str, ...] = ()
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        return self.run.dataset.class_names
+
+    @property
+    def test_size(self) -> int:
+        return len(self.run.dataset.test_labels)
+
+    @property
+    def tested_agents(self) -> int:
+        return self.run.config.agents
+
+    @property
+    def start_bytes(self) -> int:
+        run = self.run
+        return run.kind.start_bytes(run.config, run.seen, run.data)
+
+    def describe(self, size: str) -> str:
+        return f"{self.run.config.model}, {size}; {self.run.config.dataset}"
+
+    def model_to_trace(self) -> tuple[FunctionalModel, Variables, PyTree]:
+        model, dataset = self.run.seen
+        images = jax.ShapeDtypeStruct((1, *dataset.image_shape), "float32")
+        return as_functional(model), models.shapes(model, dataset.image_shape), images
+
+    def agents_that_fit(self) -> int | None:
+        limit = agent_groups.device_bytes(self.run.plan)
+        return None if limit is None else step_memory(self.run).agents_at_once(limit)
+
+    def see(self) -> Seen:
+        run = self.run
+        return run.shared_seen or run.kind.see(run.config, run.model, run.data)
+
+
+@dataclasses.dataclass(frozen=True)
+class TaskWorkload:
+    """The examples, the model, the loss and the metrics of a registered task."""
+
+    task: task_model.PreparedTask
+    start_bytes: int = 0
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        return tuple(map(str, range(self.task.initial.num_classes or 0)))
+
+    @property
+    def test_size(self) -> int:
+        return self.task.dataset.test.size
+
+    @property
+    def tested_agents(self) -> int:
+        return len(self.task.evaluator.local_agents)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        return self.task.notes
+
+    def describe(self, size: str) -> str:
+        return f"task {self.task.definition.name}, {size}"
+
+    def model_to_trace(self) -> tuple[FunctionalModel, Variables, PyTree]:
+        initial = self.task.initial
+        return initial.model, initial.variables, initial.inputs
+
+    def agents_that_fit(self) -> None:
+        return None
+
+    def see(self) -> NoReturn:
+        raise ValueError(
+            f"The task {self.task.definition.name} has no images. For a training loop of your own, "
+            "pass its model and loss to ccl_jax.make_train_step."
+        )
+
+
+def step_memory(run: Run) -> agent_groups.StepMemory:
+    """Estimates the memory of a run's training step on each of its devices."""
+    parts = (run.seen, run.algorithm, run.network, run.objective, run.plan)
+    with lowering.compiled_for(run.plan.platform):
+        return agent_groups.estimate(*parts, run.data.padded_batch_size)

@@ -29,14 +29,13 @@ from ccl_jax.runs.preparation import (
     task_model,
 )
 from ccl_jax.runs.preparation._parts import first_exact_step, make_topology  # noqa: F401 (re-exported)
-from ccl_jax.runs.preparation._run import Run
+from ccl_jax.runs.preparation._run import Run, step_memory  # noqa: F401 (public names of this module)
 from ccl_jax.runs.preparation._workdir import (
     check_directory,
     new_workdir,
 )
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
-from ccl_jax.runs.preparation.workloads import step_memory  # noqa: F401 (released name)
 from ccl_jax.runs.storage import formats, unsaved
 from ccl_jax.training import private_step
 from ccl_jax.training.merge import make_merge

@@ -97,7 +97,7 @@ def _count_logits(task: Task, dataset: TaskDataset, outputs: PyTree) -> int:
     if dataset.train.labels is None or dataset.test.labels is None:
         raise ValueError(f"{subject}. Pass one integer label per example as the targets, {fix}")
     try:
-        return jax.eval_shape(arguments.checked_outputs, outputs)[1].shape[-1]
+        return jax.eval_shape(arguments.classifier_outputs, outputs)[1].shape[-1]
     except ValueError:
         raise ValueError(
             f"{subject}, but its model returns {_form(outputs)}. Return logits [batch, classes] or "

@@ -17,10 +17,10 @@ from ccl_jax.devices import hosts
 from ccl_jax.network import Network, Traffic
 from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
 from ccl_jax.runs import trainer
-from ccl_jax.runs._image_fitter import ImageFitter
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.console import Reporter
+from ccl_jax.runs.trainer import ImageFitter
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import Program, SiteStep

@@ -65,7 +65,7 @@ def train_at_site(run: Mapping[str, Any], folder: Path, rank: int) -> None:
     rows, held_out = _read_texts(folder, rank)
     steps = len(rows) // BATCH_SIZE
     model: Callable[..., Any] = GPT(WIDTH).apply
-    hyperparameters = ccl_jax.recommended(steps)["hyperparameters"]
+    hyperparameters = ccl_jax.recommended(steps, precondition_frequency=1)["hyperparameters"]
     if optimizer == "adamw":
         hyperparameters = {"optimizer": "adamw", "b1": B1, "b2": B2, "weight_decay": WEIGHT_DECAY}
     _, step = ccl_jax.make_train_step(
