@@ -126,9 +126,7 @@ def _divide(
         "protected": is_here * task_data.count_protected(config, dataset, own),
     }
     own_counts = task_data.class_counts(dataset.train, own, num_classes)
-    if (
-        config.class_weights == BALANCED
-    ):  # The sizes of the classes stay here unless they are needed.
+    if config.class_weights == BALANCED:  # Otherwise, the sizes of the classes stay here.
         values["classes"] = own_counts
     totals = total(values)
 
