@@ -183,10 +183,8 @@ class TaskFitter(Fitter):
     def write_task(self) -> None:
         """Writes task.json."""
         task, dataset = self.task, self.task.dataset
-        content = task_file.TaskFile(
-            task.definition.metrics, task.chance, task.initial.inputs, dataset.sums, dataset.columns
-        )
-        task_file.write(self.run.directory, content)
+        described = (task.definition.metrics, task.chance, task.initial.inputs)
+        task_file.write(self.run.directory, *described, dataset.sums, dataset.columns)
 
     def fetch_models(self, state: TrainState) -> dict[str, PyTree]:
         return _loaded_task.join_variables(self.task.definition, *self._fetch(state))

@@ -38,15 +38,21 @@ class TaskFile(NamedTuple):
     columns: Mapping[str, list[str]] = {}
 
 
-def write(directory: RunDirectory, content: TaskFile) -> None:
-    """Writes the file. The `inputs` may be an example batch, and the `sums` any pytrees."""
-    metrics, chance, inputs, sums, columns = content
+def write(
+    directory: RunDirectory,
+    metrics: Sequence[Metric],
+    chance: Mapping[str, float],
+    inputs: PyTree,
+    sums: Sequence[PyTree] = (),
+    columns: Mapping[str, list[str]] | None = None,
+) -> None:
+    """Writes the file, given an example batch of inputs."""
     try:
         shapes = _encode(inputs)
     except TypeError:
         shapes = None
     described = [metric.to_json() for metric in metrics]
-    stored = {"metrics": described, "chance": chance, "inputs": shapes, "columns": columns}
+    stored = {"metrics": described, "chance": chance, "inputs": shapes, "columns": columns or {}}
     directory.write_json(NAME, stored | {"sums": [jax.tree.leaves(x) for x in sums]})
 
 
