@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 import jax
 import jax.numpy as jnp
@@ -78,7 +78,7 @@ class RoundState:
         """`[agents]`, the total weight of each agent's batch; without weights, its size."""
         if self.example_weights is None:
             return self.batch_sizes
-        return jnp.asarray(self.example_weights.reshape(len(self.ids), -1).sum(axis=1))
+        return self.example_weights.reshape(len(self.ids), -1).sum(axis=1)
 
     @property
     def agents(self) -> int:
@@ -93,7 +93,7 @@ class RoundState:
     @property
     def mask(self) -> jax.Array:
         """`[agents, degree]` bool: which entries of `gather` and `cross` are real neighbours."""
-        return self.incoming.mask
+        return cast(jax.Array, self.incoming.mask)
 
     @property
     def neighbor_weights(self) -> jax.Array:
