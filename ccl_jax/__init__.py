@@ -54,6 +54,7 @@ from ccl_jax._library.functions import (
     replicate,
 )
 from ccl_jax._library.matrices import matrix_axes
+from ccl_jax._library.personalization import personalize
 from ccl_jax._library.sharding import shard_step
 from ccl_jax._library.speed import vmap_agents, with_fast_convolutions
 from ccl_jax._library.train_step import make_train_step
@@ -126,6 +127,7 @@ __all__ = [
     "matrix_axes",
     "models",
     "network",
+    "personalize",
     "prepare",
     "privacy",
     "private_batches",

@@ -30,6 +30,7 @@ class Stream(enum.IntEnum):
     CLIENTS = 14
     ALGORITHM = 15
     EVENTS = 16
+    PERSONALIZATION = 17
 
 
 def generator(stream: Stream, seed: int, *path: int) -> np.random.Generator:

@@ -59,6 +59,7 @@ SECTIONS = {
             "data",
             "fine_tuning",
             "after_training",
+            "personal",
         ),
         *("site_report", "sites", "privacy", "time", "studies", "extending"),
         *("troubleshooting", "../examples/README"),

@@ -13,9 +13,10 @@ Formats:
 The model of a task supports the first three formats.
 
 By default the consensus model is exported, which is the mean of all agents' models. --agent=K exports
-the model of agent K, and --agent=all stacks all agents' models. The command prints Python code that
-loads the export and predicts with it. A real site has the consensus model only at the end of its run;
-before that, the default is the site's own model, which is exported as site-K.
+the model of agent K, --agent=personal:K its personal model, and --agent=all stacks all agents' models.
+The command prints Python code that loads the export and predicts with it. A real site has the consensus
+model only at the end of its run; before that, the default is the site's own model, which is exported as
+site-K.
 
 For a fine-tuned model, pretrained and onnx contain all parameters, including LoRA updates. The other
 formats contain only the trained parameters, so loading them also requires the pretrained checkpoint.
@@ -43,6 +44,7 @@ from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.loading import LoadedRun, LoadedTask
+from ccl_jax.runs.personal import NOT_PRIVATE
 from ccl_jax.runs.storage import task_file
 from experiments import extensions, trained
 from experiments._support import commands, onnx_export, site_models, task_models
@@ -118,9 +120,10 @@ def export(
 
 def _file_stem(run: LoadedRun, agent: int | str | None) -> str:
     if isinstance(agent, str) and agent == trained.ALL:
-        return "agents" if run.site is None else f"site-{run.site}-agents"
+        name = "agents" if run.site is None else f"site-{run.site}-agents"
+        return f"personal-{name}" if run.is_personal else name
     name = run.model_name(None if agent is None else int(agent))
-    return name.removesuffix(" model").replace(" ", "-")
+    return name.replace(" model of ", " ").removesuffix(" model").replace(" ", "-")
 
 
 def check(form: str) -> Format:
@@ -206,6 +209,8 @@ def _privacy(run: LoadedRun) -> dict[str, Any]:
             "private": False,
             "statement": "The model was trained without differential privacy.",
         }
+    if run.is_personal:
+        return {"private": False, "statement": NOT_PRIVATE}
     has_record = (run.directory / "config.json").exists()
     is_secret = config.dp_secret or (
         has_record and "privacy" in RunDirectory(run.directory).made_with()
@@ -343,12 +348,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         form = values.format
         if form is None:
             raise ValueError(f"--format is required. Choose one of {names}.")
-        format_, everybody = check(form), values.agent == trained.ALL
+        format_ = check(form)
         is_task = values.run is not None and Path(values.run, task_file.NAME).exists()
         if form == "onnx" and not is_task:
             onnx_export.check_installed()
         selection = site_models.select(values, allow_all=True)
-        run, agent = selection.run, trained.ALL if everybody else selection.agent
+        run, everybody = selection.run, selection.is_all
+        agent = trained.ALL if everybody else selection.agent
         path = export(run, form, agent, values.output and Path(values.output))
         if agent is None and not run.has_consensus:
             print(

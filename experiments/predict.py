@@ -9,8 +9,9 @@ matrix. It also draws the matrix and the twelve most confident mistakes. The sec
 name, class and probability of each image. Without --output they are printed; for more than 100 images,
 a terminal shows only the count per class. Images are resized, cropped to their centre and converted to
 the colours of the training images, and each conversion is reported. The default model is the consensus
-model, the mean of all agents' models. For the directory of a site report, the command uses the final
-models: --agent=SITE selects a site's model, and --agent=alone:SITE the one that it trains alone.
+model, the mean of all agents' models. --agent=personal:K selects the personal model of agent K. For the
+directory of a site report, the command uses the final models: --agent=SITE selects a site's model,
+--agent=personal:SITE its personal model, and --agent=alone:SITE the one that it trains alone.
 
 For a run of a task, the first command prints the task's metrics. The third applies its model to arrays
 in the form in which the task provides its inputs, and writes an npz or CSV file.
@@ -285,6 +286,7 @@ def _show(
         whose = selection.description or run.model_name(agent)
         print(report(run, images, found, whose), end="\n\n")
         ending = "" if agent is None else f"-agent-{agent}"
+        ending = f"-personal{ending}" if run.is_personal else ending
         place = lambda what: (
             run.directory / "figures" / f"{what}{ending}.png"
             if output is None

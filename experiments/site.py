@@ -218,6 +218,7 @@ def _simulate(
             )
     hosts.tell(seeds_table([summaries]))
     hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
+    sweep.tell_personal(summaries)
     hosts.tell(f"run directory: {workdir}")
 
 
@@ -293,6 +294,7 @@ def _execute(
     with signals.resumable(console.resume_command(run.directory.path)):
         summary = execute()
     hosts.tell(sites.results(summary, known))
+    sweep.tell_personal([summary])
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
         if times := step_times.describe(summary):

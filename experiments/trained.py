@@ -7,7 +7,7 @@ from absl import flags
 from ccl_jax.runs.loading import LoadedRun, load_run
 from experiments._support.commands import FlagValues
 
-CONSENSUS, ALL = "consensus", "all"
+CONSENSUS, ALL, PERSONAL = "consensus", "all", "personal:"
 
 
 def define(whose: str) -> FlagValues:
@@ -36,9 +36,11 @@ def agent(values: FlagValues, run: LoadedRun) -> int | None:
     """The agent that the flags name; None for the consensus model."""
     if values.agent == CONSENSUS:
         return None
-    if not values.agent.isdecimal() or int(values.agent) >= run.config.agents:
+    number = values.agent.removeprefix(PERSONAL) if run.is_personal else values.agent
+    if not number.isdecimal() or int(number) >= run.config.agents:
+        choices = f"{PERSONAL}K, where K is" if run.is_personal else f"{CONSENSUS} or"
         raise ValueError(
-            f"--agent={values.agent} is not an agent of {run.directory}. Pass {CONSENSUS} or a number "
+            f"--agent={values.agent} is not an agent of {run.directory}. Pass {choices} a number "
             f"from 0 to {run.config.agents - 1}."
         )
-    return int(values.agent)
+    return int(number)

@@ -70,6 +70,25 @@ def degrees(
     return tuple(drawn)
 
 
+def make(
+    shifts: Sequence[Shift], degrees: Sequence[np.ndarray], scale: float
+) -> Callable[[Sequence[Any], jax.Array], jax.Array]:
+    """Returns a function that maps the degrees and uint8 images of some agents to shifted images."""
+    # A bound on all blurs, so that the size of their kernel is known before they are.
+    applies = tuple(
+        _blur(float(degree.max())) if shift.kind == "blur" else _APPLY[shift.kind]
+        for shift, degree in zip(shifts, degrees, strict=True)
+    )
+
+    def shifted(agents_degrees: Sequence[Any], images: jax.Array) -> jax.Array:
+        pixels = images.astype(jnp.float32)
+        for apply, degree in zip(applies, agents_degrees, strict=True):
+            pixels = jax.vmap(apply, in_axes=(0, 0, None))(degree, pixels, scale)
+        return jnp.clip(jnp.round(pixels), 0.0, jnp.float32(scale)).astype(jnp.uint8)
+
+    return shifted
+
+
 class Shifted:
     """A feed whose agents see the images of another shifted, in this order; white is `scale`."""
 
@@ -84,13 +103,7 @@ class Shifted:
             feed.item,
             tuple(jax.ShapeDtypeStruct(d.shape, jnp.float32) for d in self._degrees),
         )
-        self._feed = feed
-        # A bound on all blurs, so that the size of their kernel is known before they are.
-        self._applies = tuple(
-            _blur(float(degree.max())) if shift.kind == "blur" else _APPLY[shift.kind]
-            for shift, degree in zip(shifts, degrees, strict=True)
-        )
-        self._scale = scale
+        self._feed, self._shift = feed, make(shifts, degrees, scale)
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[PyTree]:
         """The feed's items, each with the degrees; see `Feed.epoch`."""
@@ -102,11 +115,7 @@ class Shifted:
         """The feed's batch with shifted images; see `Feed.fetch`."""
         item, agents_degrees = item
         images, labels, mask = self._feed.fetch(constants, item)
-        pixels = images.astype(jnp.float32)
-        for apply, degree in zip(self._applies, agents_degrees, strict=True):
-            pixels = jax.vmap(apply, in_axes=(0, 0, None))(degree, pixels, self._scale)
-        top = jnp.float32(self._scale)
-        return jnp.clip(jnp.round(pixels), 0.0, top).astype(jnp.uint8), labels, mask
+        return self._shift(agents_degrees, images), labels, mask
 
 
 def rotate(angle: jax.Array, images: jax.Array, scale: float = 1.0) -> jax.Array:

@@ -51,6 +51,8 @@ class LoadedRun:
       has_consensus: False if a real site has not stored the consensus model in this checkpoint.
         `consensus` is then the mean of the site's own agents.
       privacy: The privacy statement that a private run has recorded; otherwise None.
+      is_personal: Whether `agents` holds the personal models. Predictions then require an `agent`,
+        unless there is only one.
 
     In a run of a task, `predict` returns the outputs of the task's model, and `dataset` is None.
 
@@ -73,9 +75,15 @@ class LoadedRun:
     site: int | None = None
     has_consensus: bool = True
     privacy: Guarantee | None = None
+    is_personal: bool = False
 
     def model_name(self, agent: int | None = None) -> str:
         """Returns the name of the model that `variables(agent)` selects, such as "agent 3"."""
+        if self.is_personal:
+            return f"personal model of {self._owner(agent or 0)}"
+        return self._owner(agent)
+
+    def _owner(self, agent: int | None) -> str:
         if agent is None and self.has_consensus:
             return "consensus model"
         if self.site is None:
@@ -92,9 +100,14 @@ class LoadedRun:
 
     def variables(self, agent: int | None = None) -> dict[str, PyTree]:
         """One model's variables: an agent's, or of None the consensus model's."""
-        if agent is None:
-            return self.consensus
         last = self.config.agents - 1
+        if agent is None and not self.is_personal:
+            return self.consensus
+        if agent is None and last:
+            raise ValueError(
+                f"Each agent has its own personal model. Pass an agent from 0 to {last}."
+            )
+        agent = agent or 0
         if not 0 <= agent <= last:
             raise ValueError(f"agent is {agent}; {self._name} has agents 0 to {last}")
         return jax.tree.map(lambda x: x[agent], self.agents)

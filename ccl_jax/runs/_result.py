@@ -6,7 +6,8 @@ from typing import Any
 
 import jax
 
-from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.loading import LoadedRun, with_personal_models
+from ccl_jax.runs.reporting.personal import ENTRY
 from ccl_jax.training.progress import Row
 
 PyTree = Any
@@ -24,11 +25,13 @@ class TrainResult(dict[str, Any]):
         "params" and any other collections, such as batch statistics.
       history: The metrics of every epoch, one dictionary each.
       run: The trained models as a `LoadedRun`.
+      personal: The personal models as a `LoadedRun`, if the run has the setting `personalize`.
 
     Args:
       summary: The content of the dictionary.
       read_history: Returns the attribute `history` when it is first used.
       load: Returns the attribute `run` when it is first used.
+      personal_params: The parameters of the personal models, if they are in memory.
 
     Example:
       >>> config = ccl_jax.Config(agents=2, partition="iid", epochs=1, quiet=True)
@@ -42,10 +45,12 @@ class TrainResult(dict[str, Any]):
         summary: Mapping[str, Any],
         read_history: Callable[[], list[Row]],
         load: Callable[[], LoadedRun],
+        personal_params: PyTree = None,
     ) -> None:
         super().__init__(summary)
         self._read_history = read_history
         self._load = load
+        self._personal_params = personal_params
 
     @functools.cached_property
     def history(self) -> list[Row]:
@@ -56,6 +61,13 @@ class TrainResult(dict[str, Any]):
     def run(self) -> LoadedRun:
         """The trained models."""
         return self._load()
+
+    @functools.cached_property
+    def personal(self) -> LoadedRun:
+        """The personal models."""
+        if ENTRY not in self:
+            raise ValueError("The run has no personal models. Train it with personalize=True.")
+        return with_personal_models(self.run, self._personal_params)
 
     @property
     def params(self) -> PyTree:

@@ -68,6 +68,7 @@ class Config(
       schedule: The name of the learning-rate schedule.
       batch_size: The number of samples per step of the largest agent.
       epochs: The number of epochs.
+      personalize: Whether each agent also gets a model that is adapted to its own data.
       seed: The seed of all random choices.
       dp_epsilon: The privacy budget of each training image or patient; None for no differential privacy.
       workdir: The run directory. The default is a new one under `runs/`.

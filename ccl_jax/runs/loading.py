@@ -32,7 +32,7 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import in_memory, python_objects, run_data, task_data
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.storage import site_task_file, task_file
+from ccl_jax.runs.storage import personal_file, site_task_file, task_file
 from ccl_jax.training import FunctionalModel, TrainState, evaluated_weights, evaluation
 from ccl_jax.training.evaluation import consensus
 from ccl_jax.training.metrics import Metric
@@ -46,7 +46,11 @@ Loader = Callable[[], LoadedRun]
 
 @_messages.python_names()
 def load_run(
-    directory: str | os.PathLike, checkpoint: str | int = "last", *, model: Any = None
+    directory: str | os.PathLike,
+    checkpoint: str | int = "last",
+    *,
+    model: Any = None,
+    personal: bool = False,
 ) -> LoadedRun:
     """Loads the trained models of a saved run. The training data are not needed.
 
@@ -57,6 +61,8 @@ def load_run(
       checkpoint: "last", "best" or a step number. The best one has the highest consensus accuracy, or
         the best value of a task's first metric.
       model: The Linen or NNX module, if `train` was given one. Only its structure is used.
+      personal: Whether the agents have their personal models, from a run with `personalize`. These are
+        never differentially private.
 
     Returns:
       A `LoadedRun` with the variables of all agents (leaves `[agents, ...]`) and their mean.
@@ -73,7 +79,20 @@ def load_run(
       (5, 10)
     """
     environment.check_fork()
-    files = RunDirectory(directory)
+    run = _load(RunDirectory(directory), checkpoint, model)
+    return with_personal_models(run) if personal else run
+
+
+def with_personal_models(run: LoadedRun, params: PyTree = None) -> LoadedRun:
+    """Gives the agents of a run their personal `params`; by default, those in its directory."""
+    with jax.enable_x64(False):
+        if params is None:
+            params = personal_file.read(RunDirectory(run.directory), run.step, run.agents["params"])
+        agents = run.agents | {"params": jax.device_put(params)}
+    return dataclasses.replace(run, agents=agents, is_personal=True, row=None, privacy=None)
+
+
+def _load(files: RunDirectory, checkpoint: str | int, model: Any) -> LoadedRun:
     if site_task_file.exists(files):
         return _load_site_task(files, checkpoint, model)
     config = _config(files, files.settings())

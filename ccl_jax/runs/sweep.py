@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from ccl_jax import _lazy, _messages, plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import pool, signals, trainer
+from ccl_jax.runs import personal, pool, signals, trainer
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -30,6 +30,7 @@ from ccl_jax.runs.preparation import (
     run_data,
 )
 from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
+from ccl_jax.runs.reporting.personal import describe as describe_personal
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
     SEED_INTERVALS,
@@ -180,7 +181,8 @@ def train_all(
     said: set[str] = set()
 
     def train(own: Config) -> Result:
-        if (summary := trainer.read_result(own)) is not None:
+        summary = trainer.read_result(own)
+        if summary is not None and not personal.is_pending(own, summary):
             return summary
         with hosts.together():
             run = build(own, read())
@@ -242,6 +244,7 @@ def main(
             summary = trainer.execute(run)
         hosts.tell(results_table([summary]))
         hosts.tell(accuracy_legend(config))
+        tell_personal([summary])
         tell_next(config, run.directory)
         return
     finish(config, *compare(config, {"": config}, dataset))
@@ -290,6 +293,7 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
         print(accuracy_legend(config))
         if config.seeds > 1 and len(labels) > 1:
             print(SEED_INTERVALS.replace("images", "examples") if config.task else SEED_INTERVALS)
+        tell_personal(summaries)
         graph = f"{config.agents} agents on a {config.topology}"
         title = f"{config.data_name}, {graph}, {describe_partition(config)}"
         draw(workdir, ended, title)
@@ -341,6 +345,12 @@ def tell(results: Mapping[str, Sequence[Result]]) -> None:
     hosts.tell("\n\n".join(filter(None, tables)))
     if omitted := sum(map(len, results.values())) - len(each):
         hosts.tell(f"Diverged runs, which these tables omit: {omitted}.")
+
+
+def tell_personal(summaries: Sequence[Mapping[str, Any]]) -> None:
+    """Prints the scores of the personal models, if the runs have any."""
+    if text := describe_personal(summaries):
+        hosts.tell(f"\n{text}")
 
 
 def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None:

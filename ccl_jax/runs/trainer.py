@@ -13,7 +13,7 @@ from ccl_jax import _lazy, _messages, models, training
 from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
-from ccl_jax.runs import _budget, loading, preparation, warm_start
+from ccl_jax.runs import _budget, loading, personal, preparation, warm_start
 from ccl_jax.runs._components import (  # noqa: F401 (public names of this module)
     CHUNK_STEPS,
     SMALL_STEP,
@@ -190,6 +190,22 @@ def execute_with(fitter: Fitter) -> dict[str, Any]:
     return dict(_execute(fitter.run, fitter=fitter))
 
 
+def add_personal_models(run: Run, summary: dict[str, Any]) -> dict[str, Any]:
+    """Gives a saved and finished run the personal models that it lacks; returns its new summary."""
+    if not personal.is_pending(run.config, summary):
+        return summary
+    with run.directory.lock(hosts.note), stop_signals() as stop:
+        return _personalize_saved(run, summary, stop)
+
+
+def _personalize_saved(
+    run: Run, summary: dict[str, Any], stop: Callable[[], int], model: Any = None
+) -> dict[str, Any]:
+    own = loading.load_run(run.directory.path, model=model).agents
+    with jax.enable_x64(False), precision(run.config), writing_to(run.directory.path):
+        return personal.add(run, own, summary, stop)[0]
+
+
 def _execute(run: Run, model: Any = None, fitter: Fitter | None = None) -> TrainResult:
     """Like `execute`, with the models. `model` is the module that `train` was given, if any."""
     with contextlib.ExitStack() as stack:
@@ -198,6 +214,8 @@ def _execute(run: Run, model: Any = None, fitter: Fitter | None = None) -> Train
         open_directory(run, stack)
         stop = stack.enter_context(stop_signals())
         if (summary := go_on(run)) is not None:
+            if personal.is_pending(run.config, summary):
+                summary = _personalize_saved(run, summary, stop, model)
             load = functools.partial(loading.load_run, run.directory.path.absolute(), model=model)
             return TrainResult(summary, run.directory.read_metrics, load)
         stack.enter_context(precision(run.config))
@@ -294,9 +312,13 @@ def _train(run: Run, stop: Callable[[], int], fitter: Fitter | None = None) -> T
             trained = _fit(fitter, saved, trackers, stop)
         summary = write_results(run, trained, saved.best(), fitter.describe_models(trained))
         fitter.after_summary(trained)
+        personal_params = None
+        # Sites have no models here. They personalize once their neighbours no longer wait for them.
+        if config.personalize and trained.variables:
+            summary, (personal_params, _) = personal.add(run, trained.variables, summary, stop)
         trackers.finish(summary)
         rows = trained.rows
-        return TrainResult(summary, lambda: rows, fitter.loader(trained))
+        return TrainResult(summary, lambda: rows, fitter.loader(trained), personal_params)
 
 
 def make_fitter(run: Run) -> Fitter:

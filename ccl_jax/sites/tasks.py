@@ -12,22 +12,24 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import tasks
+from ccl_jax import tasks, trees
 from ccl_jax._library.evaluation import evaluation_params
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts, parallel
-from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs import personal, preparation, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.personal.tasks import TaskAgents
 from ccl_jax.runs.preparation import building, provenance, run_data, task_data
 from ccl_jax.runs.preparation.python_objects import Objects
-from ccl_jax.runs.storage import site_task_file
+from ccl_jax.runs.storage import personal_file, site_task_file
 from ccl_jax.runs.trainer import TaskFitter
 from ccl_jax.sites.arrays import OrderedData, SiteResult, sum_over_sites, train_at_site
 from ccl_jax.sites.driver import run_identity
 from ccl_jax.training import private_step
 from ccl_jax.training.progress import Row
+from ccl_jax.training.scorer import Variables
 
 PyTree = Any
 
@@ -72,7 +74,7 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
             **connection,
         )
         _write_description(fitter, connection["name"], number)
-        return _evaluate_and_save(fitter, result)
+        return _evaluate_and_save(fitter, result, number)
 
 
 def _prepare(
@@ -159,7 +161,7 @@ def _write_description(fitter: TaskFitter, name: str, number: int) -> None:
     site_task_file.write(run.directory, site_task_file.SiteTaskFile(settings, name, number))
 
 
-def _evaluate_and_save(fitter: TaskFitter, result: SiteResult) -> Row:
+def _evaluate_and_save(fitter: TaskFitter, result: SiteResult, site: int) -> Row:
     run, task = fitter.run, fitter.task
     stacked = evaluation_params(fitter.parts.step, result.state), result.state.model_state
     own = jax.tree.map(lambda x: x[0], stacked)
@@ -167,9 +169,25 @@ def _evaluate_and_save(fitter: TaskFitter, result: SiteResult) -> Row:
         own = result.consensus
     row: Row = {"step": result.summary["steps"], "epoch": run.config.epochs}
     row["test_examples"] = task.dataset.test.size
-    for whose, variables in (("own", own), ("consensus", result.consensus)):
-        scores = task.evaluator.of_one(variables)
-        row |= {f"{whose}_{metric.name}": scores[metric.name] for metric in task.definition.metrics}
+    row |= _score(fitter, "own", own) | _score(fitter, "consensus", result.consensus)
     run.directory.write_json("scores.json", row)
     site_task_file.write_models(run.directory, own, result.consensus, row)
+    if run.config.personalize:
+        row |= _personalize(fitter, own, site, row["step"])
+        run.directory.write_json("scores.json", row)
     return row
+
+
+def _personalize(fitter: TaskFitter, own: Variables, site: int, step: int) -> Row:
+    """Computes and saves the personal model of this site, and returns its scores."""
+    run, agents = fitter.run, TaskAgents(fitter.run, [site])
+    stacked = agents.as_variables(trees.stack(own, 1))
+    params, choices = personal.compute(run, agents, stacked)
+    personal_file.write(run.directory, step, stacked["params"], params)
+    variables = (jax.tree.map(lambda x: x[0], params), own[1])
+    return _score(fitter, "personal", variables) | {personal.ENTRY: choices}
+
+
+def _score(fitter: TaskFitter, whose: str, variables: Variables) -> Row:
+    scores = fitter.task.evaluator.of_one(variables)
+    return {f"{whose}_{x.name}": scores[x.name] for x in fitter.task.definition.metrics}

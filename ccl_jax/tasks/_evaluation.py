@@ -8,6 +8,12 @@ For a metric NAME, an evaluation records:
     own_NAME_pooled                the same predictions, of all clients together
     consensus_NAME_mean, _worst    each client's test examples with the consensus model
 
+After personalization, `of_personal` adds:
+
+    personal_NAME_mean, _worst, _pooled    like own_NAME_*, with the personal models
+    personal_NAME_others, own_NAME_others  the personal and the own models on the test examples of all
+                                           other clients, as a mean over the agents
+
 A mean counts every client once, whatever its size. It omits a client on which the metric is undefined,
 unless it was defined there for the untrained model. The model is then the cause, and the mean and the
 worst value are undefined too, so that failing on a client cannot improve them.
@@ -162,10 +168,30 @@ class Evaluator:
                 ]
             else:
                 own = totals("own", stacked, list(self._owners.values()))
-            recorded |= self._over_clients("own", self._of_clients(self._owners, own))
-            pooled = self._scoring.compute(scores.join(own), _apply_if_defined)
-            recorded |= {f"own_{x.name}_pooled": pooled[x.name] for x in self._metrics}
+            recorded |= self._on_own_clients("own", own)
         return Evaluation(recorded)
+
+    def of_personal(self, own: Variables, personal: Variables) -> Scores:
+        """Evaluates the models of all agents before and after personalization."""
+        totals = self._groups.calibrate(jax.tree.map(lambda x: x[0], own))
+        recorded: Scores = {}
+        if self._owners:
+            on_own = totals("own", personal, list(self._owners.values()))
+            recorded |= self._on_own_clients("personal", on_own)
+
+        def on_others(models: Variables, agent: int) -> list[Totals]:
+            if not self._clients:
+                return totals("all", models, agent)
+            pairs = zip(self._clients, totals("clients", models, agent), strict=True)
+            return [of_client for client, of_client in pairs if self._owners.get(client) != agent]
+
+        for prefix, models in (("own", own), ("personal", personal)):
+            by_agent = filter(None, (on_others(models, agent) for agent in self.local_agents))
+            values = [self._scoring.compute(scores.join(x), _apply_if_defined) for x in by_agent]
+            for metric in self._metrics if values else ():
+                mean = np.mean([of_agent[metric.name] for of_agent in values])
+                recorded[f"{prefix}_{metric.name}_others"] = float(mean)
+        return recorded
 
     def of_one(self, variables: Variables) -> Scores:
         """Returns the metrics of one model on all test examples."""
@@ -201,6 +227,11 @@ class Evaluator:
             client: {metric.name: values[metric.name] for metric in self._metrics}
             for client, values in zip(clients, computed, strict=True)
         }
+
+    def _on_own_clients(self, prefix: str, totals: Sequence[Totals]) -> Scores:
+        pooled = self._scoring.compute(scores.join(totals), _apply_if_defined)
+        recorded = self._over_clients(prefix, self._of_clients(self._owners, totals))
+        return recorded | {f"{prefix}_{x.name}_pooled": pooled[x.name] for x in self._metrics}
 
     def _over_clients(self, prefix: str, by_client: Mapping[int, Scores]) -> Scores:
         recorded = {}

@@ -94,6 +94,14 @@ class Metric:
         """The keys under which a run of a task can record the metric."""
         return tuple(pattern.format(self.name) for pattern in _TASK_KEYS)
 
+    @property
+    def personal_keys(self) -> tuple[str, ...]:
+        """The keys that personalization can add to the summary of a task.
+
+        :meta private:
+        """
+        return tuple(pattern.format(self.name) for pattern in _PERSONAL_KEYS)
+
     def to_json(self) -> dict[str, Any]:
         """Returns the arguments that describe the metric without its function."""
         chance = None if self.chance is None else float(self.chance)
@@ -109,7 +117,12 @@ _TASK_KEYS = (
     *("consensus_{}", "local_{}_mean", "local_{}_min", "local_{}_max"),
     *("own_{}_mean", "own_{}_worst", "own_{}_pooled", "consensus_{}_mean", "consensus_{}_worst"),
 )
-_SUFFIXES = "mean|min|max|worst|pooled|last5|after_gossip|own_distribution"
+_PERSONAL_KEYS = (
+    *("personal_{}_mean", "personal_{}_worst", "personal_{}_pooled"),
+    *("personal_{}_others", "own_{}_others"),
+)
+_PREFIXES = "consensus|local|own|personal|train"
+_SUFFIXES = "mean|min|max|worst|pooled|last5|after_gossip|own_distribution|others"
 
 LOSS = Metric("loss", higher_is_better=False)
 ACCURACY = Metric("accuracy", higher_is_better=True, unit="%")
@@ -185,7 +198,7 @@ def of_key(key: str, of_task: Iterable[Metric] = ()) -> Metric | None:
     """
     known = named() | {metric.name: metric for metric in of_task}
     for name in sorted(known, key=len, reverse=True):
-        pattern = rf"(consensus|local|own|train)_{re.escape(name)}(_({_SUFFIXES}))?(_before_merge)?"
+        pattern = rf"({_PREFIXES})_{re.escape(name)}(_({_SUFFIXES}))?(_before_merge)?"
         if re.fullmatch(pattern, key):
             return known[name]
     return None

@@ -85,6 +85,13 @@ class TrainingSettings:
     final_merge: bool = of_training(
         False, "replace all models by their average at the end (all-reduce)"
     )
+    personalize: bool = of_training(
+        False,
+        "after training, adapt each agent's model to its own data, without communication; with "
+        "--resume, it also adds personal models to a finished run",
+        may_differ=True,
+        keyword_only=True,
+    )
     merge_at: int | None = of_training(
         None,
         "epoch from which agents take global averages (all-reduce) instead of gossip",

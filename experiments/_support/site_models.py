@@ -5,13 +5,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.loading import LoadedRun, with_personal_models
 from experiments import trained
 from experiments._support.commands import FlagValues
 from experiments.site_report import final_models
 
-ALONE = "alone:"
-HELP = f"a site's name, or {ALONE}SITE for the model that a site of a report trains alone"
+ALONE, PERSONAL = "alone:", trained.PERSONAL
+HELP = (
+    f"a site's name, {PERSONAL}AGENT or {PERSONAL}SITE for a personal model, or {ALONE}SITE for the "
+    "model that a site of a report trains alone"
+)
 
 
 class Selection(NamedTuple):
@@ -22,58 +25,70 @@ class Selection(NamedTuple):
       agent: Its agent; None for the consensus model, and for --agent=all.
       description: What a report on the model calls it, if it was selected by name; otherwise "".
       is_final: Whether it is a final model of a site report, which has no test images.
+      is_all: Whether the models of all agents are selected.
     """
 
     run: LoadedRun
     agent: int | None
     description: str = ""
     is_final: bool = False
+    is_all: bool = False
 
 
 def select(values: FlagValues, allow_all: bool = False) -> Selection:
     """Loads the model that the flags name. With `allow_all`, --agent=all is accepted."""
-    name = values.agent
-    is_joint = name == trained.CONSENSUS or (allow_all and name == trained.ALL)
-    if values.run is not None and final_models.is_report(Path(values.run)):
-        if values.checkpoint != "last":
-            raise ValueError("The final models of a report have no checkpoints. Omit --checkpoint.")
-        return _from_report(Path(values.run), None if is_joint else name)
-    run = trained.load(values)
-    if is_joint:
+    is_report = values.run is not None and final_models.is_report(Path(values.run))
+    if is_report and values.checkpoint != "last":
+        raise ValueError("The final models of a report have no checkpoints. Omit --checkpoint.")
+    if is_report:
+        return _from_report(Path(values.run), values.agent, allow_all)
+    run, name = trained.load(values), values.agent
+    if name == trained.CONSENSUS:
         return Selection(run, None)
+    sites = _agents_by_site(run)
+    if name not in sites and f"{name}:".startswith(PERSONAL):
+        run, name = with_personal_models(run), name.partition(":")[2]
+        if not name and run.config.agents == 1:
+            return Selection(run, 0)
+    if allow_all and name == trained.ALL:
+        return Selection(run, None, is_all=True)
     # A number has always meant an agent, also if a site is named by a number.
-    agents = [] if name.isdecimal() else _agents_by_site(run).get(name, [])
+    agents = [] if name.isdecimal() else sites.get(name, [])
     if len(agents) > 1:
         raise ValueError(
             f"The site {name} has the agents {agents[0]} to {agents[-1]}. Pass one of these numbers "
             "as --agent."
         )
     if agents:
-        return Selection(run, agents[0], f"model of {name}")
+        return Selection(run, agents[0], f"{'personal ' * run.is_personal}model of {name}")
     try:
         return Selection(run, trained.agent(values, run))
     except ValueError as error:
-        if sites := _agents_by_site(run):
+        if sites:
             raise ValueError(f"{error} Its sites are: {', '.join(sites)}.") from None
         raise
 
 
-def _from_report(report: Path, name: str | None) -> Selection:
+def _from_report(report: Path, name: str, allow_all: bool) -> Selection:
     sites = final_models.site_names(report)
-    if name is None:
-        return Selection(
-            final_models.load(report, final_models.TOGETHER), None, "final consensus model", True
-        )
-    site = name if name in sites else name.removeprefix(ALONE)
+    is_all = allow_all and name == trained.ALL
+    if is_all or name == trained.CONSENSUS:
+        run = final_models.load(report, final_models.TOGETHER)
+        return Selection(run, None, "final consensus model", True, is_all)
+    prefix = next((x for x in (ALONE, PERSONAL) if name.startswith(x) and name not in sites), "")
+    site = name.removeprefix(prefix)
     if site not in sites:
         raise ValueError(
-            f"--agent={name} is not a site of the report in {report}. Pass {trained.CONSENSUS}, SITE "
-            f"or {ALONE}SITE, where SITE is one of: {', '.join(sites)}."
+            f"--agent={name} is not a site of the report in {report}. Pass {trained.CONSENSUS}, SITE, "
+            f"{PERSONAL}SITE or {ALONE}SITE, where SITE is one of: {', '.join(sites)}."
         )
     number = sites.index(site)
-    if site == name or len(sites) == 1:
+    if not prefix or len(sites) == 1:
         run = final_models.load(report, final_models.TOGETHER)
         return Selection(run, number, f"final model of {site}", True)
+    if prefix == PERSONAL:
+        run = final_models.load(report, final_models.PERSONAL)
+        return Selection(run, number, f"final personal model of {site}", True)
     run = final_models.load(report, final_models.alone(number))
     return Selection(run, 0, f"final model of {site}, trained alone", True)
 

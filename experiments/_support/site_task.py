@@ -86,19 +86,20 @@ def _check_flags(
 
 
 def _table(config: Config, site: str, scores: Row) -> str:
+    models = [x for x in ("own", "consensus", "personal") if f"{x}_loss" in scores]
     rows = [
         [
             metric.heading,
             *(
                 f"{metric.scale * scores[f'{whose}_{metric.name}']:{summary.number_format(metric)}}"
-                for whose in ("own", "consensus")
+                for whose in models
             ),
         ]
         for metric in config.metrics()
     ]
     kind = "validation" if config.validation else "test"
+    table = summary.text_table(["metric", *(f"{whose} model" for whose in models)], rows)
     return (
-        f"{summary.text_table(['metric', 'own model', 'consensus model'], rows)}\n"
-        f"Both models are evaluated on the {scores['test_examples']:,} {kind} examples of {site}. "
-        "These scores are not sent to the other sites."
+        f"{table}\nThe models are evaluated on the {scores['test_examples']:,} {kind} examples of "
+        f"{site}. These scores are not sent to the other sites."
     )

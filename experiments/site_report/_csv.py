@@ -6,38 +6,51 @@ from pathlib import Path
 
 import numpy as np
 
+from ccl_jax.runs.reporting.statistics import Difference
 from experiments._support import commands, csv_files
 from experiments.site_report import _results
 from experiments.site_report._leakage import Copies
+from experiments.site_report._personal import PersonalRow
 from experiments.site_report._predictions import NO_PREDICTION, Predictions, Repetition
-from experiments.site_report._results import Comparison, PrivacyCost, Scores, SiteRow
+from experiments.site_report._results import Comparison, PrivacyCost, Scores
 
 Record = dict[str, object]
 
 
-def write_sites(file: Path, rows: Sequence[SiteRow]) -> None:
-    """Writes the main table."""
+def write_sites(file: Path, rows: Sequence[PersonalRow]) -> None:
+    """Writes the main table and that of the personal models."""
     records: list[Record] = [
         {
-            "site": row.name,
-            "test_images": row.test_images,
-            **_comparison("own_images", row.own),
-            **_comparison("other_sites_images", row.others),
-            "own_images_left_out": _percent(row.left_out),
-            "own_images_pooled": _percent(row.pooled),
+            "site": row.site.name,
+            "test_images": row.site.test_images,
+            **_comparison("own_images", row.site.own),
+            **_comparison("other_sites_images", row.site.others),
+            "own_images_left_out": _percent(row.site.left_out),
+            "own_images_pooled": _percent(row.site.pooled),
+            "own_images_personal": _percent(row.own),
+            **_difference("personal_minus_alone", row.over_alone),
+            **_difference("personal_minus_together", row.over_together),
+            "other_sites_images_personal": _percent(row.others),
+            "recommended": "" if row is rows[-1] else row.recommended,
         }
         for row in rows
     ]
     _write(file, records)
 
 
+def _difference(name: str, difference: Difference) -> Record:
+    return {
+        name: _percent(difference.mean),
+        f"{name}_low": _percent(difference.low),
+        f"{name}_high": _percent(difference.high),
+    }
+
+
 def _comparison(prefix: str, comparison: Comparison) -> Record:
     values = {
         "alone": _percent(comparison.alone),
         "together": _percent(comparison.together),
-        "difference": _percent(comparison.difference.mean),
-        "difference_low": _percent(comparison.difference.low),
-        "difference_high": _percent(comparison.difference.high),
+        **_difference("difference", comparison.difference),
         "verdict": comparison.verdict,
     }
     return {f"{prefix}_{name}": value for name, value in values.items()}
@@ -51,9 +64,7 @@ def write_privacy(file: Path, epsilon: float, costs: Mapping[str, PrivacyCost]) 
             "epsilon": epsilon,
             "without_privacy": _percent(cost.plain),
             "with_privacy": _percent(cost.private),
-            "difference": _percent(cost.difference.mean),
-            "difference_low": _percent(cost.difference.low),
-            "difference_high": _percent(cost.difference.high),
+            **_difference("difference", cost.difference),
         }
         for name, cost in costs.items()
     ]
@@ -110,6 +121,10 @@ def _prediction_records(
         }
     if (predictions.without_privacy != NO_PREDICTION).any():
         columns["without_privacy"] = _results.at_own_site(images, predictions.without_privacy)
+    # Later columns come last, so that the earlier ones keep their positions.
+    last = {}
+    if len(images.site_names) > 1:
+        last["personal"] = _results.at_own_site(images, predictions.personal)
     names = {NO_PREDICTION: "", **dict(enumerate(images.class_names))}
     identical = {image: images.files[copy] for image, copy in copies.identical}
     similar = {image: images.files[copy] for image, copy in copies.similar}
@@ -126,6 +141,7 @@ def _prediction_records(
             "duplicate_of": identical.get(image, ""),
             "near_duplicate_of": similar.get(image, ""),
             "draw": repetition.draw,
+            **{column: names[classes[index, image]] for column, classes in last.items()},
         }
         for index, repetition in enumerate(repetitions)
         for image in np.lexsort((images.files, images.sites)).tolist()

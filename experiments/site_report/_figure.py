@@ -9,12 +9,12 @@ import numpy as np
 
 from ccl_jax import plots
 from experiments.site_report import _text
+from experiments.site_report._personal import PersonalRow
 from experiments.site_report._results import (
     BETTER_ALONE,
     BETTER_TOGETHER,
     Comparison,
     Scores,
-    SiteRow,
 )
 
 if TYPE_CHECKING:
@@ -26,12 +26,15 @@ _VERDICT_COLORS = {BETTER_TOGETHER: _TOGETHER, BETTER_ALONE: _ALONE}
 
 
 @plots.plain_text()
-def sites(rows: Sequence[SiteRow], caption: str, file: Path) -> None:
-    """Draws each site's accuracy alone and together, on its own and on other sites' images."""
+def sites(personal: Sequence[PersonalRow], caption: str, file: Path) -> None:
+    """Draws the accuracy of each site's three models, on its own and on other sites' images."""
+    rows = [row.site for row in personal]
     figure = _slide("\n".join(_text.headline(rows[-1])), caption, len(rows))
     own, others = figure.subplots(1, 2, sharex=True, sharey=True)
     _draw_comparisons(own, [row.own for row in rows], "The site's own test images")
     _draw_comparisons(others, [row.others for row in rows], "The other sites' test images")
+    _draw_personal(own, [row.own for row in personal])
+    _draw_personal(others, [row.others for row in personal])
     left_out = [100 * row.left_out for row in rows]
     label = "trained by the other sites only"
     own.plot(
@@ -43,10 +46,16 @@ def sites(rows: Sequence[SiteRow], caption: str, file: Path) -> None:
     own.set_ylabel("site (test images)", fontsize=13)
     own.set_ylim(len(rows) - 0.5, -1.1)
     own.set_xlim(right=min(101.5, own.get_xlim()[1]))
-    own.legend(loc="upper left", bbox_to_anchor=(0, -0.1), ncols=3, fontsize=12).set_in_layout(
+    own.legend(loc="upper left", bbox_to_anchor=(0, -0.1), ncols=4, fontsize=12).set_in_layout(
         False
     )
     plots.save(figure, file)
+
+
+def _draw_personal(axes: "Axes", accuracies: Sequence[float]) -> None:
+    style: dict[str, Any] = {"color": "black", "markersize": 16, "markeredgewidth": 2}
+    percentages = [100 * accuracy for accuracy in accuracies]
+    axes.plot(percentages, range(len(accuracies)), "|", label="personal", **style)
 
 
 def _draw_comparisons(axes: "Axes", comparisons: Sequence[Comparison], title: str) -> None:
@@ -62,7 +71,7 @@ def _draw_comparisons(axes: "Axes", comparisons: Sequence[Comparison], title: st
         "va": "center",
         "fontsize": 12,
     }
-    axes.text(1.02, -0.85, "difference [95% CI]", color=_GREY, **margin)
+    axes.text(1.02, -0.85, "together − alone", color=_GREY, **margin)
     for position, each in enumerate(comparisons):
         color = _VERDICT_COLORS.get(each.verdict, _GREY)
         weight = "bold" if each.verdict in _VERDICT_COLORS else "normal"

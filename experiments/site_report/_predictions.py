@@ -42,6 +42,7 @@ class Predictions(NamedTuple):
       left_out: `[n]` by the consensus model of the other sites, trained without the image's site.
       without_privacy: `[sites, n]` like `together`, without differential privacy; only in a report
         with a privacy budget, which applies to `together` and `left_out`.
+      personal: `[sites, n]` by each site's model of `together` after personalization.
     """
 
     alone: np.ndarray
@@ -49,6 +50,7 @@ class Predictions(NamedTuple):
     pooled: np.ndarray
     left_out: np.ndarray
     without_privacy: np.ndarray
+    personal: np.ndarray
 
 
 def stack(by_repetition: Sequence[Predictions]) -> Predictions:
@@ -60,10 +62,10 @@ def count_models(repetitions: Sequence[Repetition], is_private: bool) -> int:
     """Returns how many models a `Predictor` trains or loads, including the final ones."""
     sites = len(repetitions[0].images.site_names)
     compared = 0 if sites == 1 else sites
-    per_fold = (2 if is_private else 1) + (compared + 1 if compared else 0)
+    per_fold = (2 if is_private else 1) + (compared + 2 if compared else 0)
     folds = sum(len(each.images.fold_numbers) for each in repetitions)
     seeds = len({each.seed for each in repetitions})
-    return folds * per_fold + seeds * compared + 1 + compared
+    return folds * per_fold + seeds * compared + 1 + (compared + 1 if compared else 0)
 
 
 class Predictor:
@@ -84,41 +86,49 @@ class Predictor:
         """Returns the predictions for all test images."""
         seed, draw, images = repetition
         sites, size = len(images.site_names), len(images.labels)
-        alone, together, without_privacy = np.full((3, sites, size), NO_PREDICTION)
+        alone, together, without_privacy, personal = np.full((4, sites, size), NO_PREDICTION)
         pooled = np.full(size, NO_PREDICTION)
 
-        def predict(name: str, shards: list[np.ndarray], fold: int, plain: bool) -> np.ndarray:
-            file = self._folder(seed, draw) / f"{name}-fold-{fold}.npz"
-            models = self._models(file, shards, seed, plain)
+        def file(name: str, fold: int) -> Path:
+            return self._folder(seed, draw) / f"{name}-fold-{fold}.npz"
+
+        def predict(name: str, shards: list[np.ndarray], fold: int) -> np.ndarray:
+            """Trains without privacy."""
+            models = self._models(file(name, fold), shards, seed, plain=True)
             return self._trainer.predict(models, np.flatnonzero(images.folds == fold))
 
         for fold in images.fold_numbers:
-            shards, test = images.training_shards(fold), images.folds == fold
-            together[:, test] = predict("together", shards, fold, plain=False)
+            shards, test = images.training_shards(fold), np.flatnonzero(images.folds == fold)
+            joint = self._models(file("together", fold), shards, seed, plain=False)
+            together[:, test] = self._trainer.predict(joint, test)
             if self._trainer.is_private:
-                without_privacy[:, test] = predict("without-privacy", shards, fold, plain=True)
+                without_privacy[:, test] = predict("without-privacy", shards, fold)
             if sites == 1:
                 continue
+            adapted = self._personal(file("personal", fold), joint, shards, seed)
+            personal[:, test] = self._trainer.predict(adapted, test)
             for site, shard in enumerate(shards):
                 # A site that trains alone sends nothing, so it needs no noise.
-                alone[site, test] = predict(f"alone-site-{site}", [shard], fold, plain=True)[0]
-            pooled[test] = predict("pooled", [np.concatenate(shards)], fold, plain=True)[0]
+                alone[site, test] = predict(f"alone-site-{site}", [shard], fold)[0]
+            pooled[test] = predict("pooled", [np.concatenate(shards)], fold)[0]
         if seed not in self._left_out_by_seed:
             self._left_out_by_seed[seed] = self._predict_left_out(seed)
-        return Predictions(alone, together, pooled, self._left_out_by_seed[seed], without_privacy)
+        left_out = self._left_out_by_seed[seed]
+        return Predictions(alone, together, pooled, left_out, without_privacy, personal)
 
     def train_final(self, seed: int) -> None:
-        """Trains the models to deploy on all images: together, and each site alone."""
-        images = self._images
+        """Trains the models to deploy on all images: together, personal, and each site alone."""
+        images, folder = self._images, self._workdir / final_models.FOLDER
         shards = [np.flatnonzero(images.sites == site) for site in range(len(images.site_names))]
-        plans = {final_models.TOGETHER: shards}
+        joint = self._models(folder / f"{final_models.TOGETHER}.npz", shards, seed, plain=False)
+        index = {final_models.TOGETHER: self._trainer.describe(shards, seed, plain=False)}
         if len(shards) > 1:
-            plans |= {final_models.alone(site): [shard] for site, shard in enumerate(shards)}
-        index = {}
-        for name, used in plans.items():
-            plain = name != final_models.TOGETHER
-            self._models(self._workdir / final_models.FOLDER / f"{name}.npz", used, seed, plain)
-            index[name] = self._trainer.describe(used, seed, plain=plain)
+            self._personal(folder / f"{final_models.PERSONAL}.npz", joint, shards, seed)
+            index[final_models.PERSONAL] = index[final_models.TOGETHER] | {"privacy": None}
+            for site, shard in enumerate(shards):
+                name = final_models.alone(site)
+                self._models(folder / f"{name}.npz", [shard], seed, plain=True)
+                index[name] = self._trainer.describe([shard], seed, plain=True)
         final_models.write_index(self._workdir, images.site_names, index)
 
     def _predict_left_out(self, seed: int) -> np.ndarray:
@@ -141,11 +151,19 @@ class Predictor:
     def _models(
         self, file: Path, shards: Sequence[np.ndarray], seed: int, plain: bool
     ) -> Variables:
+        return self._stored(file, lambda: self._trainer.train(shards, seed, plain=plain))
+
+    def _personal(
+        self, file: Path, joint: Variables, shards: Sequence[np.ndarray], seed: int
+    ) -> Variables:
+        return self._stored(file, lambda: self._trainer.personalize(joint, shards, seed))
+
+    def _stored(self, file: Path, train: Callable[[], Variables]) -> Variables:
         if file.exists():
             with np.load(file) as arrays:
                 variables = traverse_util.unflatten_dict(dict(arrays), sep="/")
         else:
-            variables = self._trainer.train(shards, seed, plain=plain)
+            variables = train()
             _save(file, variables)
         self._advance(1)
         return variables

@@ -106,16 +106,16 @@ def site_rows(images: Images, predictions: Predictions) -> list[SiteRow]:
 def _site_row(name: str, sites: np.ndarray, images: Images, predictions: Predictions) -> SiteRow:
     is_own = images.sites[None] == sites[:, None]
 
-    def compare(pairs: np.ndarray) -> Comparison:
+    def compared(pairs: np.ndarray) -> Comparison:
         alone, together = predictions.alone[:, sites], predictions.together[:, sites]
-        return Comparison(*_compare(images, alone, together, pairs))
+        return Comparison(*compare(images, alone, together, pairs))
 
     tested = is_own.any(axis=0) & images.tested
     return SiteRow(
         name,
         int(tested.sum()),
-        own=compare(is_own),
-        others=compare(~is_own),
+        own=compared(is_own),
+        others=compared(~is_own),
         left_out=_accuracy(predictions.left_out[:, tested], images.labels[tested]),
         pooled=_accuracy(predictions.pooled[:, tested], images.labels[tested]),
     )
@@ -126,13 +126,13 @@ def privacy_costs(images: Images, predictions: Predictions) -> dict[str, Privacy
     is_own = images.sites[None] == np.arange(len(images.site_names))[:, None]
     plain, private = predictions.without_privacy, predictions.together
     return {
-        name: PrivacyCost(*_compare(images, plain, private, pairs))
+        name: PrivacyCost(*compare(images, plain, private, pairs))
         for name, pairs in {"own": is_own, "other": ~is_own}.items()
         if pairs.any()
     }
 
 
-def _compare(
+def compare(
     images: Images, first: np.ndarray, second: np.ndarray, pairs: np.ndarray
 ) -> tuple[float, float, Difference]:
     """Returns the accuracies of two predictions `[repetitions, sites, n]`, and their difference.

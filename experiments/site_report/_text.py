@@ -10,9 +10,12 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.personal import NOT_PRIVATE
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
+from experiments.site_report import _personal
 from experiments.site_report._images import Images
+from experiments.site_report._personal import PersonalRow
 from experiments.site_report._predictions import Repetition
 from experiments.site_report._results import (
     BETTER_ALONE,
@@ -144,6 +147,37 @@ def site_table(rows: Sequence[SiteRow]) -> str:
         f"{percent(rows[-1].pooled)}% on the test images of all sites."
     )
     return f"{_with_titles(text_table(header, cells), titles)}\n\n{paragraph(legend)}"
+
+
+def personal_table(rows: Sequence[PersonalRow], is_private: bool) -> str:
+    """Returns the table of the personal models and the recommendations, with its conclusions."""
+    *sites, total = rows
+    header = ["site", "alone", "together", "personal", "personal - alone [95% CI]"]
+    header += ["recommended", "personal"]
+    cells = [
+        [
+            row.site.name,
+            *map(percent, (row.site.own.alone, row.site.own.together, row.own)),
+            points(row.over_alone),
+            "" if row is total else row.recommended,
+            percent(row.others),
+        ]
+        for row in rows
+    ]
+    titles = {0: "accuracy (%)", 1: "on the site's own test images", 6: "on other sites'"}
+    together = _personal.count_losses([row.site.own.difference for row in sites])
+    personal = _personal.count_losses([row.over_alone for row in sites])
+    sentences = [
+        "A personal model is the site's joint model, adapted to its own training images.",
+        f"Over all sites, it differs from the joint model by {points(total.over_together)} points.",
+        f"The number of sites that lose more than one point against training alone is {together} of "
+        f"{len(sites)} with the joint model, and {personal} with the personal one.",
+    ]
+    if (share := _personal.share_of_gain(total)) is not None:
+        sentences.append(f"Personal models keep {share:.0%} of the gain on other sites' images.")
+    if is_private:
+        sentences.append(NOT_PRIVATE)
+    return f"{_with_titles(text_table(header, cells), titles)}\n\n{paragraph(' '.join(sentences))}"
 
 
 def _with_titles(table: str, titles: dict[int, str]) -> str:

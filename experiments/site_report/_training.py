@@ -16,8 +16,10 @@ from ccl_jax import algorithms, sites
 from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
+from ccl_jax.randomness import seed_of
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.personal.images import ImageAdapter
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.sites.images import site_runs
@@ -73,6 +75,7 @@ class SubsetTrainer:
         self._seen = run.kind.see(run.config, run.model, data)
         assert isinstance(self._seen.dataset, Dataset)
         self._features: Dataset = self._seen.dataset
+        self._adapter = ImageAdapter(run, self._seen)
         self._programs: dict[Hashable, _Program] = {}
 
     def share_features(self, run: Run) -> Run:
@@ -136,6 +139,16 @@ class SubsetTrainer:
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(variables)):
             raise Diverged(f"Training diverged with --lr={config.lr:g}. Pass a lower --lr.")
         return variables
+
+    def personalize(
+        self, together: Variables, shards: Sequence[np.ndarray], seed: int
+    ) -> Variables:
+        """Adapts each site's model to its shard, as --personalize does."""
+        params = []
+        for site, shard in enumerate(shards):
+            own = jax.tree.map(lambda leaf, site=site: leaf[site], together)
+            params.append(self._adapter(own, shard, seed_of(seed, site)).params)
+        return together | {"params": jax.tree.map(lambda *leaves: np.stack(leaves), *params)}
 
     def predict(self, variables: Variables, indices: np.ndarray) -> np.ndarray:
         """Returns `[agents, len(indices)]`, the class that each model predicts for each image."""

@@ -6,9 +6,10 @@ DIR contains folders DIR/<site>/<class>/, or images and a label file with a site
 without sites, in folders DIR/<class>/, the command trains one classifier and reports its accuracy.
 
 By default, it trains a linear classifier on a pretrained backbone and tests every image by repeated
-cross-validation. It prints the tables, writes them as CSV files with a figure, and saves final models
-that are trained on all images. With --dp_epsilon=3, sites train together with differential privacy,
-and the report shows its cost in accuracy. docs/site_report.md explains the results.
+cross-validation. It also tests personal models, and recommends a model for each site. It prints the
+tables, writes them as CSV files with a figure, and saves final models that are trained on all images.
+With --dp_epsilon=3, sites train together with differential privacy, and the report shows its cost in
+accuracy. docs/site_report.md explains the results.
 """
 
 import dataclasses
@@ -42,6 +43,7 @@ from experiments.site_report import (
     _csv,
     _figure,
     _leakage,
+    _personal,
     _predictions,
     _results,
     _text,
@@ -279,11 +281,13 @@ def _write_report(
             _results.site_rows(images, predictions),
             _results.scores(images, predictions.alone),
         )
-        _csv.write_sites(workdir / "sites.csv", rows)
+        personal = _personal.rows(images, predictions, rows)
+        _csv.write_sites(workdir / "sites.csv", personal)
         _csv.write_classes(workdir / "classes.csv", {"alone": alone, "together": together})
         parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
         parts += [_text.class_table(alone, together), _text.conclusion(rows)]
-        draw = functools.partial(_figure.sites, rows)
+        parts.append(_text.personal_table(personal, run.privacy is not None))
+        draw = functools.partial(_figure.sites, personal)
     if guarantee := final_models.guarantee(workdir):
         costs = _results.privacy_costs(images, predictions)
         _csv.write_privacy(workdir / "privacy.csv", guarantee.epsilon, costs)
@@ -314,8 +318,9 @@ def _tell_files(workdir: Path, config: Config, sites: Sequence[str]) -> None:
         ]
         print(f"To classify new images: {shlex.join(command)} --images=FOLDER")
         if len(sites) > 1:
-            together, alone = (shlex.quote(prefix + sites[0]) for prefix in ("", site_models.ALONE))
-            print(f"For a site's own model, add --agent={together} or --agent={alone}.")
+            prefixes = ("", site_models.PERSONAL, site_models.ALONE)
+            together, personal, alone = (f"--agent={shlex.quote(x + sites[0])}" for x in prefixes)
+            print(f"For a site's own model, add {together}, {personal} or {alone}.")
 
 
 def _shows_progress(config: Config) -> bool:

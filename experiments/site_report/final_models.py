@@ -24,7 +24,7 @@ FOLD_0_RUN = "together"
 """The run directory, below that of the report, of the sites' joint training in fold 0."""
 
 FOLDER, INDEX = "final", "models.json"
-TOGETHER = "together"
+TOGETHER, PERSONAL = "together", "personal"
 
 
 def alone(site: int) -> str:
@@ -54,7 +54,9 @@ def guarantee(report: Path, name: str = TOGETHER) -> Guarantee | None:
 
 
 def load(report: Path, name: str) -> LoadedRun:
-    """Loads the final model `TOGETHER` or `alone(site)` of a report."""
+    """Loads the final model `TOGETHER`, `PERSONAL` or `alone(site)` of a report."""
+    if name not in _read_index(report)["models"]:
+        raise ValueError(f"The report has no {name} models yet. To add them: {_resume(report)}")
     entry, run = _read_index(report)["models"][name], load_run(report / FOLD_0_RUN)
     file = report / FOLDER / f"{name}.npz"
     try:
@@ -78,6 +80,7 @@ def load(report: Path, name: str) -> LoadedRun:
             privacy=guarantee(report, name),
             agents=agents,
             consensus=evaluation.consensus(agents),
+            is_personal=name == PERSONAL,
         )
 
 

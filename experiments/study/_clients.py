@@ -30,7 +30,7 @@ def check(study: Study) -> None:
                 f"TaskData, {alternative}"
             )
         has_own_tests = has_own_tests or _has_own_tests(config, dataset)
-    if quantity.key.startswith("own_") and not has_own_tests:
+    if quantity.key.startswith(("own_", "personal_")) and not has_own_tests:
         raise ValueError(
             f"The study decides by {quantity.key}, but no agent holds a client that also has test "
             f"examples. Divide the data by client and test on the same clients, {alternative}"

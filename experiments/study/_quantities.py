@@ -74,7 +74,8 @@ class Quantity:
         """Whether the key is recorded only if the test examples have clients."""
         if self.metric is None or not self.is_of_task:
             return False
-        return self.key.startswith(("own_", f"consensus_{self.metric.name}_"))
+        prefixes = ("own_", "personal_", f"consensus_{self.metric.name}_")
+        return self.key.startswith(prefixes) and not self.key.endswith("_others")
 
     @property
     def sign(self) -> int:
@@ -117,6 +118,12 @@ class Quantity:
                 f"own_{key}_mean": f"mean {name} on own data",
                 f"own_{key}_worst": f"worst {name} on own data",
                 f"own_{key}_pooled": f"pooled {name} on own data",
+                f"own_{key}_others": f"{name} on other agents' data",
+                f"personal_{key}_mean": f"mean personal {name} on own data",
+                f"personal_{key}_worst": f"worst personal {name} on own data",
+                f"personal_{key}_pooled": f"pooled personal {name} on own data",
+                f"personal_{key}_own_distribution": f"personal {name} on the agent's own distribution",
+                f"personal_{key}_others": f"personal {name} on other agents' data",
                 f"consensus_{key}_mean": f"consensus {name} of the mean client",
                 f"consensus_{key}_worst": f"consensus {name} of the worst client",
             }

@@ -185,6 +185,7 @@ def _study(
     jobs = _any_jobs(study)  # Building their Configs checks them.
     _check_same_metrics(study, jobs)
     _check_timed_metrics(study, jobs)
+    _check_personal_metrics(study, jobs)
     return study
 
 
@@ -244,6 +245,18 @@ def _check_timed_metrics(study: Study, jobs: Sequence[Job]) -> None:
                 f"metrics lists {key}, but all agents are equally fast. Set seconds_per_step to a "
                 "list with one value per agent, or remove this metric."
             )
+
+
+def _check_personal_metrics(study: Study, jobs: Sequence[Job]) -> None:
+    """Raises ValueError if a method lacks the personal models that a metric of the plan evaluates."""
+    keys = [key for key in study.metrics if key in plan.personal_keys(study.defaults)]
+    without = [job.method for job in jobs if not job.config.personalize]
+    # Other metrics may have gaps, but the first one decides.
+    if keys and without and (keys[0] == study.metrics[0] or len(without) == len(jobs)):
+        raise ValueError(
+            f"metrics lists {keys[0]}, but the method {without[0]} has no personal models. Add "
+            "personalize = true to [settings], or remove this metric."
+        )
 
 
 def _check_inherited_rates(study: Study) -> None:

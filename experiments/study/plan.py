@@ -522,7 +522,18 @@ def comparable(config: Config | None = None) -> list[str]:
     """
     means = (f"{name}_mean" for name in losses_recorded())
     keys = (*SUMMARY, *_quantities.OF_CLOCK, *_quantities.BY_SPEED)
-    return [*_keys_of(config, keys), *losses_recorded(), *means]
+    return [*_keys_of(config, keys), *losses_recorded(), *means, *personal_keys(config)]
+
+
+def personal_keys(config: Config | None = None) -> list[str]:
+    """Returns the keys that the setting `personalize` can add to the end of a run."""
+    if config is None or config.task is None:
+        return [
+            "personal_accuracy_own_distribution",
+            "personal_accuracy_others",
+            "own_accuracy_others",
+        ]
+    return [key for metric in config.metrics() for key in metric.personal_keys]
 
 
 def _keys_of(config: Config | None, image_keys: Sequence[str]) -> list[str]:

@@ -19,12 +19,13 @@ from ccl_jax.models import load_pretrained
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import run_data
 from ccl_jax.runs.reporting import console
+from ccl_jax.runs.reporting.statistics import Difference
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.training import ridge
 from experiments import cli, export, predict, site, solar, trained
 from experiments._support import site_models
 from experiments.privacy_checks import _study
-from experiments.site_report import _images, _leakage, _results, _training, command
+from experiments.site_report import _images, _leakage, _personal, _results, _training, command
 from tests.data import dicom_files
 from tests.support import digits_of_sites, site_photos
 from tests.support.messages import assert_mentions
@@ -116,7 +117,12 @@ def test_the_table_equals_a_computation_from_the_stored_models(root, printed):
         assert {k: row[k] for k in expected} == {
             k: f"{100 * v.mean():.2f}" for k, v in expected.items()
         }
-        (line,) = [line for line in printed.splitlines() if line.startswith(SITES[number])]
+        line, second = [line for line in printed.splitlines() if line.startswith(SITES[number])]
+        is_right = cross_validated("personal", number) == labels
+        on_own, on_others = (100 * is_right[where].mean() for where in (own, ~own))
+        assert row["own_images_personal"] == f"{on_own:.2f}"
+        assert row["other_sites_images_personal"] == f"{on_others:.2f}"
+        assert second.split()[3] == f"{on_own:.1f}" and second.split()[-2] == row["recommended"]
         shown = line.split()[2:4] + line.split()[-3:]
         assert shown == [f"{100 * v.mean():.1f}" for v in list(expected.values())[:5]]
     classes = [
@@ -129,6 +135,46 @@ def test_the_table_equals_a_computation_from_the_stored_models(root, printed):
         found = [float(row[name] or "nan") for row in classes]
         np.testing.assert_allclose(found, 100 * values, atol=0.006)
     assert f"{100 * recall.mean():.1f}% together" in printed
+
+
+def test_a_report_without_personal_models_gets_them_when_it_is_resumed(root, printed, tmp_path):
+    old = shutil.copytree(root / "report", tmp_path / "old")
+    for file in old.rglob("personal*.npz"):
+        file.unlink()
+    index = json.loads((old / "final/models.json").read_text())
+    del index["models"]["personal"]
+    (old / "final/models.json").write_text(json.dumps(index))
+    flags = ["export", f"--run={old}", "--agent=personal:north", "--format=npz"]
+    assert export.main(flags) == 2
+    assert command.main(["report", f"--workdir={old}", "--resume"]) == 0
+    assert read_csv(old / "sites.csv") == read_csv(root / "report/sites.csv")
+    assert export.main([*flags, f"--output={tmp_path}/north.npz"]) == 0
+    exported, stored = np.load(tmp_path / "north.npz"), np.load(old / "final/personal.npz")
+    np.testing.assert_array_equal(exported["params/head/bias"], stored["params/head/bias"][1])
+
+
+@pytest.mark.parametrize(
+    "together, personal, width, expected",
+    [
+        (-3, -2, 2.5, "alone"),
+        (-4, -2, 5, "personal"),
+        (-3, 0, 1, "personal"),
+        (-3, -3, 5, "together"),
+        (2, 2.5, 1, "together"),
+        (2, 2.5, 0.2, "personal"),
+    ],
+)
+def test_the_recommendation(together, personal, width, expected):
+    """The first two arguments are the gains over training alone, in points."""
+
+    def difference(points):
+        return Difference(100, points / 100, (points - width) / 100, (points + width) / 100)
+
+    site_row = types.SimpleNamespace(own=types.SimpleNamespace(difference=difference(together)))
+    row = _personal.PersonalRow(
+        site_row, 0, difference(personal), difference(personal - together), 0
+    )
+    assert row.recommended == expected
 
 
 def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
@@ -196,7 +242,7 @@ def select(run, agent):
 
 def test_final_models_are_trained_on_all_images_and_loaded_by_name(root, printed, tmp_path, capsys):
     index = json.loads((root / "report/final/models.json").read_text())["models"]
-    assert [model["images"] for model in index.values()] == [163, 68, 50, 45]
+    assert [model["images"] for model in index.values()] == [163, 163, 68, 50, 45]
     files = sorted(root.glob("data/east/*/*"))
     pixels = np.stack([np.asarray(Image.open(file)) for file in files]) / 255
     module, variables = load_pretrained(str(root / "network"))
@@ -509,5 +555,5 @@ def test_an_interrupted_report_is_resumed_with_its_directory_alone(
     assert f"--workdir={tmp_path} --resume" in capsys.readouterr().err.splitlines()[-1]
     monkeypatch.setattr(console, "_COUNT_LINE_SECONDS", 0)
     assert command.main(["report", f"--workdir={tmp_path}", "--resume"]) == 0
-    assert "\n12 of 12 models after " in capsys.readouterr().err
+    assert "\n14 of 14 models after " in capsys.readouterr().err
     assert [folder.name for folder in (tmp_path / "models").iterdir()] == ["seed-4"]

@@ -68,6 +68,23 @@ def test_real_sites_equal_the_simulation(names, flags, digits, tmp_path):
     assert all(summary_of(tmp_path / name)["complete"] for name in names)
 
 
+def test_each_site_decides_whether_it_personalizes(digits, tmp_path):
+    data, flags = digits("abc"), ["--epochs=1"]
+    assert simulate(data, tmp_path / "simulated", *flags, "--personalize") == 0
+    real_sites.write_site_file(tmp_path, "abc")
+    by_site = [[*COMMON, *flags, *flags_of(x, data, tmp_path)] for x in "abc"]
+    by_site[0].append("--personalize")
+    real_sites.run_in_threads(by_site)
+    assert "personalization" not in summary_of(tmp_path / "b")
+    real_sites.run_in_threads([[f"--workdir={tmp_path / 'b'}", "--resume", "--personalize"]])
+    simulated = summary_of(tmp_path / "simulated")
+    assert simulated["personal_accuracy_mean"] > simulated["local_accuracy_mean"]
+    for site, name in enumerate("ab"):
+        summary, key = summary_of(tmp_path / name), f"personal_loss_site_{site}"
+        assert summary["complete"] and summary[key] == pytest.approx(simulated[key], abs=1e-5)
+        assert "personal_accuracy_others" not in summary
+
+
 @pytest.mark.slow
 def test_a_finished_run_is_extended_from_its_directories_alone(digits, tmp_path, capsys):
     data, flags = digits("abc"), [*COMPRESSED, "--schedule=constant"]

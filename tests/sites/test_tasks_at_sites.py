@@ -112,6 +112,24 @@ def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
     assert_close(ccl_jax.load_run(folder / "c").consensus, longer.consensus)
 
 
+def test_a_site_personalizes_like_the_simulation_and_without_the_others(folder, capsys):
+    flags = ["--task=shapes", "--epochs=1", "--batch_size=8", "--lr=0.01"]
+    simulate(folder, *flags, "--personalize")
+    simulation = ccl_jax.load_run(folder / "simulation", personal=True)
+    assert at_sites(folder, *flags) == [0, 0, 0]
+    assert site.main(["site", *flags, "--personalize", *site_flags(folder, "a")]) == 0
+    assert "personal model" in capsys.readouterr().out
+    scores = json.loads((folder / "a/scores.json").read_text())
+    assert scores["personalization"]["fine_tuning"][0] > 0
+    personal = ccl_jax.load_run(folder / "a", personal=True).variables()
+    # Normalized steps magnify the rounding errors of the joint training.
+    jax.tree.map(
+        lambda x, y: np.testing.assert_allclose(x, y, atol=0.03), personal, simulation.variables(0)
+    )
+    assert predict.main(["predict", f"--run={folder}/a", "--agent=personal"]) == 0
+    assert f"{scores['personal_loss']:#.4g}" in capsys.readouterr().out
+
+
 def test_private_sites_have_secret_noise_and_name_the_sums(folder):
     flags = ["--task=shapes", "--epochs=1", "--dp_epsilon=3", "--algorithm=tree-all-reduce"]
     flags.append("--compression=int8")

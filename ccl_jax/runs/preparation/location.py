@@ -59,6 +59,10 @@ class DataLocation:
             agents_at_once=config.agents_at_once,
         )
 
+    def own_tests(self) -> dict[int, tuple[int, range]]:
+        """Returns the site and the test images of each agent here; {} if all share the test images."""
+        return {}
+
     def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
         """Copies the agents' (params, model_state) to the host, as Flax variables."""
         params, model_state = plan.fetch(models)

@@ -50,7 +50,9 @@
                           the recommended preset renews its eigenvectors rarely, except in earlier runs
                           (`recommended_preset`, and `first_format` in program.json);
                           task.json has `sums` and `columns`, and a real site's run of a task has the
-                          files of `site_task_file`
+                          files of `site_task_file`;
+                          the setting `personalize`, with `personal_file` and the summary's entry
+                          `personalization`; a site report has personal models, which resuming adds
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -5,6 +5,7 @@ the sites by one value, `Sites`, and the training step sees only the batches of 
 """
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
@@ -140,6 +141,15 @@ class Sites(DataLocation):
         """Each model is evaluated at its own site."""
         assert isinstance(dataset, Dataset)
         return Evaluator(model, dataset, self, plan)
+
+    def own_tests(self) -> dict[int, tuple[int, range]]:
+        """The test images in this process are those of its sites, one site after another."""
+        ends = itertools.accumulate((self.all[site].tests for site in self.here), initial=0)
+        tests = dict(
+            zip(self.here, itertools.starmap(range, itertools.pairwise(ends)), strict=True)
+        )
+        sites = self.of_agents.tolist()
+        return {agent: (site, tests[site]) for agent, site in enumerate(sites) if site in tests}
 
     def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
         """Sites keep their models, so the result is empty."""

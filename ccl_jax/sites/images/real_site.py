@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import hashlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -109,7 +108,7 @@ def prepared(
 ) -> Iterator[tuple[Run, Callable[[], Summary]]]:
     """Waits until the run begins, and yields it with a function that trains it and returns its summary.
 
-    The links are open inside the context.
+    The links are open inside the context, until the joint training ends.
     """
     directory = RunDirectory(config.workdir or preparation.new_workdir(config))
     if config.workdir is None:
@@ -121,14 +120,22 @@ def prepared(
         with_epochs = not choose_epochs or config.resume
         site = make_site(config, dataset, connection, with_epochs, local.record, log)
         if local.resumed and (summary := trainer.read_result(local.resumed.config)) is not None:
-            yield local.resumed, functools.partial(site.finish_again, summary)
+            run = local.resumed
+            yield run, lambda: trainer.add_personal_models(run, site.finish_again(summary))
             return
 
         def prepare(entries: Entries) -> ImageTask:
             return ImageTask(local.resumed or local.build(entries), site.neighbors)
 
-        with site.joined(local.own, prepare) as task:
-            yield task.run, functools.partial(site.train, task)
+        with contextlib.ExitStack() as links:
+            task = links.enter_context(site.joined(local.own, prepare))
+
+            def train() -> Summary:
+                summary = site.train(task)
+                links.close()
+                return trainer.add_personal_models(task.run, summary)
+
+            yield task.run, train
 
 
 def serve(config: Config, connection: Connection) -> list[str]:

@@ -1,6 +1,5 @@
 """Evaluates each model at its own site, so that test images never leave a site."""
 
-import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
@@ -52,6 +51,8 @@ class _Sites(Protocol):
 
     def by_site(self, tree: PyTree) -> dict[int, PyTree]: ...
 
+    def own_tests(self) -> dict[int, tuple[int, range]]: ...
+
 
 class Evaluator:
     """Evaluates the models of sites; it is called like `evaluation.Evaluator`.
@@ -70,9 +71,7 @@ class Evaluator:
         self._evaluator, self._sites = evaluation.Evaluator(model, dataset), sites
         self.consensus: PyTree | None = None
         self._exchange = sites.exchange or InMemory(nx.path_graph(len(sites.all)))
-        ends = itertools.accumulate((sites.all[site].tests for site in sites.here), initial=0)
-        ranges = itertools.starmap(range, itertools.pairwise(ends))
-        self._tests = dict(zip(sites.here, ranges, strict=True))
+        self._tests = dict(sites.own_tests().values())
 
     def __call__(self, params: PyTree, model_state: PyTree) -> evaluation.Evaluation:
         """Evaluates the own models and the mean of all models, together with all reachable sites."""

@@ -35,11 +35,11 @@ def simulate(run: Run) -> dict[str, Any]:
     """Trains a run whose sites are all in this process, and returns its summary."""
     if run.config.on_divergence == "skip":
         # A simulation skips a step at all agents at once, which only the stacked step can do.
-        return trainer.execute(run)
+        return trainer.add_personal_models(run, trainer.execute(run))
     sites = run.data.sites
     assert isinstance(sites, Sites)
     graph = graph_of_sites(run.network.topology, sites.of_agents)
-    return trainer.execute_with(Training(run, InMemory(graph)))
+    return trainer.add_personal_models(run, trainer.execute_with(Training(run, InMemory(graph))))
 
 
 def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:

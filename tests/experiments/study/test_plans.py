@@ -26,7 +26,7 @@ def test_all_are_there():
     expected += " finetuning cifar10_small ccl_verdict which_method fast record equal_budget"
     expected += " paper paper_reduced first_look ccl_cost heart shakespeare equal_time"
     expected += " equal_time_rivals"
-    expected += " logit_adjustment"
+    expected += " logit_adjustment personal"
     assert set(catalogue.names()) == set(expected.split())
     assert {"digits", "fmnist", "cifar10"} <= {data for name, data in ALL if name == "first_three"}
 

@@ -1,0 +1,84 @@
+"""The public function that gives an agent a personal model."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ccl_jax import _messages, ranges
+from ccl_jax._library import examples, step_parts
+from ccl_jax._library.personalization.selection import NOT_PRIVATE, PersonalModel, adapt
+from ccl_jax.training import scorer
+from ccl_jax.training.step import TrainState
+
+PyTree = Any
+
+
+@_messages.python_names(_messages.LIBRARY_SPELLINGS)
+def personalize(
+    step: Callable[..., Any],
+    params: PyTree,
+    data: Any,
+    *,
+    model_state: PyTree = None,
+    groups: Any = None,
+    batch_size: int = 32,
+    seed: int = 0,
+) -> PersonalModel:
+    """Adapts a trained model to the training data of one agent. Nothing is sent.
+
+    It tries a shift of the logits by the agent's class frequencies, and then a short fine-tuning. Each
+    change is fitted to half of the examples, and kept only if it reliably lowers the loss on the other
+    half. An agent with fewer than 10 examples or groups keeps the shared model.
+    docs/personal.md describes the method and its limits.
+
+    The result is not differentially private, even if the step is.
+
+    Args:
+      step: The step from `make_train_step`. Its model, loss and trainable parameters are used, but not
+        its algorithm, learning rate or feature losses.
+      params: The trained parameters of one model, without an agents axis.
+      data: The agent's training examples, in a form that `evaluate` accepts. Never pass test examples.
+      model_state: The other variables of the model, which are not changed.
+      groups: `[examples]` integers or strings, such as the patient of each example. The examples of a
+        group stay in one half, and count as one observation.
+      batch_size: The number of examples per step.
+      seed: The seed of the halves and the batches.
+
+    Returns:
+      A named tuple with the personal `params`, and the chosen strengths `shift` and `fine_tuning`. Each
+      is between 0 and 1, and 0 if that change was not kept.
+
+    Raises:
+      ValueError: If the data or the groups do not fit the model.
+
+    Example:
+      >>> def apply_fn(params, x):
+      ...     return x @ params["kernel"] + params["bias"]
+      >>> _, step = ccl_jax.make_train_step(apply_fn, ccl_jax.graphs.make("ring", 4), optax.sgd(0.1))
+      >>> shared = {"kernel": jnp.eye(3), "bias": jnp.zeros(3)}
+      >>> x, y = np.random.default_rng(0).normal(size=(100, 3)), np.full(100, 2)
+      >>> personal = ccl_jax.personalize(step, shared, (x, y))
+      >>> personal.shift, ccl_jax.evaluate(step, personal.params, (x, y))["accuracy"]
+      (1.0, 1.0)
+    """
+    parts = step_parts.of(step)
+    ranges.check_range("batch_size", batch_size, ranges.COUNT)
+    ranges.check_range("seed", seed, ranges.SEED)
+    if isinstance(params, TrainState):
+        raise ValueError(
+            "params is a TrainState, which holds all agents. Pass the parameters of one model, such as "
+            "ccl_jax.consensus(ccl_jax.evaluation_params(step, state))."
+        )
+    variables = step_parts.initial_variables(params, model_state)
+    own = examples.held_out("data", data)
+    if groups is not None and np.shape(groups) != (own.size,):
+        raise ValueError(
+            f"groups has shape {list(np.shape(groups))}. Pass one group for each of the {own.size:,} "
+            "examples."
+        )
+    size = min(batch_size, parts.objective.microbatch_size or batch_size)
+    scorer.Scorer(parts, variables, own.batch(np.zeros((1, size), int)), ())  # Checks the shapes.
+    if parts.objective.privacy is not None:
+        _messages.warn(NOT_PRIVATE)
+    return adapt(parts, variables, own, size, groups, seed)

@@ -1,0 +1,103 @@
+"""Computes the personal models of a run, and records them with their scores."""
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import jax
+import numpy as np
+
+from ccl_jax._library.personalization import NOT_PRIVATE, PersonalModel
+from ccl_jax.devices import hosts
+from ccl_jax.randomness import seed_of
+from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.personal.images import ImageAgents
+from ccl_jax.runs.personal.tasks import TaskAgents
+from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting import console
+from ccl_jax.runs.reporting.personal import ENTRY
+from ccl_jax.runs.storage import personal_file
+
+Variables = dict[str, Any]
+Summary = dict[str, Any]
+
+
+class Agents(Protocol):
+    """The agents in this process. Their models are the entries of `LoadedRun.agents`."""
+
+    @property
+    def numbers(self) -> Sequence[int]:
+        """The number of each agent in the whole run."""
+
+    def adapt(self, agent: int, variables: Variables, seed: int) -> PersonalModel:
+        """Returns the personal model of the agent with this number and this model."""
+
+    def score(self, own: Variables, personal: Variables) -> dict[str, float]:
+        """Tests the models of all agents before and after personalization."""
+
+
+class Personal(NamedTuple):
+    """The personal models of the agents in this process.
+
+    Attributes:
+      params: Their parameters, with NumPy leaves `[agents, ...]`.
+      choices: The entry `ENTRY` of the summary.
+    """
+
+    params: Any
+    choices: dict[str, Any]
+
+
+def is_pending(config: Config, summary: Mapping[str, Any]) -> bool:
+    """Whether a finished run lacks the personal models that its settings ask for."""
+    is_saved = config.workdir is None or Path(config.workdir, personal_file.NAME).exists()
+    return config.personalize and not (ENTRY in summary and is_saved)
+
+
+def add(
+    run: Run, own: Variables, summary: Summary, stop: Callable[[], int]
+) -> tuple[Summary, Personal]:
+    """Personalizes the final models of a run, and writes them and the extended summary."""
+    agents: Agents = ImageAgents(run) if run.task is None else TaskAgents(run)
+    own, step = jax.device_get(own), summary["steps"]
+    personal = compute(run, agents, own, lambda: _check_stop(stop, step))
+    scores = agents.score(own, own | {"params": personal.params})
+    summary = summary | scores | {ENTRY: personal.choices}
+    if run.is_saved:
+        personal_file.write(run.directory, step, own["params"], personal.params)
+    run.directory.write_json("summary.json", summary)
+    return summary, personal
+
+
+def compute(
+    run: Run, agents: Agents, own: Variables, before_agent: Callable[[], None] = lambda: None
+) -> Personal:
+    """Personalizes the models `own`, one agent after another."""
+    config, models = run.config, []
+    if not config.quiet:
+        hosts.note("Computing personal models, without communication.")
+    shows_progress = config.progress and not config.quiet and hosts.is_first()
+    with console.counting(len(agents.numbers), "agent", shows_progress) as advance:
+        for position, agent in enumerate(agents.numbers):
+            before_agent()
+            variables = jax.tree.map(lambda x, position=position: x[position], own)
+            model = agents.adapt(agent, variables, seed_of(config.seed, agent))
+            models.append(model._replace(params=jax.device_get(model.params)))
+            advance(1)
+    choices: dict[str, Any] = {
+        "agents": list(agents.numbers),
+        "shift": [model.shift for model in models],
+        "fine_tuning": [model.fine_tuning for model in models],
+    }
+    if run.privacy is not None:
+        choices |= {"private": False, "statement": NOT_PRIVATE}
+        hosts.note(f"warning: {NOT_PRIVATE}")
+    params = jax.tree.map(lambda *leaves: np.stack(leaves), *(model.params for model in models))
+    return Personal(params, choices)
+
+
+def _check_stop(stop: Callable[[], int], step: int) -> None:
+    (signal,) = hosts.largest(stop())
+    if signal:
+        raise Stopped(signal, step)

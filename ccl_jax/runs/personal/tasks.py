@@ -1,0 +1,38 @@
+"""The agents of a run of a task, for personalization."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from ccl_jax._library.personalization import PersonalModel, adapt
+from ccl_jax.runs._loaded_task import join_variables, split_variables
+from ccl_jax.runs.preparation import Run
+
+Variables = dict[str, Any]
+
+
+class TaskAgents:
+    """Implements `_phase.Agents`.
+
+    Args:
+      run: The run of a task.
+      numbers: The agents whose examples this process has; by default, all.
+    """
+
+    def __init__(self, run: Run, numbers: Sequence[int] | None = None) -> None:
+        assert run.task is not None
+        self._task, self._shards = run.task, run.partition.indices
+        self.numbers = range(run.config.agents) if numbers is None else numbers
+
+    def as_variables(self, pair: tuple[Any, Any]) -> Variables:
+        """Converts `(params, model_state)` to the form of `LoadedRun.agents`."""
+        return join_variables(self._task.definition, *pair)
+
+    def adapt(self, agent: int, variables: Variables, seed: int) -> PersonalModel:
+        task, examples = self._task, self._task.dataset.train.select(self._shards[agent])
+        pair = split_variables(task.definition, variables)
+        batch_size = task.definition.eval_batch_size
+        return adapt(task.parts, pair, examples, batch_size, examples.groups, seed)
+
+    def score(self, own: Variables, personal: Variables) -> dict[str, float]:
+        pairs = (split_variables(self._task.definition, models) for models in (own, personal))
+        return self._task.evaluator.of_personal(*pairs)

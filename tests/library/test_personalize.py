@@ -1,0 +1,137 @@
+"""ccl_jax.personalize, on problems whose best personal model is known."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import ccl_jax
+
+RING = ccl_jax.graphs.make("ring", 4)
+# The best classifier for three equally frequent Gaussian classes, whose means are the unit vectors.
+SHARED = {"kernel": jnp.eye(3), "bias": jnp.zeros(3)}
+
+
+def linear(params, x):
+    return x @ params["kernel"] + params["bias"][None]
+
+
+def make_step(model=linear, **options):
+    return ccl_jax.make_train_step(model, RING, optax.sgd(0.1), **options)[1]
+
+
+STEP = make_step()
+
+
+def gaussians(size, frequencies, seed=0):
+    rng = np.random.default_rng(seed)
+    y = rng.choice(3, size, p=frequencies)
+    return (np.eye(3)[y] + rng.normal(size=(size, 3))).astype(np.float32), y
+
+
+def squared_error(outputs, targets):
+    return (outputs[:, 0] - targets) ** 2
+
+
+def offset_line(size=200, scale=1.0):
+    """The shared model lacks only this agent's offset."""
+    x = np.random.default_rng(0).normal(size=(size, 2)).astype(np.float32)
+    shared = {"kernel": scale * jnp.array([[3.0], [4.0]]), "bias": jnp.zeros(1)}
+    return shared, (x, scale * (x @ [3, 4] + 2).astype(np.float32))
+
+
+def test_skewed_labels_reach_the_loss_of_the_best_classifier():
+    frequencies = np.array([0.8, 0.15, 0.05])
+    personal = ccl_jax.personalize(STEP, SHARED, gaussians(1000, frequencies))
+    best, test = SHARED | {"bias": jnp.log(frequencies)}, gaussians(5000, frequencies, seed=1)
+    losses = [ccl_jax.evaluate(STEP, x, test)["loss"] for x in (best, personal.params, SHARED)]
+    assert personal.shift == 1 and losses[1] < losses[0] + 0.01 < losses[2] - 0.2
+
+
+def test_the_shift_of_a_single_logit_is_the_log_odds():
+    def loss_fn(logits, labels):
+        return optax.sigmoid_binary_cross_entropy(logits[:, 0], labels)
+
+    shared, labels = {"kernel": jnp.zeros((1, 1)), "bias": jnp.zeros(1)}, np.arange(500) % 10 > 0
+    data = (np.zeros((500, 1)), labels.astype(int))
+    personal = ccl_jax.personalize(make_step(loss_fn=loss_fn), shared, data)
+    assert (personal.shift, personal.fine_tuning) == (1, 0)
+    assert float(personal.params["bias"][0]) == pytest.approx(np.log(451 / 51))
+
+
+def test_a_hidden_bias_of_the_same_size_is_not_shifted():
+    def model(params, x):
+        return jax.nn.log_softmax(jnp.tanh(x + params["a_hidden"][None]) + params["bias"][None])
+
+    shared = {"a_hidden": jnp.zeros(3), "bias": jnp.zeros(3)}
+    data = gaussians(300, [0.9, 0.1, 0.0])
+    assert ccl_jax.personalize(make_step(model), shared, data).shift > 0
+    frozen = make_step(model, trainable={"a_hidden": True, "bias": False})
+    personal = ccl_jax.personalize(frozen, shared, data)
+    assert personal.shift == 0 and personal.fine_tuning > 0 and not personal.params["bias"].any()
+
+
+@pytest.mark.parametrize("scale", [1e-3, 1.0, 1e3])
+def test_fine_tuning_does_not_depend_on_the_units(scale):
+    shared, data = offset_line(scale=scale)
+    personal = ccl_jax.personalize(make_step(loss_fn=squared_error), shared, data)
+    assert (personal.shift, personal.fine_tuning) == (0, 1)
+    assert float(personal.params["bias"][0]) / scale == pytest.approx(2, abs=0.05)
+
+
+def test_the_change_is_at_most_half_of_the_norm():
+    shared, (x, y) = offset_line()
+    personal = ccl_jax.personalize(make_step(loss_fn=squared_error), shared, (x, y + 100))
+    change = optax.tree.norm(optax.tree.sub(personal.params, shared))
+    assert float(change) == pytest.approx(2.5, abs=0.05)
+
+
+@pytest.mark.parametrize("size", [1, 9, 12, 30])
+def test_small_agents_with_typical_data_lose_almost_nothing(size):
+    uniform = np.full(3, 1 / 3)
+    x, y = gaussians(5000, uniform, seed=100)
+    models = [ccl_jax.personalize(STEP, SHARED, gaussians(size, uniform, k)) for k in range(20)]
+    accuracies = [np.mean(linear(model.params, x).argmax(axis=1) == y) for model in models]
+    assert np.mean(accuracies) > np.mean(x.argmax(axis=1) == y) - 0.005
+    assert size > 9 or not any(model.shift or model.fine_tuning for model in models)
+
+
+def test_copies_of_a_few_examples_are_no_evidence_if_their_groups_are_known():
+    x, y = (np.repeat(each, 30, axis=0) for each in gaussians(6, np.full(3, 1 / 3)))
+    assert ccl_jax.personalize(STEP, SHARED, (x, y)).fine_tuning > 0
+    groups = np.repeat(list("abcdef"), 30)
+    assert ccl_jax.personalize(STEP, SHARED, (x, y), groups=groups)[1:] == (0, 0)
+
+
+def test_examples_of_weight_zero_have_no_effect():
+    shared, (x, y) = offset_line()
+    weights, step = np.arange(200) % 2, make_step(loss_fn=squared_error)
+    first, second = (
+        ccl_jax.personalize(step, shared, (x, np.where(weights, y, other), weights)).params
+        for other in (-50, 50)
+    )
+    jax.tree.map(np.testing.assert_array_equal, first, second)
+
+
+def test_bfloat16_parameters_keep_their_type():
+    shared = jax.tree.map(lambda x: x.astype(jnp.bfloat16), SHARED)
+    x, y = gaussians(200, [0.9, 0.1, 0.0])
+    personal = ccl_jax.personalize(STEP, shared, (x.astype(jnp.bfloat16), y))
+    assert personal.shift > 0 and personal.params["bias"].dtype == jnp.bfloat16
+
+
+def test_a_missing_value_keeps_the_shared_model_with_a_warning():
+    x, y = gaussians(100, [0.9, 0.1, 0.0])
+    x[7] = np.nan
+    with pytest.warns(UserWarning, match="missing values"):
+        assert ccl_jax.personalize(STEP, SHARED, (x, y))[1:] == (0, 0)
+
+
+def test_bad_arguments_are_explained():
+    data = gaussians(20, np.full(3, 1 / 3))
+    init, step = ccl_jax.make_train_step(linear, RING, optax.sgd(0.1))
+    with pytest.raises(ValueError, match="holds all agents"):
+        ccl_jax.personalize(step, init(SHARED, data[0]), data)
+    with pytest.raises(ValueError, match="one group for each of the 20"):
+        ccl_jax.personalize(step, SHARED, data, groups=[1, 2])
