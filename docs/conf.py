@@ -61,7 +61,7 @@ SECTIONS = {
             "after_training",
             "personal",
         ),
-        *("site_report", "sites", "privacy", "time", "studies", "extending"),
+        *("site_report", "sites", "secure_sums", "privacy", "time", "studies", "extending"),
         *("troubleshooting", "../examples/README"),
     ),
     "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),

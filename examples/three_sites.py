@@ -40,6 +40,7 @@ init, step = ccl_jax.make_train_step(
     "tree-all-reduce",
     hyperparameters={"optimizer": adam},
     loss_fn=next_character_loss,
+    secure_sums=True,  # A site learns only the total of the gradients.
 )
 example = train[0, :1, :-1]
 

@@ -126,19 +126,23 @@ def test_held_out_rows_are_not_trained_on(example):
     assert rows.train.max() < 90 * 65 <= rows.held_out.min()
 
 
+TWO_TEXTS = "--text=a=long.txt --text=b=long.txt"
+
+
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
         ("--steps=0", "--steps is 0"),
         ("--text=a=short.txt", "one --text with --sites"),
         ("--sites=sites.toml", "one --text with --sites"),
-        ("--text=short.txt --text=short.txt", "Pass NAME=FILE"),
-        ("--text=a=short.txt --text=a=short.txt", "a new name for each site"),
-        ("--text=a=short.txt --text=b=absent.txt", "Cannot read absent.txt"),
-        ("--text=a=short.txt --text=b=tiny/model.safetensors", "Pass a text file in UTF-8"),
-        ("--text=a=short.txt --text=b=short.txt", "The text of a has 2 tokens"),
+        (TWO_TEXTS, "at least three sites"),
+        (f"{TWO_TEXTS} --text=short.txt", "Pass NAME=FILE"),
+        (f"{TWO_TEXTS} --text=a=short.txt", "a new name for each site"),
+        (f"{TWO_TEXTS} --text=c=absent.txt", "Cannot read absent.txt"),
+        (f"{TWO_TEXTS} --text=c=tiny/model.safetensors", "Pass a text file in UTF-8"),
+        (f"{TWO_TEXTS} --text=c=short.txt", "The text of c has 2 tokens"),
         ("--text=a=long.txt --sites=absent.toml", "Cannot read the site file"),
-        ("--text=a=long.txt --text=b=long.txt --workdir=.", "has the sites a, b, c"),
+        (f"{TWO_TEXTS} --text=d=long.txt --workdir=.", "has the sites a, b, c"),
         ("--model=.", "has no config.json"),
     ],
 )

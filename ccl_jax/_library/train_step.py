@@ -77,6 +77,7 @@ def make_train_step(
     microbatch_size: int | None = None,
     agents_at_once: int | None = None,
     speeds: Speeds | None = None,
+    secure_sums: bool = False,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
@@ -180,6 +181,10 @@ def make_train_step(
         device form one group. A CPU always computes one agent at a time.
       speeds: The `Speeds` of the agents and links. A `Clock` can then model the time from the step's
         metrics, and an asynchronous algorithm follows them. Real sites do not use them.
+      secure_sums: Whether real sites mask their gradients and validation scores, so that the others
+        learn only the totals. It requires "tree-all-reduce" without compression, and at least three
+        sites. A simulation computes plain sums, which are equal up to rounding. See
+        docs/secure_sums.md.
 
     Returns:
       The pair `(init, step)`.
@@ -261,6 +266,7 @@ def make_train_step(
         local_steps=local_steps,
         gossip_steps=gossip_steps,
         speeds=speeds,
+        secure_sums=secure_sums,
         checking=checking,
     )
     if privacy is not None:

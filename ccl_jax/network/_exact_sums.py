@@ -106,6 +106,8 @@ class ExactSums(RoundState):
         selected = jax.tree.unflatten(structure, [lossy.get(k) for k in range(len(leaves))])
         compressor = self._fit_compressor(selected, lead=1) if lossy else None
         division = _tree_sums.divide(shallowest_trees(network.topology), exact, lossy, compressor)
+        if network.secure_sums:
+            division = _tree_sums.with_masks(division, gradients=sum(chosen))
         network.sizes[name] = sum(division.plan.share_bytes)
         self._accounts.tree_sum(name, division.plan, self.active)
 

@@ -24,11 +24,14 @@ class Division(NamedTuple):
       plan: The plan for the tiles of the compressed leaves, followed by the exact leaves.
       tilings: The tiling of each compressed leaf.
       compressor: Compresses one tile of each of these leaves; None if there are none.
+      gradients: The number of leaves that could be compressed. In a secure sum, they come first, and
+        have a scale of their own.
     """
 
     plan: Plan
     tilings: Mapping[int, _tiles.Tiling | _tiles.Whole]
     compressor: Piecewise | None
+    gradients: int = 0
 
     def split(self, lossy: Leaves) -> Leaves:
         """Returns leaves `[agents, ...]` as `[agents, tiles, ...]`."""
@@ -56,6 +59,13 @@ def divide(
     tiles = [jax.ShapeDtypeStruct((x.count, *x.tile), lossy[k].dtype) for k, x in tilings.items()]
     plan = _sum_plan.make_plan(trees, _sum_plan.summands_of(tiles + rest, of_tiles))
     return Division(plan, tilings, of_tiles)
+
+
+def with_masks(division: Division, gradients: int) -> Division:
+    """Returns the division of a secure sum. Its partial sums have twice the bytes of its total."""
+    plan = division.plan
+    summands = tuple(Summand(units, 3 * unit_bytes // 2) for units, unit_bytes in plan.summands)
+    return division._replace(plan=plan._replace(summands=summands), gradients=gradients)
 
 
 class Delays(NamedTuple):

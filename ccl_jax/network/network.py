@@ -68,6 +68,7 @@ class Network(Setup):
         Compression can then be combined with dropped messages.
       compresses_pieces: Whether `Round.send` and `Round.reply` compress the layers of a stacked
         parameter separately.
+      secure_sums: Whether real sites mask their sums. A simulation then counts their larger messages.
       speeds: The `Speeds` of the agents and links, or None if the time is not modelled.
 
     Raises:

@@ -37,6 +37,12 @@ class TalkSettings:
         "initial reference of compressed differences: model (the initial one) or zero",
         ranges.one_of(("model", "zero")),
     )
+    secure_sums: bool = setting(
+        False,
+        "mask each site's gradient, so that the other sites learn only the total; requires "
+        "tree-all-reduce or --preset=recommended, and at least three sites",
+        keyword_only=True,
+    )
 
 
 class Setup(TalkSettings):

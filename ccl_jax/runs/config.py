@@ -70,6 +70,7 @@ class Config(
       epochs: The number of epochs.
       personalize: Whether each agent also gets a model that is adapted to its own data.
       seed: The seed of all random choices.
+      secure_sums: Whether real sites mask their gradients, so that the others learn only the total.
       dp_epsilon: The privacy budget of each training image or patient; None for no differential privacy.
       workdir: The run directory. The default is a new one under `runs/`.
       resume: Whether to continue the run in `workdir`.

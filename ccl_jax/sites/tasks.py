@@ -89,6 +89,7 @@ def _prepare(
         sum_over_sites,
         topology=preparation.make_topology(config),
         workdir=directory.path,
+        secure_sums=config.secure_sums,
         **{name: connection[name] for name in _OF_SUMS if name in connection},
     )
     name = connection["name"]

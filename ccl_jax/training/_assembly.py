@@ -13,6 +13,7 @@ from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network, events
 from ccl_jax.network.compression import make as make_compressor
 from ccl_jax.network.low_bit import Codec
+from ccl_jax.training import secure_sums
 from ccl_jax.training.objective import Objective
 
 
@@ -61,6 +62,8 @@ def assemble(
         **network_options,
     )
     objective = objective.on(network)
+    if network.secure_sums:
+        secure_sums.check(method, network, objective, gossip_batch_stats)
     objective.check_cross_neighbors()
     if network.compressor and network.faults.drop and needs.foreign(objective.needs):
         raise ValueError(

@@ -43,12 +43,27 @@ def batch_statistics(
     ]
 
 
+def unaveraged(
+    model: FunctionalModel, params: PyTree, model_state: PyTree, inputs: PyTree
+) -> list[str]:
+    """Returns those of the `batch_statistics` that `select` omits."""
+    leaves = jax.tree.leaves_with_path(model_state)
+    omitted = {trees.name_of(path) for path, leaf in leaves if not _is_averaged(leaf)}
+    if not omitted:
+        return []
+    return [x for x in batch_statistics(model, params, model_state, inputs) if x in omitted]
+
+
+def _is_averaged(leaf: Any) -> bool:
+    return any(jnp.issubdtype(leaf.dtype, kind) for kind in _AVERAGED)
+
+
 def select(model_state: PyTree, is_updated: list[bool]) -> dict[int, jax.Array]:
     """Returns the updated numeric leaves as floating-point arrays, by their position."""
     return {
         position: leaf.astype(trees.sum_type(leaf))
         for position, leaf in enumerate(jax.tree.leaves(model_state))
-        if is_updated[position] and any(jnp.issubdtype(leaf.dtype, kind) for kind in _AVERAGED)
+        if is_updated[position] and _is_averaged(leaf)
     }
 
 

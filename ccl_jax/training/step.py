@@ -28,7 +28,14 @@ from ccl_jax.losses import Batch, needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, OutlineNetwork, Round, Traffic
 from ccl_jax.network.round import StepInputs
-from ccl_jax.training import batch_statistics, example_weights, logit_adjustment, private_step, sam
+from ccl_jax.training import (
+    batch_statistics,
+    example_weights,
+    logit_adjustment,
+    private_step,
+    sam,
+    secure_sums,
+)
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.feature_exchange import (
     KnownModels,
@@ -400,6 +407,8 @@ def make_step(
 
         # 5. Apply the local update, for example Nesterov momentum.
         is_updated = batch_statistics.updated_leaves(model, *shapes)
+        if network.secure_sums:
+            secure_sums.check_model_state(batch_statistics.unaveraged(model, *shapes))
         params, algorithm_state, statistics, used = phases.update(
             algorithm,
             grads,

@@ -146,7 +146,8 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "best model",
         "result steps",
     }
-    only_otherwise |= {"sum over sites", "SUM"}
+    only_otherwise |= {"sum over sites", "SUM", "public keys"}
+    only_otherwise |= set(re.findall(r"`(masked [^`]+)`", first_cells))
     found.add("ALIVE")  # A fast run can end before the first one.
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
     rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]

@@ -52,7 +52,8 @@
                           task.json has `sums` and `columns`, and a real site's run of a task has the
                           files of `site_task_file`;
                           the setting `personalize`, with `personal_file` and the summary's entry
-                          `personalization`; a site report has personal models, which resuming adds
+                          `personalization`; a site report has personal models, which resuming adds;
+                          the setting `secure_sums`, with which a validation has one entry for all sites
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

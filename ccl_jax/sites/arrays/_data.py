@@ -148,11 +148,17 @@ class SiteData:
 
     def rows_of(self, sizes: Sequence[int], site: int, step: int, batch: Any) -> np.ndarray:
         """Returns the numbers of the examples in one of the `batches`, unless the run is private."""
-        epoch, position = divmod(step, self._epoch_steps(sizes))
+        epoch, position = divmod(step, self.epoch_steps(sizes))
         rows, _ = self._order(sizes, site, epoch)
         return rows[position] if self.is_whole_batch else rows[position][batch.origin[1][0]]
 
-    def _epoch_steps(self, sizes: Sequence[int]) -> int:
+    def has_constant_batch(self, sizes: Sequence[int], site: int) -> bool:
+        """Whether every batch holds all examples, unless the run is private."""
+        _, mask = self._order(sizes, site, 0)
+        return bool((mask.sum(axis=1) == self._size).all())
+
+    def epoch_steps(self, sizes: Sequence[int]) -> int:
+        """Returns the number of steps of an epoch."""
         return self._ordered.steps if self._ordered else -(-max(sizes) // self._batch_size)
 
     def _order(self, sizes: Sequence[int], site: int, epoch: int) -> tuple[np.ndarray, np.ndarray]:
@@ -170,7 +176,7 @@ class SiteData:
         order = functools.lru_cache(maxsize=2)(functools.partial(self._order, sizes, site))
 
         def batch_of(step: int) -> batching.Batch:
-            epoch, position = divmod(step, self._epoch_steps(sizes))
+            epoch, position = divmod(step, self.epoch_steps(sizes))
             rows, mask = (x[None, position] for x in order(epoch))
             source_epoch = 0 if self._repeats_first_epoch else epoch
             if length == self._batch_size:

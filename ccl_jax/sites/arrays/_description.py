@@ -84,6 +84,8 @@ def describe(
     }
     if parts.objective.logit_adjustment:  # The descriptions of earlier runs lack this key.
         settings["logit_adjustment"] = parts.objective.logit_adjustment
+    if parts.network.secure_sums:  # Likewise.
+        settings["secure_sums"] = True
     local = {}
     if validation is not None:
         values = (

@@ -270,6 +270,7 @@ def train_at_site(
         patience_seconds=patience,
         min_sites=min_sites,
         proxy=proxy_of(proxy),
+        secure_sums=parts.network.secure_sums,
     )
     options = _task.Options(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating

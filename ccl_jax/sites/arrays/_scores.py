@@ -21,6 +21,9 @@ from ccl_jax.training import scores
 
 Row = dict[str, Any]
 
+ALL_SITES = "all"
+"""With secure sums, the only key of "sites", whose entry is the total."""
+
 
 class Criterion(NamedTuple):
     """The metric that selects the best model, and "min" or "max"."""

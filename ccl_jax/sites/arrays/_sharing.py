@@ -59,12 +59,14 @@ class Pooled(NamedTuple):
       class_metrics: The class metrics of all sites with a finite loss, as JSON.
       best: The best earlier validation.
       lacks_best: Whether a site has saved a later one than `best`, which has not arrived.
+      totals: With secure sums, the entry that replaces the scores of the `reports`, by its key.
     """
 
     reports: dict[int, Report]
     class_metrics: dict[str, float | None]
     best: Row | None
     lacks_best: bool = False
+    totals: Mapping[str, Any] = {}
 
 
 class Best(NamedTuple):

@@ -42,6 +42,7 @@ def sum_over_sites(
     listen: str | None = None,
     patience: float = PATIENCE_SECONDS,
     proxy: str | None = None,
+    secure_sums: bool = False,
 ) -> PyTree:
     """Sums a pytree over all real sites, for example to standardise their inputs before training.
 
@@ -52,13 +53,13 @@ def sum_over_sites(
     `workdir` to `train_at_site`. A site that has missed or lost the sum then receives it from a
     neighbour, even while the others train.
 
-    The values are encrypted between neighbours, but are neither masked nor noised:
+    The values are encrypted between neighbours, but no noise is added:
 
     - All sites learn the sum, and the names, shapes, dtypes and axis labels of the leaves. Each can
       subtract its own values, so with two sites it learns those of the other.
-    - The values are added along a spanning tree of the graph, whose root is the first site by name. A
-      site sees the partial sum of each subtree below it, and thus the exact values of a neighbour that
-      is a leaf. On a full graph, the first site sees the values of every site.
+    - Without `secure_sums`, a site also sees the partial sum of each subtree below it in a spanning
+      tree, and thus the exact values of a neighbour that is a leaf. The root is the first site by name.
+      On a full graph, it sees the values of every site.
     - Differential privacy of the training does not cover the sum, or its effect on the model.
 
     Args:
@@ -77,6 +78,8 @@ def sum_over_sites(
       patience: The seconds for which a site that has the sum waits for its neighbours to store it, and
         for which a site with invalid values waits to tell the others.
       proxy: The HTTP proxy through which this site dials its neighbours, as for `train_at_site`.
+      secure_sums: Whether to mask the values, so that the other sites learn only the sum. It requires
+        at least three sites, all of which must pass it. See docs/secure_sums.md.
 
     Returns:
       The sums, in the structure of `values`. Floating-point arrays are added and returned as NumPy
@@ -133,6 +136,7 @@ def sum_over_sites(
         listen=listen,
         patience_seconds=patience,
         proxy=proxy_of(proxy),
+        secure_sums=secure_sums,
     )
     summands = _summands(values, name, len(file.entries))
     directory = RunDirectory(workdir or Path("runs") / name)

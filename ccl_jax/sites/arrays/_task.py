@@ -135,11 +135,16 @@ class ArrayTask(Task):
             directory.write_json("summary.json", summary)
         return summary
 
-    def items(self, step: int) -> Iterator[PyTree]:
-        batches = self._data.batches(self._sizes, self._site, range(step, self._options.steps))
-        for number, batch in enumerate(batches, step):
+    def items(self, step: int, epoch_offset: int) -> Iterator[PyTree]:
+        offset = epoch_offset and epoch_offset * self._data.epoch_steps(self._sizes)
+        steps = range(offset + step, offset + self._options.steps)
+        batches = self._data.batches(self._sizes, self._site, steps)
+        for number, batch in enumerate(batches, steps.start):
             self._last_batch = number, batch
             yield batch
+
+    def has_constant_batch(self) -> bool:
+        return self._data.has_constant_batch(self._sizes, self._site)
 
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)

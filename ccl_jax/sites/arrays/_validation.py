@@ -17,6 +17,7 @@ from ccl_jax.sites.arrays._early_stopping import EarlyStopping, Plateau
 from ccl_jax.sites.arrays._old_sharing import OldSharing
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._scores import Criterion, Row
+from ccl_jax.sites.arrays._secure_sharing import SecureSharing
 from ccl_jax.sites.arrays._sharing import Best, Contribution, Sharing
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.sites.driver.task import PyTree
@@ -107,12 +108,14 @@ class Validation:
     def run(self, step: int, trained: PyTree, model_state: PyTree, is_last: bool) -> Verdict:
         """Validates a model with the other sites, and saves it if it is the best."""
         model = self._program.complete(trained, model_state)
-        pooled = self._sharing.pool(self._contribution(step, model))
+        contribution = self._contribution(step, model)
+        pooled = self._sharing.pool(contribution)
         self._best = self._migrated(pooled.best)
         sites = {str(site): report["scores"] for site, report in pooled.reports.items()}
+        sites |= pooled.totals
         row = self._migrated({"step": step, "sites": sites, "pooled": pooled.class_metrics})
         assert row is not None
-        shown = self._describe(row)
+        shown = self._describe(row, contribution.report["scores"])
         _step_logs.write_row(self._directory.path / VALIDATION_FILE, shown)
         criterion = self.options.criterion
         improves = None if pooled.lacks_best else _scores.improves(row, self._best, criterion)
@@ -157,6 +160,8 @@ class Validation:
     @property
     def _sharing(self) -> Sharing | OldSharing:
         """The form of the messages is known only once the sites have agreed on the run."""
+        if self._exchange.is_secure:
+            return SecureSharing(self._exchange, self._scorer.zeros(), self.options.metrics)
         kind = OldSharing if self._exchange.uses_old_messages else Sharing
         return kind(self._exchange, self._scorer.zeros().counts, self.options.metrics)
 
@@ -175,21 +180,26 @@ class Validation:
         is_counted = _scores.has_finite_loss(report["scores"])
         return Contribution(report, counts if is_counted else {}, self._best, self._saved_best())
 
-    def _describe(self, row: Row) -> dict[str, Any]:
-        """Returns a validation in the form in which users see it."""
+    def _describe(self, row: Row, own: Any = None) -> dict[str, Any]:
+        """Returns a validation in the form in which users see it.
 
-        def means(sites: Any) -> dict[str, float]:
-            return {name: _scores.pooled_mean(row, sites, name) for name in self._scorer.names}
-
+        With secure sums, the row lacks this site's entry, which is then `own` if it is known.
+        """
         sites, here = row["sites"], str(self._site)
-        local = means([here]) | sites[here]["class_metrics"] if here in sites else None
-        shown = {"step": row["step"], "local": local}
+        known = row | {"sites": ({here: own} if own else {}) | sites}
+
+        def means(chosen: Any) -> dict[str, float]:
+            return {name: _scores.pooled_mean(known, chosen, name) for name in self._scorer.names}
+
+        entry = known["sites"].get(here)
+        shown = {"step": row["step"], "local": entry and means([here]) | entry["class_metrics"]}
         if self.options.is_shared:
-            shown |= {"pooled": means(sites) | row["pooled"], "sites": len(sites)}
+            count = len(self._names) if _scores.ALL_SITES in sites else len(sites)
+            shown |= {"pooled": means(sites) | row["pooled"], "sites": count}
         invalid = {
-            self._names.get(site, site): names
-            for site in sites
-            if (names := _scores.non_finite(row, site))
+            self._names.get(site, "some site"): names
+            for site in known["sites"]
+            if (names := _scores.non_finite(known, site))
         }
         return plain(shown | ({"non_finite": invalid} if invalid else {}))
 
@@ -209,6 +219,11 @@ class Validation:
                 "validation data for missing values and invalid labels. If they are correct, training "
                 "has diverged."
                 for site, names in shown["non_finite"].items()
+            ]
+        if self._exchange.is_secure and len(self._exchange.members) < len(self._names):
+            return [
+                "With secure sums, a validation needs all sites. This one is not pooled, and affects "
+                "neither the best model nor early stopping."
             ]
         if shown.get("sites") == 0:
             return ["No connected site has validation data. Pass validation at one site or more."]

@@ -77,7 +77,7 @@ def remedies_of(
 ) -> Remedies:
     """Returns the remedies for a slow link that pass the checks of a new run."""
 
-    if method is None:
+    if method is None or network.secure_sums:
         return Remedies()
 
     def accepts(

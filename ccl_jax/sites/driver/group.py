@@ -8,6 +8,9 @@ does not suffice, if an absent site returns, or, with --min_sites, if a member i
 2. The connected sites exchange `Offer`s over the links that are up. If they are too few, they wait.
 3. All continue from the most advanced state, which `replicas` passes to those that lack it.
 
+With secure sums, a new process always regroups, and every group agrees on new keys. A restarted site
+could otherwise send other values under a mask that it has used before.
+
 Any failure during these steps starts another view. A sum needs a message of every member in the same
 view, and a site is in one view at a time. Two majorities share a site, so only one group can advance.
 """
@@ -25,10 +28,16 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.link import NEW_VIEW, Link
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver import key_agreement
 from ccl_jax.sites.driver.absences import History
+from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.neighbors import START, Neighbors
+from ccl_jax.training import secure_sums
 
 _POLL_SECONDS = 0.05
+
+# The number of an example in such a late epoch still fits into 64 bits.
+_EPOCH_OFFSETS = 1 << 28
 
 
 class Regroup(Exception):
@@ -75,7 +84,7 @@ class Offer(NamedTuple):
 class Group(Neighbors):
     """The exchange of a site whose method keeps the same state at all sites.
 
-    `min_sites` is that of the `Connection`. `Neighbors` documents the other arguments.
+    `Neighbors` documents the arguments, some of which are taken from the `connection`.
 
     Attributes:
       membership: The last group that this site has joined.
@@ -83,16 +92,12 @@ class Group(Neighbors):
     """
 
     def __init__(
-        self,
-        node: Node,
-        graph: nx.Graph,
-        patience_seconds: float,
-        stops_together: bool,
-        note: Callable[[str], None],
-        min_sites: int | None,
+        self, node: Node, graph: nx.Graph, connection: Connection, note: Callable[[str], None]
     ) -> None:
-        super().__init__(node, graph, patience_seconds, stops_together, note)
-        self.membership, self.is_formed = Membership(), True
+        super().__init__(node, graph, connection.patience_seconds, connection.is_temporary, note)
+        self._connection, self.is_secure = connection, connection.secure_sums
+        self.membership, self.is_formed = Membership(), not self.is_secure
+        min_sites = connection.min_sites
         self._gives_up, self._min_sites = min_sites is not None, int(min_sites or len(graph))
         self._view, self._has_changed_view = 0, False
 
@@ -117,7 +122,7 @@ class Group(Neighbors):
             members.remove_edges_from(change["links"])
         self.set_members(members)
         self._view = self.membership.view
-        self.is_formed = can_repeat and len(members) >= self._min_sites
+        self.is_formed = can_repeat and len(members) >= self._min_sites and not self.is_secure
         for neighbor, link in self.links.items():
             link.is_dropped = not members.has_edge(self._node.site, neighbor)
 
@@ -145,7 +150,29 @@ class Group(Neighbors):
             if b not in offers[a].neighbors or a not in offers[b].neighbors
         )
         self.set_members(members)
+        if self.is_secure:
+            self.masks = key_agreement.with_new_keys(self, self._connection)
         return offers
+
+    def require_all_sites(self) -> None:
+        if absent := sorted(self.graph.nodes - self.members.nodes):
+            self._note(
+                f"Waiting for {self._names(absent)}, because this secure sum needs all sites."
+            )
+            self._wait_for_change()
+
+    @property
+    def epoch_offset(self) -> int:
+        """The number of epochs by which the members move on in the order of their examples.
+
+        A step may be repeated without a site, also after a restart from old checkpoints. With the same
+        batches, the difference of the two secure totals would be that site's gradient. Each set of
+        members therefore has batches of its own.
+        """
+        absent = sorted(self.graph.nodes - self.members.nodes)
+        if not self.is_secure or not absent:
+            return 0
+        return 1 + int(frames.checksum(absent), 16) % _EPOCH_OFFSETS
 
     def join(self, leader: Offer) -> None:
         """Completes `form`, once this site has the state of the `leader`."""
@@ -157,7 +184,7 @@ class Group(Neighbors):
         self.membership, self.is_formed = Membership(self._view, leader.step, history), True
         if absent:
             self._note(f"warning: Continuing without {self._names(absent)} after step {step}.")
-        else:
+        elif leader.step != START or not self.is_secure:
             self._note(f"Continuing with all sites after step {step}.")
 
     def complete_step(self) -> None:
@@ -170,6 +197,7 @@ class Group(Neighbors):
 
     def _enter_view(self) -> list[int]:
         """Moves all links to a new view, and returns the neighbours that are ready."""
+        self.masks = None
         self.begin_waiting()
         while True:
             self._raise_if_neighbor_finished()
@@ -198,11 +226,14 @@ class Group(Neighbors):
         strict = [site for site, offer in offers.items() if offer.min_sites > len(offers)]
         if not strict:
             text += " In a private run, a site without a checkpoint does not count."
-        elif len(offers) > len(self.graph) / 2:
+        elif len(offers) >= self._smallest_group:
             text += f" To continue, restart {self._names(strict)} with --min_sites={len(offers)}."
         self._note(
             f"{text} If the others have finished, restart a finished neighbour with --serve."
         )
+        self._wait_for_change()
+
+    def _wait_for_change(self) -> NoReturn:
         while True:
             self._raise_if_ended()
             for neighbor, link in self.links.items():
@@ -243,14 +274,18 @@ class Group(Neighbors):
     def _may_continue_without_sites(self) -> bool:
         return self._gives_up
 
+    @property
+    def _smallest_group(self) -> int:
+        """The smallest valid value of `min_sites`."""
+        majority = len(self.graph) // 2 + 1
+        return max(majority, secure_sums.FEWEST_SITES) if self.is_secure else majority
+
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))
 
     def _advice_on_loss(self, neighbor: int) -> str:
-        majority, others = (
-            len(self.graph) // 2 + 1,
-            self.graph.subgraph(self.graph.nodes - {neighbor}),
-        )
+        majority = self._smallest_group
+        others = self.graph.subgraph(self.graph.nodes - {neighbor})
         remaining = nx.node_connected_component(others, self._node.site)
         if self._gives_up or self.stops_together or len(remaining) < majority:
             return ""

@@ -25,12 +25,20 @@ from ccl_jax.sites._transport import comparison, diagnosis, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.session import Process
-from ccl_jax.sites.driver import fingerprints, history, life, run_identity, stored_sums
+from ccl_jax.sites.driver import (
+    fingerprints,
+    history,
+    key_agreement,
+    life,
+    run_identity,
+    stored_sums,
+)
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
+from ccl_jax.sites.driver.step import secure_sums
 from ccl_jax.sites.driver.stored_sums import StoredSum
 
 _POLL_SECONDS = 0.02
@@ -158,7 +166,13 @@ class JointSum:
 
         neighbors.start({})
         neighbors.begin_step(0)
-        sums = neighbors.total("sum over sites", {node.site: self._summands.arrays})
+        if self._connection.secure_sums:
+            # A restarted site repeats its messages, so it needs the same masks for the same values.
+            context = f"sum {_id_of(roster)} of {self._own.digest}"
+            neighbors.is_secure = True
+            neighbors.masks = key_agreement.for_fixed_values(neighbors, self._connection, context)
+        values = {node.site: self._summands.arrays}
+        sums = secure_sums.total_of_all_sites(neighbors, "sum over sites", values)
         while any(link.has_unsent for link in process.links.values()):
             time.sleep(_POLL_SECONDS)
         return {

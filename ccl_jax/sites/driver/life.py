@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -103,10 +104,12 @@ class Site:
         if call is not None:
             call.id = handover.id or call.id
             call.attach(self.node)
-        common = (self.node, graph, connection.patience_seconds, connection.is_temporary, log.note)
-        self.neighbors = (
-            Group(*common, connection.min_sites) if has_common_state else Neighbors(*common)
-        )
+        self.neighbors: Neighbors
+        if has_common_state:
+            self.neighbors = Group(self.node, graph, connection, log.note)
+        else:
+            waiting = (connection.patience_seconds, connection.is_temporary)
+            self.neighbors = Neighbors(self.node, graph, *waiting, log.note)
 
     @contextlib.contextmanager
     def joined(self, own: OwnData, prepare: Callable[[Entries], Task]) -> Iterator[Any]:
@@ -135,6 +138,7 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         self._check_batch_size(task)
+        self._check_protection(task)
         if (failure := stored_failure.read(self._directory)) is not None:
             self.neighbors.recall(failure)
         recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
@@ -268,6 +272,24 @@ class Site:
             )
         return task
 
+    def _check_protection(self, task: Task) -> None:
+        """Warns if the neighbours can see this site's gradients, or refuses settings that allow it."""
+        connection = self._connection
+        if task.is_private:
+            return
+        if not connection.secure_sums and self._record is None:
+            self._log.note(
+                "warning: This site's neighbours can see its gradients, and may be able to reconstruct "
+                "its examples. To prevent that, use tree-all-reduce with --secure_sums."
+            )
+        may_shrink = (connection.min_sites or math.inf) < len(connection.entries)
+        if connection.secure_sums and may_shrink and task.has_constant_batch():
+            raise ValueError(
+                "Every batch of this site holds all its examples, so a secure sum that is repeated "
+                "without another site could reveal that site's gradient. Pass a smaller --batch_size "
+                "at all sites, or remove --min_sites."
+            )
+
     def _check_batch_size(self, task: Task) -> None:
         """Reports or refuses a change of the site's batch size since its last start."""
         if self._record is None:
@@ -352,6 +374,7 @@ def make_node(
     entries, site = connection.entries, connection.site
     names = [entry.name for entry in entries]
     settings = {**settings, "the list of sites": names, "agents": list(connection.agents)}
+    settings["secure_sums"] = connection.secure_sums
     links = {neighbor: Link(names[neighbor]) for neighbor in sorted(graph[site])}
     # A neighbour with a problem reconnects every second, so each warning is shown only once.
     warn = functools.lru_cache(maxsize=64)(log.note)

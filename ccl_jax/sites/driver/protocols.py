@@ -96,6 +96,11 @@ class LinkProtocol:
         """Whether a checkpoint of the current position could continue from the neighbours' logs."""
         return True
 
+    @property
+    def epoch_offset(self) -> int:
+        """The argument of `Task.items`."""
+        return 0
+
     def _may_abandon(self, step: int) -> bool:
         """Whether the current state is needed if something fails after the next one is computed."""
         return step + 1 == self._task.steps or self._task.needs_state(step)
@@ -130,6 +135,8 @@ class GroupProtocol(LinkProtocol):
         self.needs_whole_logs = not replicas.is_replaceable(position.state)
         step_bytes = sum(x.nbytes for x in jax.tree.leaves(position.state.params))
         self._logged_steps = max(1, _SHORT_LOG_BYTES // (step_bytes + _STEP_OVERHEAD_BYTES))
+        if group.is_secure:  # A restarted site never repeats steps.
+            self._logged_steps = 1
 
     def attempt(self, train: Callable[[], None]) -> None:
         try:
@@ -192,6 +199,11 @@ class GroupProtocol(LinkProtocol):
     @property
     def can_repeat(self) -> bool:
         return self._group.is_formed
+
+    @property
+    def epoch_offset(self) -> int:
+        # A private step that is repeated has no data, and new noise.
+        return 0 if self._task.is_private else self._group.epoch_offset
 
     @property
     def _local_steps(self) -> int:

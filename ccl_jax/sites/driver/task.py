@@ -80,8 +80,15 @@ class Task(abc.ABC):
         return state
 
     @abc.abstractmethod
-    def items(self, step: int) -> Iterator[PyTree]:
-        """Yields the data of the steps after `step`. Without privacy, they depend only on the step."""
+    def items(self, step: int, epoch_offset: int) -> Iterator[PyTree]:
+        """Yields the data of the steps after `step`, in the order of `epoch_offset` epochs later.
+
+        Without privacy, they depend only on these numbers.
+        """
+
+    @abc.abstractmethod
+    def has_constant_batch(self) -> bool:
+        """Whether every step uses all examples of this site, unless the run is private."""
 
     @abc.abstractmethod
     def without_data(self, item: PyTree) -> PyTree:

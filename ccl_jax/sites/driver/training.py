@@ -133,7 +133,7 @@ class Driver:
         self._stopping.follow(position.step)
         if position.step == task.steps:  # The messages of the end belong to the last step.
             self._neighbors.begin_step(position.step - 1)
-        items = task.items(position.step)
+        items = task.items(position.step, self._protocol.epoch_offset)
         while position.step < task.steps:
             self._take_step(items)
             if position.step < task.steps:
@@ -308,7 +308,8 @@ class Driver:
         )
         if is_result:
             return LinkState(notes, copies and copies[self._site], {}, self._position.consensus)
-        links = self._neighbors.links
+        # With secure sums, a restarted site repeats no step, and needs no logs.
+        links = {} if self._neighbors.is_secure else self._neighbors.links
         logs = {neighbor: link.logged() for neighbor, link in links.items() if not link.is_dropped}
         if self._may_rejoin and not is_leaving:
             logs = {neighbor: shorten(log, step) for neighbor, log in logs.items()}

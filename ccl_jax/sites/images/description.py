@@ -31,9 +31,10 @@ from ccl_jax.runs.summary import text_table
 from ccl_jax.sites._transport.frames import has_fields, printable
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.step.exchange import Exchange
+from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
 from ccl_jax.sites.images import disclosure, site_classes, site_images
 from ccl_jax.sites.images.scoring import Evaluator
-from ccl_jax.training import evaluation, ridge
+from ccl_jax.training import evaluation, ridge, secure_sums
 
 # Every site allocates an index for each image of every other site.
 _MAX_IMAGES = 1 << 25
@@ -118,7 +119,7 @@ class Sites(DataLocation):
 
         def total(parts: Sequence[np.ndarray]) -> np.ndarray:
             by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
-            return exchange.total("initial classifier", by_site)[0]
+            return total_of_all_sites(exchange, "initial classifier", by_site)[0]
 
         return ridge.fit_shards(shards, num_classes, total)
 
@@ -133,7 +134,7 @@ class Sites(DataLocation):
                 {agent: by_agent[agent] for agent in by_agent if self.of_agents[agent] == site}
             )
             by_site[site] = [np.zeros_like(x) for x in own] if self.repeats_start else own
-        return self.exchange.total("feature mean", by_site)
+        return total_of_all_sites(self.exchange, "feature mean", by_site)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
@@ -202,6 +203,7 @@ def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites
 
 def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
     """Returns everything that a site tells all other sites about its images."""
+    disclosure.check_secure_sums(config)
     counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
     facts = {
         "classes": list(dataset.class_names),
@@ -243,6 +245,8 @@ def from_facts(
         Site(name, tuple(own["classes"]), own["images"], own["tests"], own["agents"])
         for name, own in zip(names, facts, strict=True)
     )
+    if config.secure_sums:
+        secure_sums.check_sites(len(every))
     site_classes.check_spellings({site.name: site.classes for site in every})
     is_per_patient = config.dp_unit == PATIENT
     patients = np.array([own.get("patients", 1) for own in facts]) if is_per_patient else None
@@ -413,7 +417,10 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
     )
     table = text_table((*header, "consensus model"), rows)
     if sites.keeps_scores:
-        table += "\nTest scores stay at each site, unless all sites pass --dp_share_scores."
+        table += (
+            "\nTest scores stay at each site with --secure_sums, and with --dp_epsilon unless all "
+        )
+        table += "sites pass --dp_share_scores."
     return table
 
 

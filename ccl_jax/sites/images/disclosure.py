@@ -8,13 +8,29 @@ from ccl_jax.runs.storage.stored_rules import has_private_test_images
 
 def keeps_scores(config: Config) -> bool:
     """Whether real sites with these settings keep their test scores to themselves."""
-    return has_private_test_images(config) and not config.dp_share_scores
+    return config.secure_sums or (has_private_test_images(config) and not config.dp_share_scores)
+
+
+def check_secure_sums(config: Config) -> None:
+    """Raises ValueError if a run with secure sums would disclose values of single sites."""
+    if config.secure_sums and config.class_weights == BALANCED:
+        raise ValueError(
+            "--class_weights=balanced tells all sites each site's number of images per class, which "
+            "--secure_sums does not allow. Pass the weights yourself, as --class_weights=CLASS:WEIGHT."
+        )
+    if config.secure_sums and config.dp_share_scores:
+        raise ValueError(
+            "--dp_share_scores sends each site's test scores, which --secure_sums does not allow. "
+            "Remove --dp_share_scores."
+        )
 
 
 def describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
     """Lists everything that a site sends; the step must have been traced."""
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
     text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
+    if config.secure_sums:
+        text += " All sums are masked, so the other sites learn only their totals."
     if config.class_weights == BALANCED:
         text += " All sites receive the number of images per class, for the class weights."
     if config.dp_centring:

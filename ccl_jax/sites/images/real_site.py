@@ -162,7 +162,7 @@ def make_site(
     topology = preparation.make_topology(config.replace(agents=len(site_of_agent)))
     method = algorithms.get(config.algorithm)
     return Site(
-        connection,
+        dataclasses.replace(connection, secure_sums=config.secure_sums),
         RunDirectory(config.workdir or ""),
         log,
         graph=graph_of_sites(topology, site_of_agent),

@@ -39,7 +39,9 @@ def simulate(run: Run) -> dict[str, Any]:
     sites = run.data.sites
     assert isinstance(sites, Sites)
     graph = graph_of_sites(run.network.topology, sites.of_agents)
-    return trainer.add_personal_models(run, trainer.execute_with(Training(run, InMemory(graph))))
+    return trainer.add_personal_models(
+        run, trainer.execute_with(Training(run, InMemory(graph, run.config.secure_sums)))
+    )
 
 
 def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:

@@ -132,11 +132,14 @@ class ImageTask(Training, Task):
         self.sites = dataclasses.replace(self.sites, repeats_start=is_repeated)
         return self.place(self.common_start()) if self.run.start_bytes else state
 
-    def items(self, step: int) -> Iterator[PyTree]:
+    def items(self, step: int, epoch_offset: int) -> Iterator[PyTree]:
         done, position = divmod(step, self.feed.steps)
         for epoch in range(done + 1, self.run.config.epochs + 1):
-            yield from self.feed.epoch(epoch, position)
+            yield from self.feed.epoch(epoch + epoch_offset, position)
             position = 0
+
+    def has_constant_batch(self) -> bool:
+        return self.feed.steps == 1
 
     def without_data(self, item: PyTree) -> PyTree:
         return privacy.without_data(item)

@@ -40,10 +40,11 @@ from ccl_jax.sites.driver.step import site_step
 from ccl_jax.sites.images import preflight
 from ccl_jax.sites.images.task import ImageTask
 from ccl_jax.training import evaluation
+from tests.sites.schedules import secrecy
 from tests.sites.schedules.plan import STEPS
 
 _FINAL_REPORT = frames.Label.of("final report", "").name
-_GRADIENTS = frames.Label.of("gradients", "").name
+_GRADIENTS = [frames.Label.of(name, "").name for name in ("gradients", "masked gradients")]
 
 # The schedule that is running, and the process that the calling thread belongs to.
 current = None
@@ -169,6 +170,7 @@ def install(patch):
     _install_signals(patch)
     _install_disks(patch)
     _install_observers(patch)
+    secrecy.observe(patch, lambda masked: current.masked.append(masked))
     _install_caches(patch)
     _serialize_parsing(patch)
 
@@ -302,7 +304,7 @@ def _install_observers(patch):
         local.attempt = object() if has_data else None
 
     def observe_gradient(_, message):
-        if message.label.name == _GRADIENTS:
+        if message.label.name in _GRADIENTS:
             content = (local.life.name, message.key.step, bytes(message.payload))
             is_forwarded = any(other[1:] == content[1:] for other in list(current.attempts))
             current.attempts.setdefault(content, None if is_forwarded else local.attempt)
@@ -347,8 +349,8 @@ def _install_caches(patch):
     made_with, forward_bytes = provenance.made_with(), models.forward_bytes
 
     def kind_of_run():
-        plan = current.plan
-        return plan.method, plan.names, plan.topology, plan.uses_function, plan.feature
+        plan, is_secure = current.plan, current.plan.secure_sums
+        return plan.method, plan.names, plan.topology, plan.uses_function, plan.feature, is_secure
 
     def cached_step(self, site, state):
         sizes = tuple(

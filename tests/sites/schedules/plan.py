@@ -23,6 +23,8 @@ FEATURES = ("short logs", "accumulates", "validates", "stops", "uneven rounds")
 # The seeds from here on train a matrix with these methods, at sites that mostly round differently.
 FIRST_LOW_BIT_SEED = 1000
 LOW_BIT_METHODS = ("int2", "diloco with int4")
+# The seeds from here on have secure sums.
+FIRST_SECURE_SEED = 1100
 GRAPHS = (("ab", "chain"), ("abc", "ring"), ("abc", "chain"), ("abcd", "ring"))
 
 # These faults kill a site, and change its files before it is started again.
@@ -56,10 +58,17 @@ class Plan:
     min_sites: int | None = None
     feature: str | None = None
     rounds_differently: str = ""
+    secure_sums: bool = False
+
+    @property
+    def fewest_sites(self) -> int:
+        return max(len(self.names) // 2 + 1, 3 * self.secure_sums)
 
 
 def draw(seed: int) -> Plan:
     choice = random.Random(seed)
+    if seed >= FIRST_SECURE_SEED:
+        return _draw_with_secure_sums(choice)
     if seed >= FIRST_LOW_BIT_SEED:
         return _draw_with_low_bits(choice)
     if seed >= FIRST_FEATURE_SEED:
@@ -83,6 +92,21 @@ def draw(seed: int) -> Plan:
         start_delays=[choice.choice([0, 0, 0.2]) for _ in names],
         faults=faults,
     )
+
+
+def _draw_with_secure_sums(choice: random.Random) -> Plan:
+    while len((plan := _draw_for_groups(choice)).names) < 3 or plan.method not in (
+        "exact",
+        "private",
+    ):
+        pass
+    plan = dataclasses.replace(plan, secure_sums=True)
+    if len(plan.names) == 3:
+        plan.min_sites = None
+        plan.faults = [fault for fault in plan.faults if fault.kind != "permanent loss"]
+    if plan.uses_function and plan.method == "exact":
+        plan.feature = choice.choice([None, "validates", "stops"])
+    return plan
 
 
 def _draw_with_low_bits(choice: random.Random) -> Plan:

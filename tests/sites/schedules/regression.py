@@ -7,6 +7,8 @@ import numpy as np
 import optax
 
 import ccl_jax
+from ccl_jax.data import feeds
+from ccl_jax.sites._transport import frames
 from tests.sites.schedules.plan import LOW_BIT_METHODS, STEPS
 
 BATCH_SIZE, MOMENTUM = 8, 0.8
@@ -36,7 +38,7 @@ def data_of(name, version):
 
 
 @functools.cache
-def program(method, topology, sites, feature):
+def program(method, topology, sites, feature, secure_sums=False):
     optimizer = optax.sgd(lambda step: learning_rate(step.astype(float)), MOMENTUM)
     if feature == "accumulates":
         optimizer = optax.apply_if_finite(optax.MultiSteps(optimizer, ACCUMULATED_STEPS), 1)
@@ -55,6 +57,7 @@ def program(method, topology, sites, feature):
         | {"algorithm": "diloco", "local_steps": 3, "compression": "int4"},
         "continues": {"algorithm": optimizer},
     }[method]
+    arguments["secure_sums"] = secure_sums
     graph = ccl_jax.graphs.make(topology, sites)
     if method in LOW_BIT_METHODS:
         return ccl_jax.make_train_step(
@@ -83,7 +86,9 @@ def stop_late(state, _):
 
 
 def train(plan, version, has_other_base, **arguments):
-    step, state = program(plan.method, plan.topology, len(plan.names), plan.feature)
+    step, state = program(
+        plan.method, plan.topology, len(plan.names), plan.feature, plan.secure_sums
+    )
     if state is None:
         base = np.nextafter(np.float32(1), np.float32(1 + has_other_base))
         state = {"base": base, "w": np.zeros(3, np.float32)}
@@ -104,7 +109,7 @@ def train(plan, version, has_other_base, **arguments):
     )
 
 
-def expected(versions, absent_sites, steps, steps_per_update):
+def expected(versions, absent_sites, steps, steps_per_update, secure_sums=False):
     """Trains one model on the batches of the sites that a report lists as present in each step."""
     inputs, targets = zip(*itertools.starmap(data_of, versions.items()), strict=True)
     ends = np.cumsum([len(y) for y in targets])
@@ -113,11 +118,28 @@ def expected(versions, absent_sites, steps, steps_per_update):
     batches = ccl_jax.batches(*pooled, shards, BATCH_SIZE, epochs=STEPS)
     weights, velocity, gradients = np.zeros(3), np.zeros(3), []
     for step, (x, y, mask) in enumerate(itertools.islice(batches, steps)):
-        for site, name in enumerate(versions):
-            if any(first <= step + 1 <= last for first, last in absent_sites.get(name, [])):
-                mask[site] = False
+        absent = [
+            site
+            for site, name in enumerate(versions)
+            if any(first <= step + 1 <= last for first, last in absent_sites.get(name, []))
+        ]
+        if absent and secure_sums:
+            x, y, mask = _batch_without(absent, pooled, shards, step)
+        mask[absent] = False
         gradients.append(2 * (x[mask] @ weights - y[mask]) @ x[mask] / mask.sum())
         if len(gradients) == steps_per_update:
             velocity, gradients = MOMENTUM * velocity + np.mean(gradients, axis=0), []
             weights = weights - learning_rate(step // steps_per_update) * velocity
     return weights
+
+
+def _batch_without(absent, pooled, shards, step):
+    """With secure sums, each set of members takes its batches from other epochs."""
+    sizes = list(map(len, shards))
+    epoch, position = divmod(step, -(-max(sizes) // BATCH_SIZE))
+    epoch += 1 + int(frames.checksum(absent), 16) % 2**28
+    orders = [feeds.order_of_agent(sizes, k, BATCH_SIZE, epoch + 1, 0) for k in range(len(sizes))]
+    rows = np.stack(
+        [shard[order[position]] for shard, (order, _) in zip(shards, orders, strict=True)]
+    )
+    return *(x[rows] for x in pooled), np.stack([mask[position] for _, mask in orders])

@@ -18,7 +18,7 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory
 from experiments import site
-from tests.sites.schedules import machine, regression
+from tests.sites.schedules import machine, regression, secrecy
 from tests.sites.schedules.machine import Killed, Life
 from tests.sites.schedules.plan import DAMAGES, EPOCHS, EXACT_METHODS, METHODS, Fault, Plan
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
@@ -73,6 +73,7 @@ def write_data(path: Path, name: str, version: int) -> None:
 def settings_of(plan: Plan) -> dict:
     common = {"dataset": "npz", "model": "mlp", "epochs": EPOCHS, "batch_size": 8, "eval_every": 4}
     common |= {"quiet": True, "figures": False, "checkpoint_every": plan.checkpoint_every}
+    common["secure_sums"] = plan.secure_sums
     return (
         common | METHODS[plan.method] | {"topology": plan.topology, "final_merge": plan.final_merge}
     )
@@ -91,6 +92,7 @@ class Schedule:
         self._with_other_base: set[str] = set()
         self.lost: set[str] = set()
         self.attempts: dict[tuple, object] = {}  # By sender, step and content of a gradient.
+        self.masked: list[secrecy.Masked] = []
         self._min_sites = plan.min_sites
         self._lock = threading.Lock()
         self._counts: collections.Counter = collections.Counter()
@@ -205,7 +207,7 @@ class Schedule:
             self._start(name)
 
     def _restart_with_min_sites(self) -> None:
-        self._min_sites = len(self.plan.names) // 2 + 1
+        self._min_sites = self.plan.fewest_sites
         for name in self.lives.keys() - self.finished:
             self.lives[name].signal = signal.SIGTERM
 

@@ -15,11 +15,14 @@ from tests.support import seeds
 IN_CI = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
 IN_CI += (505, 519, 526, 535, 547, 555, 563, 572, 583, 591, 608)
 IN_CI += (850, 851, 1003, 1010)
+IN_CI += (1100, 1103, 1106, 1107, 1109, 1113, 1119, 1128, 1129)
 
 
 def pytest_generate_tests(metafunc):
     # The kind of schedule depends on the range of its seed, so the slow seeds cover all ranges.
-    seeds.parametrize(metafunc, fast=IN_CI, slow=[*range(0, 1000, 13), *range(1000, 1020)])
+    seeds.parametrize(
+        metafunc, fast=IN_CI, slow=[*range(0, 1000, 13), *range(1000, 1020), *range(1100, 1160)]
+    )
 
 
 @pytest.fixture(scope="module", autouse=True)

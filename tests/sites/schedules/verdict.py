@@ -9,7 +9,7 @@ import numpy as np
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.directory import RunDirectory
 from experiments import site
-from tests.sites.schedules import regression
+from tests.sites.schedules import regression, secrecy
 from tests.sites.schedules import schedule as schedules
 from tests.sites.schedules.plan import EXACT_METHODS, STEPS
 from tests.sites.schedules.schedule import Schedule, Truth
@@ -20,6 +20,8 @@ _simulations: dict[tuple, dict[str, np.ndarray]] = {}
 def check(schedule: Schedule) -> None:
     """Raises AssertionError if a site has a wrong model, or reports more than happened."""
     names = schedule.plan.names
+    if schedule.plan.secure_sums:
+        secrecy.check(schedule.masked, schedule.folder)
     for number, name in enumerate(names):
         if name in schedule.lost:
             continue
@@ -65,7 +67,9 @@ def _check_features(schedule: Schedule, name: str, summary: dict, saved: Checkpo
         assert not arrays[".algorithm.samples"].any(), "The last local steps were not averaged."
     if plan.feature == "validates" and not summary["result_from"]:
         assert summary["validation"]["step"] == STEPS
-        if (local := summary["best_validation"]["local"]) and plan.method in EXACT_METHODS:
+        best = summary["best_validation"]
+        assert best or (plan.secure_sums and summary["absent_sites"])
+        if best and (local := best["local"]) and plan.method in EXACT_METHODS:
             x, y = regression.data_of(name, 0)
             with np.load(schedule.directory(name) / "best.npz") as best:
                 loss = np.mean((x @ best["params/w"] - y) ** 2)
@@ -101,7 +105,7 @@ def _check_exact(
         }
         atol = 0.01 if plan.method in ("int8", "int2") else 1e-5
         steps_per_update = regression.ACCUMULATED_STEPS if plan.feature == "accumulates" else 1
-        expected = regression.expected(versions, absent, steps, steps_per_update)
+        expected = regression.expected(versions, absent, steps, steps_per_update, plan.secure_sums)
         weights = (
             _params(saved) @ regression.PROJECTION if plan.method == "int2" else _params(saved)
         )
@@ -183,7 +187,7 @@ def _check_against_simulation(
 
 def _simulate(schedule: Schedule, versions: list[int]) -> dict[str, np.ndarray]:
     plan = schedule.plan
-    key = (plan.names, plan.topology, plan.method, plan.final_merge, *versions)
+    key = (plan.names, plan.topology, plan.method, plan.final_merge, plan.secure_sums, *versions)
     if key not in _simulations:
         data: Path = schedule.folder / "all data"
         data.mkdir(exist_ok=True)

@@ -16,6 +16,7 @@ import numpy as np
 
 from ccl_jax.graphs import centre
 from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
+from ccl_jax.sites.driver.step.masks import Masks
 
 Edge = tuple[int, int]
 """A site in this process, and one of its neighbours."""
@@ -69,9 +70,13 @@ class Exchange(abc.ABC):
       tree: A spanning tree of the members with least depth.
       uses_old_messages: Whether sums, models and validations must be sent as before format 7, because
         the logs of a resumed run can hold such messages.
+      is_secure: Whether every sum must be a secure one.
+      masks: The masks of a real site with secure sums, once the members have agreed on their keys.
     """
 
     uses_old_messages = False
+    is_secure = False
+    masks: Masks | None = None
 
     def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
         self.graph, self.here = graph, tuple(here)
@@ -85,6 +90,10 @@ class Exchange(abc.ABC):
     def has_all_members(self) -> bool:
         """Whether an absent member ends an operation, which thus need not search for the others."""
         return False
+
+    def require_all_sites(self) -> None:
+        """Returns only if all sites are members. A `Group` that lacks some waits for them."""
+        assert len(self.members) == len(self.graph)
 
     @property
     def edges(self) -> list[Edge]:
@@ -203,6 +212,7 @@ class Exchange(abc.ABC):
           values: The arrays of each site in this process.
           repeats: See `over_reachable_sites`.
         """
+        assert not self.is_secure
         return self.over_reachable_sites(lambda tree: self._total_over(tree, name, values), repeats)
 
     def mean(self, name: str, values: ArraysBySite, repeats: bool = True) -> list[np.ndarray]:
@@ -299,8 +309,9 @@ def add_received(own: np.ndarray, received: np.ndarray) -> np.ndarray:
 class InMemory(Exchange):
     """The exchange of a simulation. Messages are encoded and decoded as they are between real sites."""
 
-    def __init__(self, graph: nx.Graph) -> None:
+    def __init__(self, graph: nx.Graph, is_secure: bool = False) -> None:
         super().__init__(graph, sorted(graph))
+        self.is_secure = is_secure
 
     def send(self, name: str, outgoing: Outgoing) -> Receive:
         def receive(incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:

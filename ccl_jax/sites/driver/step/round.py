@@ -131,7 +131,8 @@ class SiteRound(Round):
         self, name: str, exact: Leaves, tiles: Leaves, division: Division
     ) -> tuple[Leaves, Leaves]:
         if division.compressor is None:
-            return _reduce(Request(name, "sum"), exact, self.active), {}
+            request = Request(name, "sum", gradients=division.gradients)
+            return _reduce(request, exact, self.active), {}
         specs = tuple(Spec(x.shape[2:], x.dtype) for x in tiles.values())
         request = Request(name, "sum", compression=TileCompression(division.compressor, specs))
         totals, errors = _reduce(request, (tiles, exact), self.active, like=((tiles, exact), tiles))

@@ -37,6 +37,7 @@ class Request:
       is_compressed: Whether the arrays are outputs of a compressor.
       compression: Applies to the leading arrays of a "sum". Their errors follow the sums in the result.
       pieces: The number of separately compressed pieces in each entry of each array; by default, one.
+      gradients: The number of leading arrays that have a scale of their own in a secure "sum".
     """
 
     name: str
@@ -44,6 +45,7 @@ class Request:
     is_compressed: bool = False
     compression: TileCompression | None = None
     pieces: tuple[int, ...] = ()
+    gradients: int = 0
 
     @property
     def needs_all_sites(self) -> bool:
@@ -142,7 +144,7 @@ class Router:
             lossy = len(request.compression.tiles) if request.compression else 0
             return {site: [x[0] for x in (*own, *own[:lossy])] for site, own in arrays.items()}
         if request.kind == "sum":
-            return self.sums.sum(request.name, arrays, request.compression)
+            return self.sums.sum(request.name, arrays, request.compression, request.gradients)
         return dict.fromkeys(arrays, self.sums.mean(request.name, arrays))
 
     def _send(self, transfer: Transfer) -> Callable[[], ArraysBySite]:

@@ -81,7 +81,9 @@ class SiteStep:
         self.requests: list[list[Request]] = programs[sizes[0]].requests
         self.sums = self._router.sums
         self.copies: dict[int, Copies] | None = None
+        assert exchange.is_secure == self.network.secure_sums
         for request in itertools.chain(*self.requests):
+            assert not exchange.is_secure or (request.kind == "sum" and not request.compression)
             if request.compression is not None:
                 request.compression.compile()
 

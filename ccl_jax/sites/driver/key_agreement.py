@@ -1,0 +1,64 @@
+"""The members of an exchange agree on the keys of their masks.
+
+Each member signs a public X25519 key with its site key, and these keys travel to all members along the
+edges of the graph. A site that forwards a key therefore cannot replace it.
+"""
+
+import contextlib
+from typing import Any
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.step import masks
+from ccl_jax.sites.driver.step.exchange import Exchange
+
+_SIGNATURE = ec.ECDSA(hashes.SHA256())
+_CONTEXT = b"ccl_jax public key for masks "
+_KEY_BYTES = 32
+
+
+def with_new_keys(exchange: Exchange, connection: Connection) -> masks.Masks:
+    """Returns masks from a random key, which no other group and no other process knows."""
+    return _agree(exchange, connection, X25519PrivateKey.generate())
+
+
+def for_fixed_values(exchange: Exchange, connection: Connection, context: str) -> masks.Masks:
+    """Returns the same masks after a restart. `context` must identify the sum and this site's values."""
+    seed = masks.derive(identity.secret_of(connection.key), f"ccl_jax key of {context}".encode())
+    return _agree(exchange, connection, X25519PrivateKey.from_private_bytes(seed))
+
+
+def _agree(exchange: Exchange, connection: Connection, key: X25519PrivateKey) -> masks.Masks:
+    site_key = serialization.load_pem_private_key(connection.key, password=None)
+    assert isinstance(site_key, ec.EllipticCurvePrivateKey)
+    public = key.public_key().public_bytes_raw()
+    own = {"key": public.hex(), "signature": site_key.sign(_CONTEXT + public, _SIGNATURE).hex()}
+    signed = exchange.all_gather("public keys", {connection.site: own}, _is_valid)
+    keys = {}
+    for site in exchange.members:
+        if site not in signed or not _is_signed_by(connection, site, signed[site]):
+            raise ConnectionError(
+                f"The key for secure sums of {connection.entries[site].name} has no valid signature. "
+                "Use the same site file at all sites. If they do, a site has altered that key."
+            )
+        keys[site] = bytes.fromhex(signed[site]["key"])
+    return masks.Masks(connection.site, key, keys)
+
+
+def _is_signed_by(connection: Connection, site: int, entry: dict[str, str]) -> bool:
+    site_key = connection.entries[site].certificate.public_key()
+    assert isinstance(site_key, ec.EllipticCurvePublicKey)
+    with contextlib.suppress(InvalidSignature, ValueError):
+        public = bytes.fromhex(entry["key"])
+        site_key.verify(bytes.fromhex(entry["signature"]), _CONTEXT + public, _SIGNATURE)
+        return len(public) == _KEY_BYTES
+    return False
+
+
+def _is_valid(value: Any) -> bool:
+    return frames.has_fields(value, {"key": str, "signature": str})

@@ -1,0 +1,217 @@
+"""Sums in which a site learns only the total.
+
+The parts and their trees are those of a plain sum. On the way up, each site adds its `fixed_point` words
+and its `masks` to those of its children, so every partial sum looks uniformly random. The masks cancel
+at the root, which sends the total down in the original type.
+
+A simulation omits the masks, which do not change the result.
+"""
+
+import math
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from ccl_jax.sites._transport import payloads
+from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites.driver.step import fixed_point, sum_parts
+from ccl_jax.sites.driver.step.exchange import ArraysBySite, Exchange, InMemory
+from ccl_jax.sites.driver.step.fixed_point import Flag, Scale
+from ccl_jax.sites.driver.step.masks import PIECE_WORDS, AddMasks
+
+
+def total_of_all_sites(exchange: Exchange, name: str, values: ArraysBySite) -> list[np.ndarray]:
+    """Like `Exchange.total`, but secure if the exchange is.
+
+    The same values may be summed again after a failure. If a site were missing then, the difference of
+    the totals would reveal its values, so a secure sum needs all sites.
+    """
+    if not exchange.is_secure:
+        return exchange.total(name, values)
+    exchange.require_all_sites()
+    groups = [[position] for position in range(len(values[exchange.here[0]]))]
+    return SecureSums(exchange).total(name, values, groups)
+
+
+class _Summand(NamedTuple):
+    """One array of a site. Unless it `fits` its scale, random words replace it."""
+
+    values: np.ndarray
+    scale: Scale
+    fits: bool = True
+
+
+class SecureSums:
+    """Computes secure sums over the members of an exchange."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self._for_totals, self._for_messages = payloads.Recycler(), payloads.Recycler()
+
+    def total(
+        self,
+        name: str,
+        values: ArraysBySite,
+        groups: Sequence[Sequence[int]],
+        attached: Sequence[np.ndarray] = (),
+    ) -> list[np.ndarray]:
+        """Returns the totals. All those of a group are NaN if one of its values is not finite.
+
+        Args:
+          name: The name of the messages.
+          values: The arrays of each site in this process, of float32, float64 or integers.
+          groups: The positions of the arrays that share a scale, for each scale.
+          attached: Further integer arrays, whose totals follow the others.
+        """
+        totals: dict[int, np.ndarray] = {}
+        pending = [(group, Scale(len(self._exchange.graph))) for group in groups if group]
+        count = len(values[self._exchange.here[0]])
+        while pending:
+            sums, flags, of_attached = self._attempt(name, values, pending, attached)
+            totals |= dict(enumerate(of_attached, count))
+            attempted, pending, attached = pending, [], ()
+            for (group, scale), word in zip(attempted, flags, strict=True):
+                of_group = [sums[position] for position in group]
+                if scale.accepts(word):
+                    totals |= zip(group, of_group, strict=True)
+                elif fixed_point.count(word, Flag.NOT_FINITE):
+                    totals |= {k: np.full_like(sums[k], np.nan) for k in group}
+                if (next_scale := scale.next(word, of_group)) is not None:
+                    pending.append((group, next_scale))
+        return [totals[position] for position in sorted(totals)]
+
+    def _attempt(
+        self,
+        name: str,
+        values: ArraysBySite,
+        groups: Sequence[tuple[Sequence[int], Scale]],
+        attached: Sequence[np.ndarray],
+    ) -> tuple[dict[int, np.ndarray], list[int], list[np.ndarray]]:
+        """Sums some groups once. Returns their totals by position, their flags, and `attached`."""
+        summands = {}
+        for site, arrays in values.items():
+            flags = [scale.flags([np.asarray(arrays[k]) for k in group]) for group, scale in groups]
+            summands[site] = [
+                # Zeros instead of random words would reveal the sum of all other sites.
+                _Summand(np.asarray(arrays[k]), scale, scale.accepts(word))
+                for (group, scale), word in zip(groups, flags, strict=True)
+                for k in group
+            ]
+            integers = (*attached, np.array(flags, np.uint64))
+            summands[site] += [_Summand(x, groups[0][1]) for x in integers]
+        *totals, total_flags = self._sum(f"masked {name}", summands, len(attached) + 1)
+        words = total_flags.tolist()
+        if any(fixed_point.count(x, Flag.PRESENT) != len(self._exchange.members) for x in words):
+            raise ConnectionError(
+                "The masks of a secure sum do not cancel, so a site has sent an invalid message. Check "
+                "that all sites run the same program, and restart them."
+            )
+        positions = [k for group, _ in groups for k in group]
+        return dict(zip(positions, totals, strict=False)), words, totals[len(positions) :]
+
+    def _sum(
+        self, name: str, summands: dict[int, list[_Summand]], attached: int
+    ) -> list[np.ndarray]:
+        exchange = self._exchange
+        stream_of: Callable[[int], AddMasks] = _without_masks
+        if not isinstance(exchange, InMemory):
+            assert exchange.masks is not None, "The members have not agreed on their keys."
+            stream_of = exchange.masks.next_sum()
+        specs = tuple(Spec.of(summand.values) for summand in summands[exchange.here[0]])
+        totals = sum_parts.allocate(self._for_totals, specs)
+        parts = sum_parts.divide(exchange.members, specs, attached, None, None)
+        running = [
+            self._sum_part(name, part, summands, stream_of(number), totals)
+            for number, part in enumerate(parts)
+        ]
+        sum_parts.advance_together(running)
+        return totals
+
+    def _sum_part(
+        self,
+        name: str,
+        part: sum_parts.Part,
+        summands: dict[int, list[_Summand]],
+        add_masks: AddMasks,
+        totals: list[np.ndarray],
+    ) -> Iterator[None]:
+        """Writes a part's totals. It yields between sending and receiving, at every depth."""
+        exchange, tree = self._exchange, part.tree
+        results = [segment.of(totals) for segment in part.segments]
+        size = sum(x.size * fixed_point.words_per_entry(x.dtype) for x in results)
+        masked = Arrays((Spec((size,), np.dtype(np.uint64)),), allows_non_finite=True)
+        plain = Arrays(tuple(map(Spec.of, results)), allows_non_finite=True)
+        of_children: dict[int, np.ndarray] = {}
+
+        def at(depth: int) -> list[int]:
+            return tree.at(depth, exchange.here)
+
+        def of_subtree(site: int) -> np.ndarray:
+            if (words := of_children.pop(site, None)) is None:
+                words = np.frombuffer(self._for_messages.allocate(8 * size), np.uint64)
+                words.fill(0)
+            _add(_of_part(part, summands[site]), add_masks, words)
+            return words
+
+        for depth in range(tree.height, 0, -1):
+            receive = exchange.send(
+                name, {edge: (masked, [of_subtree(edge[0])]) for edge in tree.up(at(depth))}
+            )
+            yield
+            of_children = _by_site(receive(dict.fromkeys(tree.down(at(depth - 1)), masked)))
+
+        for root in at(0):
+            _decode(of_subtree(root), _of_part(part, summands[root]), results)
+        for depth in range(tree.height):
+            receive = exchange.send(name, dict.fromkeys(tree.down(at(depth)), (plain, results)))
+            yield
+            for message in receive(dict.fromkeys(tree.up(at(depth + 1)), plain)).values():
+                sum_parts.copy(message, results)
+
+
+def _without_masks(part: int) -> AddMasks:
+    return lambda words: None
+
+
+def _of_part(part: sum_parts.Part, summands: Sequence[_Summand]) -> list[_Summand]:
+    """Returns the flattened values of each segment of a part."""
+    arrays = [summand.values for summand in summands]
+    return [summands[x.array]._replace(values=x.of(arrays).reshape(-1)) for x in part.segments]
+
+
+def _by_site(received: dict[tuple[int, int], list[np.ndarray]]) -> dict[int, np.ndarray]:
+    """Adds up the words that each site has received, in the memory of the first message."""
+    sums: dict[int, np.ndarray] = {}
+    for (site, _), (words,) in received.items():
+        if site in sums:
+            sums[site] += words
+        else:
+            sums[site] = words if words.flags.writeable else words.copy()
+    return sums
+
+
+def _add(summands: Sequence[_Summand], add_masks: AddMasks, words: np.ndarray) -> None:
+    """Adds a site's masked values to `words`, one piece at a time."""
+    position = 0
+    for values, scale, fits in summands:
+        width = fixed_point.words_per_entry(values.dtype)
+        for start in range(0, len(values), PIECE_WORDS // width):
+            piece = values[start : start + PIECE_WORDS // width]
+            target = words[position : position + width * len(piece)]
+            target += scale.encode(piece) if fits else _random_words(len(target))
+            add_masks(target)
+            position += len(target)
+
+
+def _random_words(size: int) -> np.ndarray:
+    return np.frombuffer(os.urandom(8 * size), np.uint64)
+
+
+def _decode(words: np.ndarray, summands: Sequence[_Summand], results: list[np.ndarray]) -> None:
+    position = 0
+    for summand, result in zip(summands, results, strict=True):
+        size = math.prod(result.shape) * fixed_point.words_per_entry(result.dtype)
+        summand.scale.decode(words[position : position + size], result.reshape(-1))
+        position += size
