@@ -80,11 +80,12 @@ def test_fine_tuning_does_not_depend_on_the_units(scale):
     assert float(personal.params["bias"][0]) / scale == pytest.approx(2, abs=0.05)
 
 
-def test_the_change_is_at_most_half_of_the_norm():
+@pytest.mark.parametrize("trainable", [None, {"kernel": False, "bias": True}])
+def test_an_offset_may_be_much_larger_than_the_parameters(trainable):
     shared, (x, y) = offset_line()
-    personal = ccl_jax.personalize(make_step(loss_fn=squared_error), shared, (x, y + 100))
-    change = optax.tree.norm(optax.tree.sub(personal.params, shared))
-    assert float(change) == pytest.approx(2.5, abs=0.05)
+    step = make_step(loss_fn=squared_error, trainable=trainable)
+    personal = ccl_jax.personalize(step, shared | {"bias": jnp.full(1, 0.1)}, (x, y + 18))
+    assert float(personal.params["bias"][0]) == pytest.approx(20, abs=0.2)
 
 
 @pytest.mark.parametrize("size", [1, 9, 12, 30])

@@ -27,10 +27,7 @@ NOT_PRIVATE = (
 )
 
 _SHIFTS = (0.25, 0.5, 1.0)
-# The strengths of fine-tuning, each with the strength at which one half's change is tested. That is
-# smaller, because the change of one half is noisier than the mean of both, and because of the bias. The
-# values were chosen on validation data; see experiments/results/personal/README.md.
-_FINE_TUNINGS = {0.5: 0.125, 1.0: 0.5}
+_FINE_TUNINGS = (0.125, 0.25, 0.5, 1.0)
 
 # A standard error from fewer independent examples or groups is too uncertain to decide anything.
 _FEWEST_GROUPS = 10
@@ -159,13 +156,14 @@ def _with_fine_tuning(
     halves: _Halves, trained: PyTree, baseline: Sequence[Results], rng: np.random.Generator
 ) -> tuple[float, PyTree]:
     agent = halves.agent
-    length = tuning.step_length(agent, trained, np.concatenate(halves.rows), rng)
-    changes = [tuning.fine_tune(agent, trained, rows, length, rng) for rows in halves.rows]
+    size = tuning.step_size(agent, trained, np.concatenate(halves.rows), rng)
+    changes = [tuning.fine_tune(agent, trained, rows, size, rng) for rows in halves.rows]
 
     def models_of(strength: float) -> list[PyTree]:
-        return [optax.tree.add_scale(trained, _FINE_TUNINGS[strength], x) for x in changes]
+        # The final model adds both of these parts, so each half is tested with its own part.
+        return [optax.tree.add_scale(trained, strength / 2, x) for x in changes]
 
-    strength = halves.best(list(_FINE_TUNINGS), models_of, baseline)
+    strength = halves.best(_FINE_TUNINGS, models_of, baseline)
     if not strength:  # The changes may not be finite.
         return 0.0, trained
     return strength, optax.tree.add_scale(trained, strength / 2, optax.tree.add(*changes))
