@@ -3,12 +3,10 @@
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
 from ccl_jax import _messages, ranges
 from ccl_jax._library import examples, step_parts
+from ccl_jax._library.personalization import _arguments
 from ccl_jax._library.personalization.selection import NOT_PRIVATE, PersonalModel, adapt
-from ccl_jax.training import scorer
 from ccl_jax.training.step import TrainState
 
 PyTree = Any
@@ -39,7 +37,7 @@ def personalize(
         its algorithm, learning rate or feature losses.
       params: The trained parameters of one model, without an agents axis.
       data: The agent's training examples, in a form that `evaluate` accepts. Never pass test examples.
-      model_state: The other variables of the model, which are not changed.
+      model_state: The other variables of the model, such as batch statistics, which are not changed.
       groups: `[examples]` integers or strings, such as the patient of each example. The examples of a
         group stay in one half, and count as one observation.
       batch_size: The number of examples per step.
@@ -50,7 +48,7 @@ def personalize(
       is between 0 and 1, and 0 if that change was not kept.
 
     Raises:
-      ValueError: If the data or the groups do not fit the model.
+      ValueError: If the parameters, the model state, the data or the groups do not fit the model.
 
     Example:
       >>> def apply_fn(params, x):
@@ -72,13 +70,10 @@ def personalize(
         )
     variables = step_parts.initial_variables(params, model_state)
     own = examples.held_out("data", data)
-    if groups is not None and np.shape(groups) != (own.size,):
-        raise ValueError(
-            f"groups has shape {list(np.shape(groups))}. Pass one group for each of the {own.size:,} "
-            "examples."
-        )
+    if groups is not None:
+        groups = _arguments.checked_groups(groups, own.size)
     size = min(batch_size, parts.objective.microbatch_size or batch_size)
-    scorer.Scorer(parts, variables, own.batch(np.zeros((1, size), int)), ())  # Checks the shapes.
+    _arguments.check_model(parts, variables, own, size)
     if parts.objective.privacy is not None:
         _messages.warn(NOT_PRIVATE)
     return adapt(parts, variables, own, size, groups, seed)
