@@ -14,7 +14,7 @@ from experiments.site_report._results import SiteRow
 ALONE, TOGETHER, PERSONAL = "alone", "together", "personal"
 
 MARGIN = 0.01
-"""A site gains or loses if its accuracy changes by more than this."""
+"""A site loses if its accuracy falls by more than this."""
 
 
 class PersonalRow(NamedTuple):
@@ -37,11 +37,10 @@ class PersonalRow(NamedTuple):
     @property
     def recommended(self) -> str:
         """The model for the site's own images. One that transfers less must be clearly better."""
-        over_alone = (self.site.own.difference, self.over_alone)
-        if count_losses(over_alone) == 2 and any(each.high < 0 for each in over_alone):
-            return ALONE
-        is_better = self.over_together.mean > MARGIN or self.over_together.low > 0
-        return PERSONAL if is_better else TOGETHER
+        is_alone_better = self.site.own.difference.high < 0
+        if self.over_together.low > 0:
+            return ALONE if is_alone_better and self.over_alone.high < 0 else PERSONAL
+        return ALONE if is_alone_better else TOGETHER
 
 
 def rows(images: Images, predictions: Predictions, sites: Sequence[SiteRow]) -> list[PersonalRow]:
@@ -67,11 +66,3 @@ def _row(row: SiteRow, sites: np.ndarray, images: Images, predictions: Predictio
 def count_losses(differences: Sequence[Difference]) -> int:
     """Returns the number of sites that lose more than `MARGIN`."""
     return sum(difference.mean < -MARGIN for difference in differences)
-
-
-def share_of_gain(total: PersonalRow) -> float | None:
-    """Returns how much of the gain on other sites' images remains; None without a clear gain."""
-    others = total.site.others
-    if not others.difference.low > 0:
-        return None
-    return (total.others - others.alone) / (others.together - others.alone)

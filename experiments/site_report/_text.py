@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.personal import NOT_PRIVATE
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
 from experiments.site_report import _personal
@@ -135,13 +134,12 @@ def site_table(rows: Sequence[SiteRow]) -> str:
         ]
         for row in rows
     ]
-    titles = {
-        0: "accuracy (%)",
-        1: "on the site's own test images",
-        6: "on other sites'",
-        8: "own images",
-    }
+    titles = (
+        {6: "on other sites'", 8: "on own"},
+        {0: "accuracy (%)", 1: "on the site's own test images", 6: "test images", 8: "images"},
+    )
     legend = (
+        "difference: together minus alone, in points. "
         "left out: the model that the other sites train without this site, tested on this site's "
         "images. For comparison, one model trained on all images in one place scores "
         f"{percent(rows[-1].pooled)}% on the test images of all sites."
@@ -152,41 +150,62 @@ def site_table(rows: Sequence[SiteRow]) -> str:
 def personal_table(rows: Sequence[PersonalRow], is_private: bool) -> str:
     """Returns the table of the personal models and the recommendations, with its conclusions."""
     *sites, total = rows
-    header = ["site", "alone", "together", "personal", "personal - alone [95% CI]"]
-    header += ["recommended", "personal"]
+    header = [
+        "site",
+        "personal",
+        "personal - together",
+        "personal - alone",
+        "recommended",
+        "personal",
+    ]
     cells = [
         [
             row.site.name,
-            *map(percent, (row.site.own.alone, row.site.own.together, row.own)),
+            percent(row.own),
+            points(row.over_together),
             points(row.over_alone),
             "" if row is total else row.recommended,
             percent(row.others),
         ]
         for row in rows
     ]
-    titles = {0: "accuracy (%)", 1: "on the site's own test images", 6: "on other sites'"}
+    titles = (
+        {5: "on other sites'"},
+        {0: "accuracy (%)", 1: "on the site's own test images, with [95% CI]", 5: "test images"},
+    )
+    legend = (
+        "personal: the model trained together, then adapted to the site's training images. A positive "
+        "difference favours the personal model. recommended: together, unless another model is clearly "
+        "better, which means that the interval of their difference excludes 0. If both others are, it "
+        "is personal, unless alone is clearly better than personal."
+    )
     together = _personal.count_losses([row.site.own.difference for row in sites])
     personal = _personal.count_losses([row.over_alone for row in sites])
+    others = total.site.others
     sentences = [
-        "A personal model is the site's joint model, adapted to its own training images.",
-        f"Over all sites, it differs from the joint model by {points(total.over_together)} points.",
-        f"The number of sites that lose more than one point against training alone is {together} of "
-        f"{len(sites)} with the joint model, and {personal} with the personal one.",
+        f"Compared with training alone, {together} of {len(sites)} sites lose more than one point by "
+        f"training together, and {personal} of {len(sites)} with their personal models.",
+        f"On other sites' images, the accuracy is {percent(others.alone)}% alone, "
+        f"{percent(others.together)}% together and {percent(total.others)}% with personal models.",
     ]
-    if (share := _personal.share_of_gain(total)) is not None:
-        sentences.append(f"Personal models keep {share:.0%} of the gain on other sites' images.")
     if is_private:
-        sentences.append(NOT_PRIVATE)
-    return f"{_with_titles(text_table(header, cells), titles)}\n\n{paragraph(' '.join(sentences))}"
+        sentences.append(
+            "A site that needs differential privacy must use the model trained together."
+        )
+    table = _with_titles(text_table(header, cells), titles)
+    return "\n\n".join([table, paragraph(legend), paragraph(" ".join(sentences))])
 
 
-def _with_titles(table: str, titles: dict[int, str]) -> str:
-    """Adds a line above a table with titles that start at the given columns."""
+def _with_titles(table: str, titles: Sequence[Mapping[int, str]]) -> str:
+    """Adds lines above a table, each with titles that start at the given columns."""
     widths = [len(rule) + 2 for rule in table.splitlines()[1].split()]
-    line = ""
-    for column, title in titles.items():
-        line = f"{line:{sum(widths[:column]) - 1}} {title}" if line else title
-    return f"{line}\n{table}"
+    lines = []
+    for by_column in titles:
+        line = ""
+        for column, title in by_column.items():
+            line = f"{line:{sum(widths[:column]) - 1}} {title}" if column else title
+        lines.append(line)
+    return "\n".join([*lines, table])
 
 
 def class_table(alone: Scores, together: Scores) -> str:
@@ -216,9 +235,13 @@ def privacy(
     guarantee, titles = statement, {"own": "test images"}
     if "other" in costs:
         titles = {"own": "the site's own test images", "other": "other sites' test images"}
+        # The report has several models, and the statement describes only one of them.
+        guarantee = statement.replace("The model is", "The model trained together is")
         guarantee += (
             " At real sites (experiments.site) the noise is secret, and the guarantee holds against all "
-            "other sites together. Training alone and in one place uses no noise."
+            "other sites together. The personal models, and those trained alone or in one place, are "
+            "not private, because they are fitted without noise. Protect them like their training "
+            "images."
         )
     header = ("accuracy (%) on", "without privacy", "with privacy", "difference [95% CI]")
     rows = [

@@ -13,6 +13,7 @@ import pytest
 from PIL import Image
 from sklearn import metrics
 
+from ccl_jax import privacy
 from ccl_jax.data.partition import Partition
 from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
@@ -25,7 +26,15 @@ from ccl_jax.training import ridge
 from experiments import cli, export, predict, site, solar, trained
 from experiments._support import site_models
 from experiments.privacy_checks import _study
-from experiments.site_report import _images, _leakage, _personal, _results, _training, command
+from experiments.site_report import (
+    _images,
+    _leakage,
+    _personal,
+    _results,
+    _text,
+    _training,
+    command,
+)
 from tests.data import dicom_files
 from tests.support import digits_of_sites, site_photos
 from tests.support.messages import assert_mentions
@@ -122,7 +131,7 @@ def test_the_table_equals_a_computation_from_the_stored_models(root, printed):
         on_own, on_others = (100 * is_right[where].mean() for where in (own, ~own))
         assert row["own_images_personal"] == f"{on_own:.2f}"
         assert row["other_sites_images_personal"] == f"{on_others:.2f}"
-        assert second.split()[3] == f"{on_own:.1f}" and second.split()[-2] == row["recommended"]
+        assert second.split()[1] == f"{on_own:.1f}" and second.split()[-2] == row["recommended"]
         shown = line.split()[2:4] + line.split()[-3:]
         assert shown == [f"{100 * v.mean():.1f}" for v in list(expected.values())[:5]]
     classes = [
@@ -157,7 +166,10 @@ def test_a_report_without_personal_models_gets_them_when_it_is_resumed(root, pri
     "together, personal, width, expected",
     [
         (-3, -2, 2.5, "alone"),
-        (-4, -2, 5, "personal"),
+        (-4, -2, 5, "together"),
+        (-6, -3, 1, "alone"),
+        (-3, -0.5, 1, "personal"),
+        (0, 2, 3, "together"),
         (-3, 0, 1, "personal"),
         (-3, -3, 5, "together"),
         (2, 2.5, 1, "together"),
@@ -175,6 +187,37 @@ def test_the_recommendation(together, personal, width, expected):
         site_row, 0, difference(personal), difference(personal - together), 0
     )
     assert row.recommended == expected
+
+
+def test_the_report_prints_the_differences_on_which_it_recommends(root, printed):
+    text = " ".join((root / "report/report.txt").read_text().split())
+    *sites, total = read_csv(root / "report/sites.csv")
+    table = text.partition("personal personal - together personal - alone recommended personal")[2]
+    for row in sites:
+        cells = table.partition(f" {row['site']} ")[2].split()
+        for position, name in ((1, "together"), (4, "alone")):
+            shown = [float(cell.strip("[,]")) for cell in cells[position : position + 3]]
+            stored = [float(row[f"personal_minus_{name}{end}"]) for end in ("", "_low", "_high")]
+            assert shown == pytest.approx(stored, abs=0.06)
+        assert cells[7] == row["recommended"]
+    together, personal = (
+        sum(float(row[key]) < -1 for row in sites)
+        for key in ("own_images_difference", "personal_minus_alone")
+    )
+    assert f"{together} of {len(sites)} sites lose more than one point by training together" in text
+    assert f"and {personal} of {len(sites)} with their personal models" in text
+    shown = table.partition("% together and ")[2].partition("% with personal models")[0]
+    assert float(shown) == pytest.approx(float(total["other_sites_images_personal"]), abs=0.06)
+
+
+def test_the_guarantee_of_a_report_names_the_model_that_it_covers():
+    statement = privacy.unrecorded_guarantee(True, 3, 1e-5, "image").statement
+    cost = _results.PrivacyCost(0.9, 0.8, Difference(100, -0.1, -0.2, 0.0))
+    scores = _results.Scores(0.9, (0.8, 1.0), 0.9, [])
+    text = " ".join(_text.privacy(statement, {"own": cost, "other": cost}, scores, scores).split())
+    assert text.startswith("The model trained together is differentially private with epsilon 3")
+    assert "The personal models, and those trained alone or in one place, are not private" in text
+    assert _text.privacy(statement, {"own": cost}, scores, scores).startswith("The model is")
 
 
 def test_a_site_with_one_class_learns_the_others_only_together(root, printed):
@@ -427,7 +470,7 @@ def test_a_private_report_compares_with_the_plain_report(centring, root, printed
     assert report(root, root / "data", tmp_path / "private", *flags) == 0
     captured = capsys.readouterr()
     output = " ".join(captured.out.split())
-    assert "epsilon 0.05 and delta 1e-05" in output and "is not private" in output
+    assert "epsilon 0.05 and delta 1e-05" in output and "trained together is not private" in output
     assert "epsilon 0.05 and delta" not in captured.err  # Only the final model has a statement.
     assert "near-duplicate" not in captured.err
     plain, private = (
