@@ -220,6 +220,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         else:
             images = _test_set(run, values.data_dir)
         _show(selection, images, bool(own), output)
+        if not own:
+            _note_other_agents_data(run)
 
     return commands.run(body, values, argv, __doc__)
 
@@ -234,6 +236,7 @@ def _predict_with_task(
         )
     if not values.inputs:
         print(task_models.score(run, agent, values.data_dir))
+        _note_other_agents_data(run)
         return
     inputs = task_models.read_inputs(run, Path(values.inputs))
     if output is not None and output.resolve() == Path(values.inputs).resolve():
@@ -243,6 +246,17 @@ def _predict_with_task(
         print(f"outputs of the {run.model_name(agent)}: {output}")
     if note := task_models.scaling_note(run):
         print(f"note: {note}", file=sys.stderr)
+
+
+def _note_other_agents_data(run: LoadedRun) -> None:
+    """A personal model looks worse on the whole test set than on the data for which it is meant."""
+    if run.is_personal and run.site is None and run.config.agents > 1:
+        print(
+            "note: These scores cover the test data of all agents, but a personal model is adapted to "
+            f"the data of one. The personal_* entries in {run.directory / 'summary.json'} have the "
+            "scores on each agent's own data, if it has any.",
+            file=sys.stderr,
+        )
 
 
 def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:

@@ -215,6 +215,7 @@ def _execute(run: Run, model: Any = None, fitter: Fitter | None = None) -> Train
         stop = stack.enter_context(stop_signals())
         if (summary := go_on(run)) is not None:
             if personal.is_pending(run.config, summary):
+                hosts.note(f"Adding personal models to the finished run in {run.directory.path}.")
                 summary = _personalize_saved(run, summary, stop, model)
             load = functools.partial(loading.load_run, run.directory.path.absolute(), model=model)
             return TrainResult(summary, run.directory.read_metrics, load)
@@ -294,7 +295,9 @@ def read_result(config: Config) -> dict[str, Any] | None:
     # A shared file system may show the file to some of the processes later than to others.
     if not all(hosts.exchange(ended)):
         return None
-    hosts.note(f"{config.workdir} has already finished; this is its result.")
+    assert summary is not None
+    if not personal.is_pending(config, summary):
+        hosts.note(f"{config.workdir} has already finished; this is its result.")
     return summary
 
 

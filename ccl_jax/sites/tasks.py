@@ -6,6 +6,8 @@ It therefore takes the same steps, on the same batches.
 
 import dataclasses
 import functools
+import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -171,12 +173,38 @@ def _evaluate_and_save(fitter: TaskFitter, result: SiteResult, site: int) -> Row
     row: Row = {"step": result.summary["steps"], "epoch": run.config.epochs}
     row["test_examples"] = task.dataset.test.size
     row |= _score(fitter, "own", own) | _score(fitter, "consensus", result.consensus)
-    run.directory.write_json("scores.json", row)
+    scores = row | _stored_personal_scores(run.directory, row["step"])
+    run.directory.write_json("scores.json", scores)
     site_task_file.write_models(run.directory, own, result.consensus, row)
     if run.config.personalize:
-        row |= _personalize(fitter, own, site, row["step"])
-        run.directory.write_json("scores.json", row)
-    return row
+        scores = row | _personalize(fitter, own, site, row["step"])
+        personal.note_if_memorized(row | {"train_loss": _final_training_loss(run)})
+        run.directory.write_json("scores.json", scores)
+    return scores
+
+
+def _final_training_loss(run: preparation.Run) -> float | None:
+    """Returns the mean loss of this site's batches in the last epoch; None if none is recorded."""
+    lines = (run.directory.path / "metrics.jsonl").read_bytes().splitlines()
+    rows = map(json.loads, lines[-run.data.steps_per_epoch :])
+    losses = [row["loss"] for row in rows if row.get("samples") and row.get("loss") is not None]
+    return float(np.mean(losses)) if losses else None
+
+
+def _stored_personal_scores(directory: RunDirectory, step: int) -> Row:
+    """A personal model remains if its command is repeated without the flag, so its scores must too."""
+    try:
+        stored = directory.read_json("scores.json")
+    except (FileNotFoundError, ValueError):
+        return {}
+    if stored.get("step") != step:
+        return {}
+    # JSON stores an undefined score as null.
+    return {
+        key: math.nan if value is None else value
+        for key, value in stored.items()
+        if key == personal.ENTRY or key.startswith("personal_")
+    }
 
 
 def _personalize(fitter: TaskFitter, own: Variables, site: int, step: int) -> Row:

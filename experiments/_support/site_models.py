@@ -16,6 +16,8 @@ HELP = (
     "model that a site of a report trains alone"
 )
 
+_MOST_LISTED = 10
+
 
 class Selection(NamedTuple):
     """The model that --run and --agent select.
@@ -66,6 +68,8 @@ def select(values: FlagValues, allow_all: bool = False) -> Selection:
     except ValueError as error:
         if sites:
             raise ValueError(f"{error} Its sites are: {', '.join(sites)}.") from None
+        if clients := _describe_clients(run, name):
+            raise ValueError(f"{error} {clients}") from None
         raise
 
 
@@ -91,6 +95,21 @@ def _from_report(report: Path, name: str, allow_all: bool) -> Selection:
         return Selection(run, number, f"final personal model of {site}", True)
     run = final_models.load(report, final_models.alone(number))
     return Selection(run, 0, f"final model of {site}, trained alone", True)
+
+
+def _describe_clients(run: LoadedRun, name: str) -> str:
+    """Returns a sentence with the agent of the client `name`, or else of the first clients of a task."""
+    if not (run.directory / "partition.json").exists():
+        return ""
+    agent_of = RunDirectory(run.directory).read_json("partition.json").get("agent_by_client")
+    if not agent_of:
+        return ""
+    if name in agent_of:
+        return f"The client {name} belongs to agent {agent_of[name]}."
+    listed = [f"{agent} ({client})" for client, agent in agent_of.items()]
+    if len(listed) > _MOST_LISTED:
+        listed[_MOST_LISTED:] = ["..."]
+    return f"The agents and their clients are: {', '.join(listed)}."
 
 
 def _agents_by_site(run: LoadedRun) -> dict[str, list[int]]:

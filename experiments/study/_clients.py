@@ -1,10 +1,14 @@
 """The results of a task's clients, each on its own test examples."""
 
+from collections.abc import Mapping
+from typing import Any
+
 from ccl_jax import tasks
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import task_data
 from ccl_jax.runs.reporting import statistics
 from experiments.study import inputs, scores
+from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Study
 
@@ -48,7 +52,6 @@ def _has_own_tests(config: Config, dataset: tasks.TaskDataset) -> bool:
 def table(outcome: Outcome) -> Table:
     """Returns a row per method and a column per client. It is empty if there are many clients."""
     quality = outcome.study.quality
-    assert quality.metric is not None
     names = sorted({name for record in outcome.records for name in record.get("clients", ())})
     rows = []
     for pair in outcome.pairs if 0 < len(names) <= _MOST_CLIENTS else ():
@@ -56,11 +59,19 @@ def table(outcome: Outcome) -> Table:
         finished = [run.get("clients", {}) for run in runs if not scores.has_diverged(run)]
         row = outcome.study.place(*pair) | {"runs": f"{len(runs)}{lost(runs)}"}
         for name in names:
-            values = [clients.get(name, {}).get(quality.metric.name) for clients in finished]
+            values = [_value(clients.get(name, {}), quality) for clients in finished]
             spread = statistics.spread([value for value in values if value is not None])
             row[f"client {name}"] = quality.show_spread(spread)
         rows.append(row)
     return as_table(rows)
+
+
+def _value(client: Mapping[str, Any], quality: Quantity) -> float | None:
+    """A client without an agent has no personal model, and keeps the value of the consensus model."""
+    assert quality.metric is not None
+    if quality.is_personal and client.get("evaluated_with") != "consensus":
+        return client.get(f"personal_{quality.metric.name}")
+    return client.get(quality.metric.name)
 
 
 def caption(outcome: Outcome) -> str:
@@ -80,9 +91,14 @@ def caption(outcome: Outcome) -> str:
         for name, client in record.get("clients", {}).items()
         if client.get("evaluated_with") == "consensus"
     }
+    model = "the model of its agent"
+    if quality.is_personal:
+        model = "the personal model of its agent"
+    elif any(record["settings"].get("personalize") for record in outcome.records):
+        model += " before personalization"
     text = (
-        f"The {quality.with_unit(quality.name)} on each client's test examples, with the model of its "
-        "agent: mean ± standard deviation over the seeds that did not diverge. A dash marks an "
+        f"The {quality.with_unit(quality.name)} on each client's test examples, with {model}: "
+        "mean ± standard deviation over the seeds that did not diverge. A dash marks an "
         f"undefined value. The numbers of test examples are {listed}."
     )
     if shared:

@@ -78,6 +78,11 @@ class Quantity:
         return self.key.startswith(prefixes) and not self.key.endswith("_others")
 
     @property
+    def is_personal(self) -> bool:
+        """Whether it measures the personal models."""
+        return self.metric is not None and self.key.startswith("personal_")
+
+    @property
     def sign(self) -> int:
         """The factor that makes higher values better."""
         return self.metric.sign if self.metric else OF_CLOCK.get(self.key, 1)
@@ -105,6 +110,11 @@ class Quantity:
     def name(self) -> str:
         """The metric in words, such as "balanced accuracy"."""
         return _in_words(self.metric.name if self.metric else self.key)
+
+    @property
+    def short_heading(self) -> str:
+        """The metric with its unit. It names the models only if they are the personal ones."""
+        return self.with_unit(f"personal {self.name}" if self.is_personal else self.name)
 
     @property
     def title(self) -> str:

@@ -146,8 +146,11 @@ def sample_note(outcome: Outcome) -> str:
     sizes = sorted({x["sampled_agents"] for x in outcome.records if "sampled_agents" in x})
     if not sizes:
         return ""
+    values = "The mean and the worst of the local values"
+    if any(key.endswith("_others") for key in outcome.metrics):
+        values += ", and the values on other agents' data,"
     return (
-        f"The mean and the worst of the local values cover a random sample of "
+        f"{values} cover a random sample of "
         f"{' or '.join(map(str, sizes))} agents, because eval_all_agents is not set."
     )
 

@@ -269,6 +269,11 @@ def _test_set(outcome: Outcome) -> str:
             "Values on own data evaluate each client's test examples with the model of its agent. "
             "Their mean counts every client once, and the pooled value joins all these predictions."
         )
+    if any(outcome.study.quantity(key).is_personal for key in outcome.metrics):
+        sentences.append(
+            "Personal values evaluate the agents' personal models, and all other values the models "
+            "before personalization."
+        )
     return " ".join(filter(None, sentences))
 
 

@@ -240,7 +240,7 @@ def table_of_tuning(study: Study, known: Known) -> Table:
             values = scores.values(dict(enumerate(found)), quantity.key)
             spread = statistics.spread(list(values.values()))
             row = {"candidate": label}
-            row[quantity.with_unit(quantity.name)] = quantity.show_spread(spread)
+            row[quantity.short_heading] = quantity.show_spread(spread)
             row["runs"] = f"{len(found)}{lost(found)}"
             if tried_method != method:
                 row["chosen"] = f"checks the rate of {method}"
@@ -273,7 +273,7 @@ def _told(study: Study, method: str, cell: Cell, choice: Choice) -> str:
 def table_of_runners_up(study: Study, known: Known) -> Table:
     """Head and rows of what the runners-up gave on the test set, beside what was chosen."""
     picked, quantity, rows = chosen(study, known), study.quality, []
-    metric, heading = quantity.key, quantity.with_unit(quantity.name)
+    metric, heading = quantity.key, quantity.short_heading
     winners = _finished(study.jobs(choices(study, known)), known)
     # Diverged runs must count alike on both sides of a difference.
     both = scores.with_levels(study, winners + _finished(runner_up_jobs(study, known), known))

@@ -118,7 +118,8 @@ def test_a_site_personalizes_like_the_simulation_and_without_the_others(folder, 
     simulation = ccl_jax.load_run(folder / "simulation", personal=True)
     assert at_sites(folder, *flags) == [0, 0, 0]
     assert site.main(["site", *flags, "--personalize", *site_flags(folder, "a")]) == 0
-    assert "personal model" in capsys.readouterr().out
+    printed = capsys.readouterr()
+    assert "personal model" in printed.out and "this is its result" not in printed.err
     scores = json.loads((folder / "a/scores.json").read_text())
     assert scores["personalization"]["fine_tuning"][0] > 0
     personal = ccl_jax.load_run(folder / "a", personal=True).variables()
@@ -127,7 +128,26 @@ def test_a_site_personalizes_like_the_simulation_and_without_the_others(folder, 
         lambda x, y: np.testing.assert_allclose(x, y, atol=0.03), personal, simulation.variables(0)
     )
     assert predict.main(["predict", f"--run={folder}/a", "--agent=personal"]) == 0
-    assert f"{scores['personal_loss']:#.4g}" in capsys.readouterr().out
+    printed = capsys.readouterr()
+    assert f"{scores['personal_loss']:#.4g}" in printed.out and "all agents" not in printed.err
+
+    assert site.main(["site", *flags, *site_flags(folder, "a")]) == 0
+    assert json.loads((folder / "a/scores.json").read_text()) == scores
+    assert at_sites(folder, *flags, "--epochs=2") == [0, 0, 0]
+    assert "personal_loss" not in json.loads((folder / "a/scores.json").read_text())
+
+
+def test_a_site_notes_that_its_model_has_memorized(folder, capsys):
+    def read_noise(data_dir):
+        data = read(data_dir, lambda values: values)
+        x = np.random.default_rng(len(data.train[1])).normal(size=(len(data.train[1]), 300))
+        return ccl_jax.tasks.TaskData((x, data.train[1]), train_clients=data.train_clients)
+
+    ccl_jax.tasks.register("noise", model=nn.Dense(3))(read_noise)
+    flags = ["--task=noise", "--epochs=15", "--algorithm=tree-all-reduce", "--lr=0.3"]
+    assert at_sites(folder, *flags) == [0, 0, 0]
+    assert site.main(["site", *flags, "--personalize", *site_flags(folder, "a")]) == 0
+    assert capsys.readouterr().err.count("has memorized its training examples") == 1
 
 
 def test_private_sites_have_secret_noise_and_name_the_sums(folder):

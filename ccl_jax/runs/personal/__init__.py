@@ -5,6 +5,13 @@ each real site decides for itself. `images` and `tasks` provide the agents' exam
 """
 
 from ccl_jax._library.personalization import NOT_PRIVATE
-from ccl_jax.runs.personal._phase import ENTRY, Personal, add, compute, is_pending
+from ccl_jax.runs.personal._phase import (
+    ENTRY,
+    Personal,
+    add,
+    compute,
+    is_pending,
+    note_if_memorized,
+)
 
-__all__ = ["ENTRY", "NOT_PRIVATE", "Personal", "add", "compute", "is_pending"]
+__all__ = ["ENTRY", "NOT_PRIVATE", "Personal", "add", "compute", "is_pending", "note_if_memorized"]

@@ -22,6 +22,9 @@ from ccl_jax.runs.storage import personal_file
 Variables = dict[str, Any]
 Summary = dict[str, Any]
 
+# Below this fraction of the test loss, the training loss says little about the errors on new examples.
+_MEMORIZED = 0.05
+
 
 class Agents(Protocol):
     """The agents in this process. Their models are the entries of `LoadedRun.agents`."""
@@ -62,8 +65,11 @@ def add(
     agents: Agents = ImageAgents(run) if run.task is None else TaskAgents(run)
     own, step = jax.device_get(own), summary["steps"]
     personal = compute(run, agents, own, lambda: _check_stop(stop, step))
-    scores = agents.score(own, own | {"params": personal.params})
-    summary = summary | scores | {ENTRY: personal.choices}
+    note_if_memorized(summary)
+    adapted = own | {"params": personal.params}
+    summary = summary | agents.score(own, adapted) | {ENTRY: personal.choices}
+    if isinstance(agents, TaskAgents) and "clients" in summary:
+        summary["clients"] = agents.score_clients(summary["clients"], adapted)
     if run.is_saved:
         personal_file.write(run.directory, step, own["params"], personal.params)
     run.directory.write_json("summary.json", summary)
@@ -95,6 +101,23 @@ def compute(
         hosts.note(f"warning: {NOT_PRIVATE}")
     params = jax.tree.map(lambda *leaves: np.stack(leaves), *(model.params for model in models))
     return Personal(params, choices)
+
+
+def note_if_memorized(results: Mapping[str, Any]) -> None:
+    """Prints a note if the training loss in the results of the joint training is almost 0."""
+    training_loss = results.get("cross_entropy", results.get("train_loss"))
+    # A test loss can also be high because it covers other agents' data, so the lowest one counts.
+    keys = ("own_loss", "own_loss_pooled", "local_loss_mean", "consensus_loss")
+    test_losses = [results[key] for key in keys if results.get(key) is not None]
+    if training_loss is None or not test_losses:
+        return
+    if 0 <= training_loss < _MEMORIZED * min(test_losses):
+        hosts.note(
+            f"note: The model has memorized its training examples: its loss is {training_loss:.2g} on "
+            f"them, and {min(test_losses):.2g} on held-out examples. Agents choose their personal "
+            "models on the training examples, so they may miss a gain. Train for fewer epochs, or with "
+            "more regularization."
+        )
 
 
 def _check_stop(stop: Callable[[], int], step: int) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 from ccl_jax._library.personalization import PersonalModel, adapt
 from ccl_jax.runs._loaded_task import join_variables, split_variables
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.reporting.clients import Results
 
 Variables = dict[str, Any]
 
@@ -36,3 +37,15 @@ class TaskAgents:
     def score(self, own: Variables, personal: Variables) -> dict[str, float]:
         pairs = (split_variables(self._task.definition, models) for models in (own, personal))
         return self._task.evaluator.of_personal(*pairs)
+
+    def score_clients(self, results: Results, personal: Variables) -> Results:
+        """Adds `personal_NAME` to the results of each client that its own agent has evaluated."""
+        task, extended = self._task, dict(results)
+        by_client = task.evaluator.by_client(split_variables(task.definition, personal))
+        for client, scores in by_client.items():
+            name = task.dataset.client_names[client]
+            # The summaries of earlier releases do not list every client.
+            if name in results and results[name]["agent"] is not None:
+                added = {f"personal_{metric}": value for metric, value in scores.items()}
+                extended[name] = results[name] | added
+        return extended

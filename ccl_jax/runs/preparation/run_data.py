@@ -43,7 +43,7 @@ from ccl_jax.runs.preparation._sources import (
     without_measured_constants,
 )
 from ccl_jax.runs.preparation.location import DataLocation
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage import formats, personal_file
 from ccl_jax.runs.storage.stored_rules import (
     has_private_test_images,
     keeps_users,
@@ -78,6 +78,7 @@ class Data:
       groups: `[n]` the patient of each training image; None if unknown.
       budget: The epsilon for which `privacy` was calibrated.
       has_earlier_model: Whether a private run starts from the model of an earlier run.
+      is_earlier_model_personal: Whether that model is a personal one, which was fitted without noise.
       is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
         the final model, which is trained on all images, may have a weaker one.
       fixed_steps: The setting `steps_per_epoch`.
@@ -96,6 +97,7 @@ class Data:
     groups: np.ndarray | None = None
     budget: float | None = None
     has_earlier_model: bool = False
+    is_earlier_model_personal: bool = False
     is_fold: bool = False
     fixed_steps: int | None = None
     period_steps: Fraction | None = None
@@ -108,6 +110,14 @@ class Data:
         stated = self._guarantee_of(self.privacy, self.budget or self.privacy.epsilon())
         if not self.has_earlier_model:
             return stated
+        if self.is_earlier_model_personal:
+            # This comes first, because readers may stop at the claim that the model is private.
+            warning = (
+                "Training started from a personal model, which was fitted to its agent's examples "
+                "without noise. These examples have no guarantee, even if this run also trains on them. "
+                "The following holds only for other data."
+            )
+            stated = stated._replace(statement=f"{warning} {stated.statement}")
         remark = (
             "This excludes the earlier run from whose model training started: add its epsilon and "
             "delta for the data that it used. If it was not private, these data have no guarantee."
@@ -225,6 +235,7 @@ def with_privacy(config: Config, data: Data) -> Data:
         privacy=for_run(config, count_protected(config, data), secret),
         budget=config.dp_epsilon,
         has_earlier_model=bool(config.init_from),
+        is_earlier_model_personal=personal_file.is_export(config.init_from),
     )
 
 

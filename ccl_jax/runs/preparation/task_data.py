@@ -14,6 +14,7 @@ from ccl_jax.names import look_up
 from ccl_jax.randomness import Stream, generator
 from ccl_jax.runs.config import TASK, Config
 from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.storage import personal_file
 from ccl_jax.tasks import Split, TaskDataset
 
 BY_CLIENT = (TASK, "users", "sites")
@@ -169,6 +170,7 @@ def divided(
         groups=dataset.train.groups,
         budget=config.dp_epsilon,
         has_earlier_model=bool(config.init_from),
+        is_earlier_model_personal=personal_file.is_export(config.init_from),
         fixed_steps=config.steps_per_epoch,
     )
 

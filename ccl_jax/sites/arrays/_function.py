@@ -377,7 +377,7 @@ def _run(
             site.serve(summary)
             return directory.read_json("summary.json"), None
         if summary is not None:
-            log.note(f"{directory.path} has already finished; this is its result.")
+            log.note(f"The joint training in {directory.path} has already finished.")
             return site.finish_again(summary), None
         names = [entry.name for entry in connection.entries]
         with _garbage.collecting_rarely():

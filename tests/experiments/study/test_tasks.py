@@ -302,6 +302,36 @@ def test_the_report_names_a_sample_of_agents_and_clients_without_an_agent(write)
     )
 
 
+@pytest.mark.parametrize(
+    "first, model, value",
+    [
+        ("personal_error_mean", "the personal model of its agent:", "0.5000"),
+        ("own_error_mean", "the model of its agent before personalization:", "2.500"),
+    ],
+)
+def test_the_table_of_clients_names_its_models(first, model, value, write):
+    text = PLAN.replace("[settings]\n", "[settings]\npersonalize = true\n")
+    path = write(f'metrics = ["{first}", "personal_error_others"]\n{text}')
+    outcome = outcome_of(path, alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
+    clients = {
+        "a": {"test_examples": 7, "evaluated_with": "own", "error": 2.5, "personal_error": 0.5},
+        "new": {"test_examples": 7, "evaluated_with": "consensus", "error": 1.5},
+    }
+    for record in outcome.records:
+        record["summary"] |= {first: 1.0, "personal_error_others": 2.0}
+        record |= {"sampled_agents": 9, "clients": clients}
+    assert_mentions(
+        page(outcome),
+        f"test examples, with {model}",
+        f"| {value} ± 0.000",
+        "| 1.500 ± 0.000 |",
+        "all other values the models before personalization",
+        "on other agents' data, cover a random sample of 9 agents",
+    )
+    heading = "personal error (days)" if first.startswith("personal") else "error (days)"
+    assert outcome.study.quality.short_heading == heading
+
+
 def test_reports_and_paper_tables_say_what_their_intervals_omit(write, tmp_path):
     outcome = outcome_of(write(PLAN), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
     table_formats.write(outcome, tmp_path)
