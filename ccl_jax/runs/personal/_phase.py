@@ -81,9 +81,9 @@ def compute(
 ) -> Personal:
     """Personalizes the models `own`, one agent after another."""
     config, models = run.config, []
-    if not config.quiet:
-        hosts.note("Computing personal models, without communication.")
     shows_progress = config.progress and not config.quiet and hosts.is_first()
+    if shows_progress:
+        hosts.note("Computing personal models, without communication.")
     with console.counting(len(agents.numbers), "agent", shows_progress) as advance:
         for position, agent in enumerate(agents.numbers):
             before_agent()
