@@ -27,14 +27,20 @@ def initial_weights(layers: int) -> list[np.ndarray]:
 
 
 def train_with_torch(
-    rank: int, layers: int, steps: int, port: int, data: np.ndarray, tick: Callable[[], None]
+    rank: int,
+    sites: int,
+    layers: int,
+    steps: int,
+    port: int,
+    data: np.ndarray,
+    tick: Callable[[], None],
 ) -> None:
     """Trains with DistributedDataParallel, without TLS or checkpoints."""
     import torch
 
     torch.set_num_threads(1)
     address = f"tcp://127.0.0.1:{port}"
-    torch.distributed.init_process_group("gloo", init_method=address, rank=rank, world_size=2)
+    torch.distributed.init_process_group("gloo", init_method=address, rank=rank, world_size=sites)
     model = torch.nn.Sequential()
     for _ in range(layers):
         model.extend([torch.nn.Linear(WIDTH, WIDTH, bias=False), torch.nn.Tanh()])
@@ -52,13 +58,14 @@ def train_with_torch(
 def train_at_site(
     kind: str,
     rank: int,
+    sites: int,
     layers: int,
     steps: int,
     folder: Path,
     data: np.ndarray,
     tick: Callable[[], None],
-) -> None:
-    """Trains with exact averages or with gossip."""
+) -> int:
+    """Trains with plain sums, secure sums or gossip, and returns the bytes that the site sent."""
     import jax
     import optax
 
@@ -71,15 +78,16 @@ def train_at_site(
 
     optimizer = optax.adamw(LEARNING_RATE)
     method: dict[str, Any] = {"algorithm": optimizer}
-    if kind == "tree-all-reduce":
-        method = {"algorithm": kind, "hyperparameters": {"optimizer": optimizer}}
+    if kind != "gossip":
+        method = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optimizer}}
     _, step = ccl_jax.make_train_step(
         model,
-        ccl_jax.graphs.make("ring", 2),
+        ccl_jax.graphs.make("ring", sites),
         loss_fn=lambda outputs, targets: optax.squared_error(outputs, targets).mean(axis=-1),
+        secure_sums=kind == "secure-sums",
         **method,
     )
-    ccl_jax.train_at_site(
+    result = ccl_jax.train_at_site(
         step,
         jax.device_put(initial_weights(layers)),
         (data[0], data[1]),
@@ -91,26 +99,30 @@ def train_at_site(
         on_step=lambda *_: tick(),
         progress=False,
     )
+    return sum(link["sent"] for link in result.summary["measured_bytes"].values())
 
 
 def main() -> None:
-    """Prints the processor seconds per step after the warm-up, and the peak memory."""
+    """Prints the processor seconds per step after the warm-up, the peak memory and the traffic."""
     kind, folder = sys.argv[1], Path(sys.argv[5])
     rank, layers, steps, port = (int(sys.argv[k]) for k in (2, 3, 4, 6))
+    sites = (folder / "sites.toml").read_text().count("[[site]]")
     data = np.random.default_rng(rank + 1).standard_normal((2, BATCH_SIZE, WIDTH), np.float32)
     times: list[float] = []
 
     def tick() -> None:
         times.append(time.process_time())
 
+    cost: dict[str, float] = {}
     if kind == "pytorch":
-        train_with_torch(rank, layers, steps, port, data, tick)
+        train_with_torch(rank, sites, layers, steps, port, data, tick)
     else:
-        train_at_site(kind, rank, layers, steps, folder, data, tick)
+        sent = train_at_site(kind, rank, sites, layers, steps, folder, data, tick)
+        cost["megabytes_sent"] = sent / steps / 1e6
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    seconds = (times[-1] - times[WARMUP_STEPS - 1]) / (len(times) - WARMUP_STEPS)
-    gigabytes = peak * (1 if sys.platform == "darwin" else 1024) / 1e9
-    print(json.dumps({"seconds": seconds, "gigabytes": gigabytes}))
+    cost["seconds"] = (times[-1] - times[WARMUP_STEPS - 1]) / (len(times) - WARMUP_STEPS)
+    cost["gigabytes"] = peak * (1 if sys.platform == "darwin" else 1024) / 1e9
+    print(json.dumps({name: round(value, 4) for name, value in cost.items()}))
 
 
 if __name__ == "__main__":

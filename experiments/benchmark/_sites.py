@@ -1,11 +1,13 @@
-"""Compares the cost of `train_at_site` with that of PyTorch's DistributedDataParallel.
+"""Compares the cost of `train_at_site` with that of PyTorch's DistributedDataParallel, or among methods.
 
     python -m experiments.benchmark._sites
     python -m experiments.benchmark._sites --kinds tree-all-reduce gossip --steps 40 400 --rounds 1
+    python -m experiments.benchmark._sites --kinds tree-all-reduce secure-sums --sites 3
 
-Two processes on 127.0.0.1 train a multilayer perceptron with AdamW. Each layer has 4.2 million
-parameters. The cases alternate, and each reports the larger cost of its two processes. If PyTorch is in
-another environment, set CCL_TORCH_PYTHON to its interpreter.
+Processes on 127.0.0.1 train a multilayer perceptron with AdamW. Each layer has 4.2 million parameters.
+The cases alternate, and each reports the largest cost of its processes. The kind secure-sums is
+tree-all-reduce with secure sums. If PyTorch is in another environment, set CCL_TORCH_PYTHON to its
+interpreter.
 """
 
 import argparse
@@ -21,65 +23,68 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ccl_jax.sites import identity, site_file
 from experiments.benchmark import _site_worker
+from experiments.study.outcome import Table
+from experiments.study.table_formats import markdown
 
-KINDS = ("pytorch", "tree-all-reduce", "gossip")
+Record = dict[str, Any]
+
+KINDS = ("pytorch", "tree-all-reduce", "gossip", "secure-sums")
+
+# The heading and the format of each cost. PyTorch does not report its traffic.
+_COSTS = {
+    "seconds": ("processor seconds per step", ".3f"),
+    "gigabytes": ("peak memory, GB", ".2f"),
+    "megabytes_sent": ("MB sent per step", ".1f"),
+}
 
 
 class Case(NamedTuple):
     """The arguments of a worker."""
 
     kind: str
+    sites: int
     layers: int
     steps: int
 
     def __str__(self) -> str:
         millions = self.layers * _site_worker.WIDTH**2 / 1e6
-        return f"{self.kind}, {millions:.0f} million parameters, {self.steps} steps"
+        return f"{self.kind}, {self.sites} sites, {millions:.0f} million parameters, {self.steps} steps"
 
 
-class Cost(NamedTuple):
-    """The processor time per step, and the peak memory."""
-
-    seconds: float
-    gigabytes: float
-
-    def __str__(self) -> str:
-        return f"{self.seconds:.3f} s per step, {self.gigabytes:.2f} GB"
-
-
-def measure(case: Case) -> Cost:
-    """Runs both processes of a case."""
+def measure(case: Case) -> list[Record]:
+    """Runs all processes of a case, and returns the costs of each."""
     python = sys.executable
     if case.kind == "pytorch":
         python = os.environ.get("CCL_TORCH_PYTHON", python)
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        ports = free_ports()
+        ports = free_ports(case.sites)
         write_site_file(Path(folder), ports)
         workers = []
         on_cpu = os.environ | {"JAX_PLATFORMS": "cpu"}  # PyTorch's processes also use the CPU.
-        for rank in range(2):
+        for rank in range(case.sites):
             arguments = (case.kind, rank, case.layers, case.steps, folder, ports[0])
             command = [python, "-P", _site_worker.__file__, *map(str, arguments)]
             worker = subprocess.Popen(command, stdout=subprocess.PIPE, env=on_cpu)
             workers.append(stack.enter_context(worker))
             stack.callback(workers[-1].kill)
-        while (codes := [worker.poll() for worker in workers]) != [0, 0]:
-            if any(codes):  # The other process would wait for ever.
+        while (codes := [worker.poll() for worker in workers]) != [0] * case.sites:
+            if any(codes):  # The other processes would wait for ever.
                 raise SystemExit(f"error: A process of the case '{case}' has failed; see above.")
             time.sleep(0.2)
-        costs = [Cost(**json.loads(worker.communicate()[0])) for worker in workers]
-    return Cost(*map(max, *costs))
+        return [json.loads(worker.communicate()[0]) for worker in workers]
 
 
-def free_ports() -> list[int]:
-    """Returns two unused ports of 127.0.0.1."""
-    address = ("127.0.0.1", 0)
-    with socket.create_server(address) as one, socket.create_server(address) as other:
-        return [one.getsockname()[1], other.getsockname()[1]]
+def free_ports(count: int = 2) -> list[int]:
+    """Returns unused ports of 127.0.0.1."""
+    with contextlib.ExitStack() as stack:
+        servers = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
+        return [server.getsockname()[1] for server in servers]
 
 
 def write_site_file(folder: Path, ports: list[int], hosts: Sequence[str] = ()) -> None:
@@ -94,6 +99,34 @@ def write_site_file(folder: Path, ports: list[int], hosts: Sequence[str] = ()) -
     (folder / "sites.toml").write_text("".join(map(site_file.format_entry, entries)))
 
 
+def table(records: Sequence[Record]) -> Table:
+    """Returns the median costs of each case, with their ratios to those of the first case."""
+    by_case: dict[Case, list[Record]] = {}
+    for record in records:
+        case = Case(*(record[field] for field in Case._fields))
+        by_case.setdefault(case, []).append(record)
+    medians = {case: _median_costs(of_case) for case, of_case in by_case.items()}
+    first = next(iter(medians.values()))
+    rows = []
+    for case, costs in medians.items():
+        row = [str(case)]
+        for name, (_, style) in _COSTS.items():
+            cell = format(costs[name], style) if name in costs else ""
+            if costs is not first and name in costs and name in first:
+                cell += f" ({costs[name] / first[name]:.2f})"
+            row.append(cell)
+        rows.append(row)
+    return ["case", *(heading for heading, _ in _COSTS.values())], rows
+
+
+def _median_costs(records: Sequence[Record]) -> dict[str, float]:
+    """Returns the medians over the rounds of the largest costs of any site."""
+    return {
+        name: statistics.median(max(site[name] for site in x["costs"]) for x in records)
+        for name in records[0]["costs"][0]
+    }
+
+
 def main() -> None:
     """Prints every measurement, and then the medians with their ratios to the first case."""
     parser = argparse.ArgumentParser(
@@ -102,6 +135,7 @@ def main() -> None:
     parser.add_argument(
         "--kinds", nargs="+", choices=KINDS, default=KINDS[:2], help="programs to run"
     )
+    parser.add_argument("--sites", type=int, default=2, help="processes per case; default: 2")
     parser.add_argument(
         "--layers", nargs="+", type=int, default=[6], help="model sizes; default: 6"
     )
@@ -109,23 +143,23 @@ def main() -> None:
         "--steps", nargs="+", type=int, default=[40], help="run lengths; default: 40"
     )
     parser.add_argument("--rounds", type=int, default=3, help="measurements per case; default: 3")
+    parser.add_argument("--records", type=Path, help="the file to overwrite with the records")
     flags = parser.parse_args()
     if min(*flags.layers, flags.rounds) < 1 or min(flags.steps) <= _site_worker.WARMUP_STEPS:
         parser.error(f"Pass at least 1 layer, 1 round and {_site_worker.WARMUP_STEPS + 1} steps.")
-    cases = itertools.starmap(Case, itertools.product(flags.kinds, flags.layers, flags.steps))
-    costs: dict[Case, list[Cost]] = {case: [] for case in cases}
+    if flags.sites < (3 if "secure-sums" in flags.kinds else 2):
+        parser.error("Pass at least --sites=2, or --sites=3 for secure-sums.")
+    settings = itertools.product(flags.kinds, [flags.sites], flags.layers, flags.steps)
+    cases = list(itertools.starmap(Case, settings))
+    records = []
     for _ in range(flags.rounds):
-        for case, measured in costs.items():
-            measured.append(measure(case))
-            print(f"{case}: {measured[-1]}", flush=True)
-    medians = {
-        case: Cost(*map(statistics.median, zip(*x, strict=True))) for case, x in costs.items()
-    }
-    first = next(iter(medians.values()))
-    print("\nMedians, and their ratios to the first case:")
-    for case, cost in medians.items():
-        time_ratio, memory_ratio = cost.seconds / first.seconds, cost.gigabytes / first.gigabytes
-        print(f"{case}: {cost}; time {time_ratio:.2f}, memory {memory_ratio:.2f}")
+        for case in cases:
+            records.append(case._asdict() | {"costs": measure(case)})
+            print(json.dumps(records[-1]), flush=True)
+    if flags.records:
+        flags.records.write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    print("\nMedians, and in parentheses their ratios to the first case:")
+    print(markdown(table(records)))
 
 
 if __name__ == "__main__":
