@@ -76,7 +76,9 @@ class Scale:
         """Returns the words of `[n]` values that fit the scale."""
         words = np.empty(len(values) * words_per_entry(values.dtype), np.int64)
         if values.dtype == np.float32:
-            np.multiply(values, 2.0**self.exponent, out=words, dtype=np.float64, casting="unsafe")
+            # The product is exact in both types. float32 is faster, but may not hold the factor.
+            dtype = np.float32 if self.exponent < np.finfo(np.float32).maxexp else np.float64
+            np.multiply(values, 2.0**self.exponent, out=words, dtype=dtype, casting="unsafe")
         elif values.dtype == np.float64:
             remainder, words[0::2] = np.modf(np.ldexp(values, self.exponent))
             words[1::2] = np.ldexp(remainder, self._bits)

@@ -149,10 +149,12 @@ class SecureSums:
             return tree.at(depth, exchange.here)
 
         def of_subtree(site: int) -> np.ndarray:
-            if (words := of_children.pop(site, None)) is None:
+            is_leaf = site not in of_children
+            if is_leaf:
                 words = np.frombuffer(self._for_messages.allocate(8 * size), np.uint64)
-                words.fill(0)
-            _add(_of_part(part, summands[site]), add_masks, words)
+            else:
+                words = of_children.pop(site)
+            _add(_of_part(part, summands[site]), add_masks, words, is_leaf)
             return words
 
         for depth in range(tree.height, 0, -1):
@@ -192,15 +194,21 @@ def _by_site(received: dict[tuple[int, int], list[np.ndarray]]) -> dict[int, np.
     return sums
 
 
-def _add(summands: Sequence[_Summand], add_masks: AddMasks, words: np.ndarray) -> None:
-    """Adds a site's masked values to `words`, one piece at a time."""
+def _add(
+    summands: Sequence[_Summand], add_masks: AddMasks, words: np.ndarray, is_leaf: bool
+) -> None:
+    """Adds a site's masked values to `words`, one piece at a time. A leaf overwrites them."""
     position = 0
     for values, scale, fits in summands:
         width = fixed_point.words_per_entry(values.dtype)
         for start in range(0, len(values), PIECE_WORDS // width):
             piece = values[start : start + PIECE_WORDS // width]
             target = words[position : position + width * len(piece)]
-            target += scale.encode(piece) if fits else _random_words(len(target))
+            encoded = scale.encode(piece) if fits else _random_words(len(target))
+            if is_leaf:
+                target[:] = encoded
+            else:
+                target += encoded
             add_masks(target)
             position += len(target)
 
