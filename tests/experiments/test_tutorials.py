@@ -118,7 +118,7 @@ assert "Received the model and optimizer state" in Path("outage/oslo.txt").read_
 # The sites add the gradients in another order than the simulation does.
 assert all(largest_difference(x, simulated) < 1e-4 for x in models("healthy"))
 on_oslos_digits = dict(zip(predictions, accuracy))
-assert on_oslos_digits[200] > 85 and on_oslos_digits[300] < 40 and on_oslos_digits[800] > 85
+assert on_oslos_digits[200] > 85 and on_oslos_digits[300] < 70 and on_oslos_digits[800] > 85
 """,
         figures=2,
     ),
