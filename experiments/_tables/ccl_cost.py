@@ -28,18 +28,19 @@ def table() -> Table:
         points = [
             (outcome.runs(cell, method), outcome.runs(cell, baseline)) for cell in outcome.cells
         ]
-        row = {"method": method, "baseline": baseline, "operations": _relative_operations(points)}
+        row = {"method": method, "baseline": baseline, "operations": relative_operations(points)}
         for (label,), point in zip(outcome.cells, points, strict=True):
-            row[label] = _difference([point])
-        rows.append(row | {"mean": _difference(points)})
+            row[label] = difference([point])
+        rows.append(row | {"mean": difference(points)})
     return as_table(rows)
 
 
-def _difference(points: Sequence[effects.Point]) -> str:
+def difference(points: Sequence[effects.Point]) -> str:
+    """Formats the mean gain in consensus accuracy over some grid points, with its interval."""
     return effects.mean_effect(points, "consensus_accuracy").difference.text()
 
 
-def _relative_operations(points: Sequence[effects.Point]) -> str:
+def relative_operations(points: Sequence[effects.Point]) -> str:
     """Formats a method's operations as a multiple of its baseline's, or the range of multiples."""
     ratios = [_operations(runs) / _operations(baseline) for runs, baseline in points]
     lowest = f"{min(ratios):.2f}×"

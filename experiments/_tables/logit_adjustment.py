@@ -1,10 +1,33 @@
 """The tables of the study of logit adjustment."""
 
+from collections.abc import Sequence
 from statistics import fmean
 from typing import Any
 
-from experiments._tables import sources
-from experiments.study.outcome import Table, as_table
+from experiments._tables import ccl_cost, sources
+from experiments.study.outcome import Outcome, Table, as_table
+
+
+def gains() -> Table:
+    """Returns the gain and the cost of CCL and of logit adjustment, for short and long training."""
+    short = sources.outcome("logit_adjustment", "cifar10")
+    long = sources.outcome("logit_adjustment", "cifar10-long")
+    rows = [_row("CIFAR-10, 5 epochs, mean of 8 grid points", short, short.cells)]
+    for cell in long.cells:
+        (name,) = cell
+        same = [other for other in short.cells if ", ".join(other) == name]
+        rows.append(_row(f"CIFAR-10, 5 epochs, {name}", short, same))
+        rows.append(_row(f"CIFAR-10, 30 epochs, {name}", long, [cell]))
+    return as_table(rows)
+
+
+def _row(name: str, outcome: Outcome, cells: Sequence[tuple[str, ...]]) -> dict[str, str]:
+    row = {"training": name}
+    for method in ("CCL", "Logit adjustment"):
+        points = [outcome.point(cell, method) for cell in cells]
+        row[f"{method}: gain"] = ccl_cost.difference(points)
+        row[f"{method}: operations"] = ccl_cost.relative_operations(points)
+    return row
 
 
 def choice() -> Table:

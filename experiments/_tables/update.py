@@ -32,6 +32,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "differences": accuracy.differences,
     "equal_time": equal_time.table,
     "first_look": accuracy.first_look,
+    "logit_adjustment": logit_adjustment.gains,
     "logit_adjustment_choice": logit_adjustment.choice,
     "masking": lambda path: _masking.table(sources.read(path)),
     "neighbors": speed.neighbors,

@@ -10,7 +10,16 @@ import pytest
 from matplotlib.figure import Figure
 from scipy import stats
 
-from experiments._tables import accuracy, ccl_cost, equal_time, figure, sources, speed, update
+from experiments._tables import (
+    accuracy,
+    ccl_cost,
+    equal_time,
+    figure,
+    logit_adjustment,
+    sources,
+    speed,
+    update,
+)
 from experiments.paper import command as paper
 from experiments.study import catalogue
 from experiments.study.outcome import Outcome
@@ -171,3 +180,18 @@ def test_the_figure_at_equal_time_shows_each_run_in_the_row_of_its_method(panel,
     for line, metric in zip(lines, metrics, strict=True):
         expected = [100 * run["summary"][metric] for run in runs]
         np.testing.assert_allclose(sorted(line.get_xdata()), sorted(expected))
+
+
+def test_the_gain_of_logit_adjustment_after_longer_training_agrees_with_scipy():
+    adjusted = {
+        run["seed"]: 100 * run["summary"]["consensus_accuracy"]
+        for run in sources.read("logit_adjustment-cifar10-long/runs.jsonl")
+        if run["settings"].keys() & {"logit_adjustment", "validation", "topology"}
+        == {"logit_adjustment"}
+    }
+    gains = [adjusted[seed] - long_accuracies(30)[1, seed - 300] for seed in range(301, 305)]
+    low, high = stats.ttest_1samp(gains, 0).confidence_interval()
+    header, rows = logit_adjustment.gains()
+    (row,) = (row for row in rows if row[0] == "CIFAR-10, 30 epochs, ring 16, alpha 0.01")
+    shown = row[header.index("Logit adjustment: gain")]
+    assert shown == f"{np.mean(gains):+.2f} [{low:+.2f}, {high:+.2f}]"
