@@ -6,6 +6,21 @@ import sys
 from ccl_jax import launcher
 from experiments._support.commands import listing
 
+_GROUPS = {
+    "Train": (
+        *("cifar10", "digits", "train", "cifar100", "fmnist", "imagenette", "imagenet"),
+        *("heart", "shakespeare"),
+    ),
+    "Use a trained run": ("predict", "export", "compare"),
+    "Choose and compare methods": (
+        *("first_look", "which_method", "methods", "presets", "topologies"),
+        *("paper", "study", "report"),
+    ),
+    "Train at several sites": ("site_report", "solar", "site_key", "site"),
+    "Check your data and devices": ("manifest", "prepare", "check_device"),
+    "For maintainers": ("benchmark", "parity", "privacy_checks", "idea"),
+}
+
 
 def commands() -> dict[str, str]:
     """Each command's name, and the first line of its docstring."""
@@ -19,8 +34,12 @@ def commands() -> dict[str, str]:
 
 def main() -> int:
     """Prints the list; returns the exit code."""
-    print(f"{' '.join(launcher.words('NAME'))}, with --help for its flags:\n")
-    print(listing(commands()))
+    print(f"{' '.join(launcher.words('NAME'))}, with --help for its flags.")
+    remaining = commands()
+    for title, names in _GROUPS.items():
+        print(f"\n{title}:\n{listing({name: remaining.pop(name) for name in names})}")
+    if remaining:  # Users can add commands to their checkout.
+        print(f"\nOther commands:\n{listing(remaining)}")
     return 0
 
 

@@ -17,6 +17,7 @@ def test_every_command_of_the_documentation_is_listed(capsys):
     assert listed.main() == 0
     shown, commands = " ".join(capsys.readouterr().out.split()), listed.commands()
     assert named <= commands.keys()
+    assert "flags. Train: cifar10" in shown and "Other commands" not in shown
     assert all(f"{name} {text}" in shown and text[-1] == "." for name, text in commands.items())
 
 
