@@ -21,7 +21,7 @@ number of agents per site.
 
 experiments.site_report measures whether each site benefits from training together, with the same
 defaults and split.
-docs/sites.md has an example, and lists what other sites can learn.
+docs/sites.md describes the setup, and docs/site_reference.md lists what other sites can learn.
 """
 
 import dataclasses

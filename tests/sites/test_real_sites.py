@@ -123,7 +123,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     real_sites.run_in_threads([[*flags, *flags_of(x, data, tmp_path)] for x in "ab"])
 
     found = {names[x.label.name] if isinstance(x, frames.Chunk) else x.kind.name for x in sent}
-    page = (Path(__file__).parents[2] / "docs/sites.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/site_reference.md").read_text()
     section = page.partition("## What a site sends")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
     only_otherwise = {"batch statistics", "mean of all agents", "rejoin", "REFUSE", "BYE"}

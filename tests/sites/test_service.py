@@ -1,4 +1,4 @@
-"""The systemd unit in docs/sites.md."""
+"""The systemd unit in docs/site_operation.md."""
 
 import configparser
 import re
@@ -20,7 +20,9 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def unit():
-    (text,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/sites.md").read_text(), re.DOTALL)
+    (text,) = re.findall(
+        r"```ini\n(.*?)```", (ROOT / "docs/site_operation.md").read_text(), re.DOTALL
+    )
     return text.replace("/srv/ccl/venv/bin/python", sys.executable)
 
 

@@ -97,7 +97,8 @@ def train_at_site(
     Training begins when all sites are connected, and have the same initial state and computation.
     Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
     `steps`, it extends a finished run, and all sites may then pass another learning rate or schedule.
-    docs/sites.md describes the setup, failures, and the messages that leave a site.
+    docs/sites.md describes the setup, docs/site_operation.md failures, and docs/site_reference.md the
+    messages that leave a site.
 
     Compiled functions are cached in JAX's `jax_compilation_cache_dir` if that is set, and otherwise in
     ~/.cache/ccl_jax or under `XDG_CACHE_HOME`, so a restart is faster.

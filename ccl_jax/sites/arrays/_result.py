@@ -45,7 +45,7 @@ class StopTraining(Exception):
 class SiteResult(NamedTuple):
     """The result of `train_at_site`.
 
-    The summary of `train_at_site` has the keys that docs/sites.md lists. It also has these
+    The summary of `train_at_site` has the keys that docs/site_reference.md lists. It also has these
     keys, if they apply to the run:
 
     - `end_reason` is "steps", "early_stopping" or "StopTraining". It can be "unknown" at a site that
