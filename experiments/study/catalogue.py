@@ -1,6 +1,6 @@
 """A study is data: plans/NAME.toml lists methods x settings x seeds, and how to plot them.
 
-docs/studies.md describes all fields.
+docs/study_reference.md describes all fields.
 """
 
 import dataclasses
