@@ -5,7 +5,7 @@
     python -m experiments.heart --task=heart-flamby
 
 The default is --preset=recommended, with inputs that all hospitals scale alike. The task heart-flamby
-scales them at each hospital, as FLamby does. docs/algorithms.md has the command of FLamby's FedAvg.
+scales them at each hospital, as FLamby does. docs/fedavg.md has the command of FLamby's FedAvg.
 """
 
 import sys
