@@ -50,21 +50,14 @@ napoleon_custom_sections = ["Returns", "Yields"]
 SECTIONS = {
     "Tutorials": ("tutorials/paper", "tutorials/own_method", "tutorials/sites"),
     "Guides": (
-        *(
-            "library",
-            "trainer",
-            "tasks",
-            "running",
-            "scaling",
-            "data",
-            "fine_tuning",
-            "after_training",
-            "personal",
-        ),
-        *("site_report", "sites", "secure_sums", "privacy", "time", "studies", "extending"),
-        *("troubleshooting", "../examples/README"),
+        *("library", "tasks", "running", "scaling", "data", "fine_tuning", "after_training"),
+        *("personal", "time", "studies", "extending", "troubleshooting", "../examples/README"),
     ),
-    "Reference": ("algorithms", "method", "losses", "network", "api", "paper", "related", "code"),
+    "Sites and privacy": ("site_report", "sites", "site_operation", "secure_sums", "privacy"),
+    "Reference": (
+        *("algorithms", "fedavg", "method", "losses", "network", "site_reference"),
+        *("study_reference", "api", "paper", "related", "code"),
+    ),
     "Evidence": ("results", "benchmark"),
 }
 API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)

@@ -212,7 +212,7 @@ def test_bad_input_gets_a_message(changes, arguments, message, tmp_path):
 
 @pytest.mark.slow
 def test_the_examples_of_the_page_print_what_it_shows():
-    page = Path(__file__).parents[2] / "docs/trainer.md"
+    page = Path(__file__).parents[2] / "docs/tasks.md"
     failed, attempted = doctest.testfile(str(page), module_relative=False)
     assert attempted > 10 and failed == 0
 
