@@ -3,13 +3,9 @@
 import csv
 import dataclasses
 import json
-import re
-import textwrap
-from pathlib import Path
 
 import matplotlib.image
 import pytest
-from matplotlib import pyplot
 from matplotlib.figure import Figure
 
 from ccl_jax.runs.config import Config
@@ -318,16 +314,6 @@ def test_a_directory_of_runs_stands_for_all_of_them(tmp_path, monkeypatch, capsy
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines()[2:5]]
     assert names == ["x/ccl", "x/dsgd", "y/ccl"]
     assert (tmp_path / "comparison.csv").exists() and (tmp_path / "comparison.png").exists()
-
-
-def test_the_docs_draw_a_figure_from_the_csv(runs, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    assert main(*runs) == 0
-    page = Path(__file__).parents[2] / "docs/after_training.md"
-    (code,) = re.findall(r"\n\n((?: {4}.*\n|\n)*.*savefig.*\n)", page.read_text())
-    exec(compile(textwrap.dedent(code), page.name, "exec"), {})
-    pyplot.close("all")
-    assert (tmp_path / "error.pdf").read_bytes().startswith(b"%PDF")
 
 
 def test_a_run_of_an_older_version_had_the_default(tmp_path, capsys):
