@@ -49,6 +49,13 @@ def test_skewed_labels_reach_the_loss_of_the_best_classifier():
     assert personal.shift == 1 and losses[1] < losses[0] + 0.01 < losses[2] - 0.2
 
 
+def test_an_agent_with_one_class_does_not_rule_out_the_others():
+    personal = ccl_jax.personalize(STEP, SHARED, gaussians(30, [1.0, 0.0, 0.0]))
+    assert (personal.shift, personal.fine_tuning) == (1, 0)
+    bias = personal.params["bias"]
+    assert float(bias[0] - bias[1]) == pytest.approx(np.log(31))
+
+
 def test_the_shift_of_a_single_logit_is_the_log_odds():
     def loss_fn(logits, labels):
         return optax.sigmoid_binary_cross_entropy(logits[:, 0], labels)

@@ -121,9 +121,11 @@ def adapt(
         return shared
 
     shift_strength, trained = _with_shift(halves, trained, baseline)
-    if shift_strength:
-        baseline = halves.test([trained, trained])
-    tuning_strength, trained = _with_fine_tuning(halves, trained, baseline, rng)
+    tuning_strength = 0.0
+    if not _has_one_class(baseline):
+        if shift_strength:
+            baseline = halves.test([trained, trained])
+        tuning_strength, trained = _with_fine_tuning(halves, trained, baseline, rng)
     params = agent.layout.complete(trained, variables[0])
     return PersonalModel(params, shift_strength, tuning_strength)
 
@@ -133,6 +135,12 @@ def _split(agent: Agent, groups: np.ndarray, rng: np.random.Generator) -> _Halve
     order = rng.permutation(len(groups))
     is_first = half_of_group[groups[order]] == 0
     return _Halves(agent, (order[is_first], order[~is_first]), groups)
+
+
+def _has_one_class(results: Sequence[Results]) -> bool:
+    """Fine-tuning would then rule out all other classes, and no held-out example would contradict it."""
+    labels = [x.labels[x.weights > 0] for x in results if x.labels is not None]
+    return bool(labels) and len(np.unique(np.concatenate(labels))) == 1
 
 
 def _with_shift(
