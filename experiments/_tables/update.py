@@ -12,8 +12,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ccl_jax.names import look_up
-from experiments._tables import accuracy, ccl_cost, equal_time, logit_adjustment, sources, speed
-from experiments.benchmark import _masking, _sites, compression
+from experiments._tables import (
+    accuracy,
+    ccl_cost,
+    equal_time,
+    logit_adjustment,
+    sites,
+    sources,
+    speed,
+)
+from experiments.benchmark import compression
 from experiments.benchmark.clock import command as clock
 from experiments.benchmark.many_sites import command as many_sites
 from experiments.benchmark.slow_links import command as slow_links
@@ -34,10 +42,10 @@ TABLES: dict[str, Callable[..., Table]] = {
     "first_look": accuracy.first_look,
     "logit_adjustment": logit_adjustment.gains,
     "logit_adjustment_choice": logit_adjustment.choice,
-    "masking": lambda path: _masking.table(sources.read(path)),
+    "masking": lambda path: sites.masking(sources.read(path)),
     "neighbors": speed.neighbors,
     "published": accuracy.published,
-    "site_costs": lambda path: _sites.table(sources.read(path)),
+    "site_costs": lambda path: sites.costs(sources.read(path)),
     "situations": accuracy.situations,
     "many_sites_compressed": lambda path: many_sites.table_of_compression(sources.read(path)),
     "many_sites": lambda path: many_sites.table(sources.read(path)),

@@ -10,22 +10,19 @@ import argparse
 import importlib.util
 import json
 import os
-import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from ccl_jax.sites.driver.step.fixed_point import Scale
 from ccl_jax.sites.driver.step.masks import PIECE_WORDS, Masks
+from experiments._tables import sites as tables
 from experiments.benchmark import _site_worker
-from experiments.study.outcome import Table
 from experiments.study.table_formats import markdown
 
-Record = dict[str, Any]
 Masking = Callable[[list[np.ndarray]], list[np.ndarray]]
 
 _LAYERS, _PEERS, _ROUNDS = 6, (2, 7), 5
@@ -80,19 +77,6 @@ def _processor_seconds(mask: Masking, arrays: list[np.ndarray]) -> float:
     return round(time.process_time() - start, 4)
 
 
-def table(records: Sequence[Record]) -> Table:
-    """Returns the median processor seconds of both programs, and their ratio."""
-    rows = []
-    for peers in sorted({record["peers"] for record in records}):
-        rounds = [record["seconds"] for record in records if record["peers"] == peers]
-        seconds = {name: statistics.median(x[name] for x in rounds) for name in rounds[0]}
-        comparison = ["", ""]
-        if flower := seconds.get("flower"):
-            comparison = [f"{flower:.3f}", f"{seconds['ccl_jax'] / flower:.2f}"]
-        rows.append([str(peers), f"{seconds['ccl_jax']:.3f}", *comparison])
-    return ["other sites", "ccl_jax, seconds", "Flower, seconds", "ratio"], rows
-
-
 def main() -> None:
     """Prints every measurement, and then the medians."""
     parser = argparse.ArgumentParser(
@@ -116,7 +100,7 @@ def main() -> None:
             print(json.dumps(records[-1]), flush=True)
     if flags.records:
         flags.records.write_text("".join(f"{json.dumps(record)}\n" for record in records))
-    print(markdown(table(records)))
+    print(markdown(tables.masking(records)))
 
 
 if __name__ == "__main__":

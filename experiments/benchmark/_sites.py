@@ -16,30 +16,20 @@ import itertools
 import json
 import os
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ccl_jax.sites import identity, site_file
+from experiments._tables import sites as tables
 from experiments.benchmark import _site_worker
-from experiments.study.outcome import Table
 from experiments.study.table_formats import markdown
 
-Record = dict[str, Any]
-
 KINDS = ("pytorch", "tree-all-reduce", "gossip", "secure-sums")
-
-# The heading and the format of each cost. PyTorch does not report its traffic.
-_COSTS = {
-    "seconds": ("processor seconds per step", ".3f"),
-    "gigabytes": ("peak memory, GB", ".2f"),
-    "megabytes_sent": ("MB sent per step", ".1f"),
-}
 
 
 class Case(NamedTuple):
@@ -55,7 +45,7 @@ class Case(NamedTuple):
         return f"{self.kind}, {self.sites} sites, {millions:.0f} million parameters, {self.steps} steps"
 
 
-def measure(case: Case) -> list[Record]:
+def measure(case: Case) -> list[dict[str, float]]:
     """Runs all processes of a case, and returns the costs of each."""
     python = sys.executable
     if case.kind == "pytorch":
@@ -99,34 +89,6 @@ def write_site_file(folder: Path, ports: list[int], hosts: Sequence[str] = ()) -
     (folder / "sites.toml").write_text("".join(map(site_file.format_entry, entries)))
 
 
-def table(records: Sequence[Record]) -> Table:
-    """Returns the median costs of each case, with their ratios to those of the first case."""
-    by_case: dict[Case, list[Record]] = {}
-    for record in records:
-        case = Case(*(record[field] for field in Case._fields))
-        by_case.setdefault(case, []).append(record)
-    medians = {case: _median_costs(of_case) for case, of_case in by_case.items()}
-    first = next(iter(medians.values()))
-    rows = []
-    for case, costs in medians.items():
-        row = [str(case)]
-        for name, (_, style) in _COSTS.items():
-            cell = format(costs[name], style) if name in costs else ""
-            if costs is not first and name in costs and name in first:
-                cell += f" ({costs[name] / first[name]:.2f})"
-            row.append(cell)
-        rows.append(row)
-    return ["case", *(heading for heading, _ in _COSTS.values())], rows
-
-
-def _median_costs(records: Sequence[Record]) -> dict[str, float]:
-    """Returns the medians over the rounds of the largest costs of any site."""
-    return {
-        name: statistics.median(max(site[name] for site in x["costs"]) for x in records)
-        for name in records[0]["costs"][0]
-    }
-
-
 def main() -> None:
     """Prints every measurement, and then the medians with their ratios to the first case."""
     parser = argparse.ArgumentParser(
@@ -159,7 +121,7 @@ def main() -> None:
     if flags.records:
         flags.records.write_text("".join(f"{json.dumps(record)}\n" for record in records))
     print("\nMedians, and in parentheses their ratios to the first case:")
-    print(markdown(table(records)))
+    print(markdown(tables.costs(records)))
 
 
 if __name__ == "__main__":
