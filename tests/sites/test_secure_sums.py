@@ -5,6 +5,7 @@ import concurrent.futures
 import fractions
 import json
 import math
+import time
 
 import jax
 import networkx as nx
@@ -15,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from scipy import stats
 
 import ccl_jax
+from ccl_jax.sites._transport.session import Session
 from ccl_jax.sites.driver import key_agreement
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import secure_sums
@@ -226,6 +228,26 @@ def test_sites_equal_a_simulation_with_plain_sums(loss_scale, tmp_path):
         assert validation["pooled"]["loss"] == pytest.approx(scores["loss"], rel=1e-5)
         assert validation["local"]["loss"] == pytest.approx(own["loss"], rel=1e-5)
         assert result.summary["complete"] and result.summary["best_validation"]["step"] == STEPS
+
+
+def test_slow_links_need_only_one_key_agreement(tmp_path, monkeypatch):
+    """A site must keep the keys that it forwards until they are sent, although it can already train."""
+    agreements, agree, outgoing = [], key_agreement.with_new_keys, Session.outgoing
+
+    def count(exchange, connection):
+        agreements.append(connection.site)
+        return agree(exchange, connection)
+
+    def delay(self):
+        for frame in outgoing(self):
+            yield frame
+            time.sleep(0.03)
+
+    monkeypatch.setattr(key_agreement, "with_new_keys", count)
+    monkeypatch.setattr(Session, "outgoing", delay)
+    monkeypatch.setitem(SIZES, "d", 20)
+    train(tmp_path, make_step(True, topology=ccl_jax.graphs.make("ring", 4))[1], steps=3)
+    assert sorted(agreements) == [0, 1, 2, 3]
 
 
 def test_a_simulation_counts_the_larger_messages():

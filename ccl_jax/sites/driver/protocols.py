@@ -151,7 +151,9 @@ class GroupProtocol(LinkProtocol):
         step, membership = self._position.step, self._group.membership
         if not self._has_exchange(step):
             return super().take_step(item)
-        if not self.needs_whole_logs:
+        # Before the first sum of a group, the messages that formed it may not have been sent yet.
+        has_summed = step >= max(0, membership.first_step) + self._local_steps
+        if has_summed and not self.needs_whole_logs:
             # The last sum needed all members, so none of them still waits for an earlier message.
             for link in self._group.links.values():
                 link.forget_before(step - self._logged_steps)

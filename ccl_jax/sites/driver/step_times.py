@@ -99,6 +99,7 @@ class StepTimes:
     def _send_report(self, step: int) -> None:
         process, steps = self._process, int(self._totals["steps"])
         names = [request.name for request in self._requests]
+        names += [f"masked {name}" for name in names]  # The messages of secure sums.
         process.report_times(
             site=process.name,
             step=step,
