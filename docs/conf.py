@@ -60,7 +60,7 @@ SECTIONS = {
     ),
     "Evidence": ("results", "benchmark"),
 }
-API_ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
+API_ROW = re.compile(r"^\| \[`(ccl_jax\.[\w.]+)`\]\(\S+\) \|", re.MULTILINE)
 LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+)\)")
 COLAB_NOTEBOOK = re.compile(r"\]\(([./]*experiments/notebooks/\w+\.ipynb)\)")
 

@@ -14,7 +14,7 @@ from ccl_jax.models import pretrained
 from ccl_jax.runs import trackers
 
 PAGE = (Path(__file__).parents[2] / "docs/api.md").read_text()
-ROW = re.compile(r"^\| `(ccl_jax\.[\w.]+)` \|", re.MULTILINE)
+ROW = re.compile(r"^\| \[`(ccl_jax\.[\w.]+)`", re.MULTILINE)
 # The examples of the helpers are in the guides.
 NAMES = ROW.findall(PAGE.partition("## Helpers")[0])
 IMPORTS = textwrap.dedent("\n".join(re.findall(r"^    (?:import|from) .*", PAGE, re.MULTILINE)))
@@ -28,6 +28,14 @@ def test_the_page_lists_all_top_level_names_and_stays_small():
     exported = [name for name in ccl_jax.__all__ if not inspect.ismodule(getattr(ccl_jax, name))]
     assert {f"ccl_jax.{name}" for name in exported} <= set(NAMES)
     assert len(set(NAMES)) == len(NAMES) <= 100
+
+
+def test_every_row_links_to_the_file_that_defines_its_name():
+    links = re.findall(r"^\| \[`[\w.]*\.(\w+)`\]\((\S+)\) \|", PAGE, re.MULTILINE)
+    assert len(links) == len(re.findall(r"^\| (?!name \|)", PAGE, re.MULTILINE))
+    for name, path in links:
+        source = (Path(__file__).parents[2] / "docs" / path).read_text()
+        assert re.search(rf"^(def |class )?{name}\b", source, re.MULTILINE), name
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -27,7 +27,7 @@ NOT_A_GUIDE = "code.md"
 
 
 def listed_names(root):
-    return re.findall(r"^\| `([\w.]+)` \|", (root / "docs/api.md").read_text(), re.MULTILINE)
+    return re.findall(r"^\| \[?`([\w.]+)`", (root / "docs/api.md").read_text(), re.MULTILINE)
 
 
 def taught_names(root):
