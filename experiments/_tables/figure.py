@@ -1,11 +1,12 @@
-"""Draws the README's figure: `python -m experiments._tables.figure`."""
+"""Draws the figures of the main results: `python -m experiments._tables.figure`."""
 
 import statistics
 from typing import TYPE_CHECKING, Any
 
 from ccl_jax import plots
 from experiments._tables import sources
-from experiments.study import records
+from experiments.paper import forest
+from experiments.study import catalogue, records
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -46,14 +47,19 @@ def _draw_method(
     final = [100 * run["summary"][metric] for run in runs]
     rounds = [records.communication_rounds(runs[0])[-1]] * len(runs)
     name = method.replace("tree-all-reduce", "exact averages")  # The README's term.
-    label = f"{name}: {statistics.mean(final):.1f}%"
+    settings = "tuned" if name != method else "authors' settings"
+    label = f"{name}, {settings}: {statistics.mean(final):.1f}%"
     axes.plot(rounds, final, plots.marker(index), markersize=5, label=label, **style)
 
 
 @plots.plain_text()
 def main() -> None:
-    """Writes the figure to docs/best_result.png."""
+    """Writes the figures to docs/."""
     plots.save(draw(), sources.ROOT / "docs/best_result.png", dpi=130)
+    longer = sources.outcome("ccl_cost", "cifar10-long")
+    points = {f"cifar10, 30 epochs, {cell[0]}": longer.point(cell, "CCL") for cell in longer.cells}
+    reduced = [sources.outcome("paper_reduced", x) for x in catalogue.datasets("paper_reduced")]
+    forest.write(reduced, sources.ROOT / "docs/ccl_effect.png", points)
 
 
 if __name__ == "__main__":

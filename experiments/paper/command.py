@@ -33,7 +33,7 @@ from ccl_jax.names import check_distinct, look_up
 from ccl_jax.runs.summary import text_table
 from ccl_jax.settings import literal
 from experiments._support import commands
-from experiments.paper import _estimate, _forest, verdict
+from experiments.paper import _estimate, forest, verdict
 from experiments.study import catalogue, command, grid, inputs, records, report, table_formats
 from experiments.study.outcome import Outcome, heading, scale
 from experiments.study.plan import Cell, Job, Study
@@ -250,7 +250,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 "To see them, pass the folder experiments/results of a checkout as --results."
             )
         if figure:
-            _forest.write(outcomes, figure)
+            forest.write(outcomes, figure)
             print(f"Forest plot: {figure}")
         if values.recompute:
             recompute(outcomes)

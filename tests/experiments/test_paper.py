@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from experiments import cifar10, presets
-from experiments.paper import _estimate, _forest, verdict
+from experiments.paper import _estimate, forest, verdict
 from experiments.paper import command as paper
 from experiments.study import catalogue, figures, records, run_identity
 from experiments.study.outcome import Outcome
@@ -175,8 +175,8 @@ def test_the_forest_plot_has_each_grid_point_once_with_its_costs(tmp_path, monke
         runs[123]["cost"] = {"flops": flops}
         runs[123]["summary"]["bytes_sent_per_agent"] = sent
     drawn = []
-    monkeypatch.setattr(_forest.plots, "save", lambda figure, *_, **__: drawn.extend(figure.axes))
-    _forest.write(outcomes, tmp_path / "forest.png")
+    monkeypatch.setattr(forest.plots, "save", lambda figure, *_, **__: drawn.extend(figure.axes))
+    forest.write(outcomes, tmp_path / "forest.png")
     plot, table = drawn
     labels = [label.get_text() for label in plot.get_yticklabels()]
     assert labels == [

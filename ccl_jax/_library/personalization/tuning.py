@@ -20,12 +20,12 @@ PyTree = Any
 
 STEPS = 100
 
-# The lengths that the line search tries, as multiples of the norm of the parameters. The longest ones are
-# for a few small parameters, such as a bias.
+# The lengths that the line search tries, as multiples of the norm of the parameters. The longest ones
+# are for a few small parameters, such as a bias.
 _LENGTHS = 2.0 ** np.arange(-18, 7, dtype=np.float32)
 _SEARCH_BATCHES = 4
-# On separable examples, the loss falls forever. The search therefore takes the shortest step that achieves
-# this share of the largest decrease. For a quadratic loss, that is half of the best step.
+# On separable examples, the loss falls forever. The search therefore takes the shortest step that
+# achieves this share of the largest decrease. For a quadratic loss, that is half of the best step.
 _SUFFICIENT_DECREASE = 0.75
 # Momentum is stable with longer steps than a single gradient. The factor was chosen on validation data;
 # see experiments/results/personal/README.md.
@@ -36,7 +36,7 @@ _DIRECTION = optax.ema(0.9, debias=False)
 
 
 class StepSize(NamedTuple):
-    """A gradient of the `norm` or larger gives a step of the `length`, and a smaller one a shorter step."""
+    """A gradient of at least this `norm` gives a step of this `length`. Smaller ones give less."""
 
     length: float
     norm: float

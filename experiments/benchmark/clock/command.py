@@ -118,32 +118,25 @@ def table(records: Sequence[Record]) -> Table:
 
 
 def draw(records: Sequence[Record], file: Path) -> None:
-    """Draws the modelled against the measured seconds per step."""
-    figure = plots.new_figure(figsize=(7.5, 4.6), layout="constrained")
-    axes = figure.add_subplot(xscale="log", yscale="log")
-    seconds = [x[key] for x in records for key in ("seconds", "modelled_seconds")]
-    ends = np.array([min(seconds) / 1.25, max(seconds) * 1.25])
-    band = (ends * (1 - TOLERANCE), ends * (1 + TOLERANCE))
-    axes.fill_between(ends, *band, color="0.9", label=f"within {TOLERANCE:.0%}")
-    axes.plot(ends, ends, color="0.5", linewidth=0.8)
-    colors = dict(zip(_cases.NETWORKS, plots.COLORS, strict=False))
-    markers = {method: plots.marker(k) for k, method in enumerate(_cases.METHODS)}
-    for x in records:
-        point, fill = (x["seconds"], x["modelled_seconds"]), "full" if x["sites"] > 3 else "none"
-        axes.plot(*point, markers[x["method"]], color=colors[x["network"]], fillstyle=fill)
-    for name, color in colors.items():
-        axes.plot([], [], color=color, linewidth=6, label=f"limit: {name}")
-    for method, marker in markers.items():
-        axes.plot([], [], marker, color="0.3", label=method)
-    ticks = [tick for tick in (0.1, 0.2, 0.5, 1, 2, 5) if ends[0] <= tick <= ends[1]]
-    for axis in (axes.xaxis, axes.yaxis):
-        axis.set_ticks(ticks, [f"{tick:g}" for tick in ticks])
-        axis.set_ticks([], minor=True)
-    axes.set(xlim=ends, ylim=ends)
-    axes.set(xlabel="measured seconds per step", ylabel="modelled seconds per step")
-    figure.legend(
-        title="open markers: 3 sites\nfilled markers: 8 sites", loc="outside right center"
-    )
+    """Draws the error of the modelled time, with one panel for each network."""
+    figure = plots.new_figure(figsize=(10, 3.2), layout="constrained")
+    panels = figure.subplots(1, len(_cases.NETWORKS), sharex=True, sharey=True)
+    methods = list(_cases.METHODS)
+    for axes, network in zip(panels, _cases.NETWORKS, strict=True):
+        axes.axvspan(-TOLERANCE, TOLERANCE, color="0.92", label=f"within {TOLERANCE:.0%}")
+        axes.axvline(0, color="0.5", linewidth=0.8)
+        for index, sites in enumerate(SITES):
+            shown = [x for x in records if (x["network"], x["sites"]) == (network, sites)]
+            errors = [error_of(x) for x in shown]
+            rows = [methods.index(x["method"]) + 0.3 * index - 0.15 for x in shown]
+            style = {"color": plots.COLORS[index], "label": f"{sites} sites"}
+            axes.plot(errors, rows, plots.marker(index), **style)
+        axes.set_title(f"limited by\n{network}")
+        axes.xaxis.set_major_formatter("{x:.0%}")
+    panels[0].set_yticks(range(len(methods)), methods)
+    panels[0].invert_yaxis()
+    figure.supxlabel("error of the modelled seconds per step")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
     plots.save(figure, file, dpi=130)
 
 
