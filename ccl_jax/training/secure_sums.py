@@ -10,11 +10,11 @@ FEWEST_SITES = 3
 """With two sites, each could subtract its own values from the total."""
 
 
-def check_sites(count: int, unit: str = "sites") -> None:
-    """Raises ValueError if a total of so few sites or agents would reveal their values."""
+def check_sites(count: int) -> None:
+    """Raises ValueError if a total of so few sites would reveal their values."""
     if count < FEWEST_SITES:
         raise ValueError(
-            f"--secure_sums requires at least {FEWEST_SITES} {unit}, but there are {count}. With two, "
+            f"--secure_sums requires at least {FEWEST_SITES} sites, but there are {count}. With two, "
             "each can subtract its own values from the total. Add one, or use differential privacy."
         )
 
@@ -28,7 +28,7 @@ def check(
             "--secure_sums requires the algorithm tree-all-reduce, because other algorithms send the "
             "values of single sites. Use that algorithm, or the recommended preset."
         )
-    check_sites(network.topology.agents, "agents")
+    check_sites(network.topology.agents)
     problems = {
         "--compression": network.compressor is not None,
         "--local_steps": network.local_steps > 1,

@@ -230,6 +230,24 @@ def test_sites_equal_a_simulation_with_plain_sums(loss_scale, tmp_path):
         assert result.summary["complete"] and result.summary["best_validation"]["step"] == STEPS
 
 
+def test_a_step_to_which_only_two_sites_contribute_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="only 2 of the sites contribute to every step"):
+        train(tmp_path, make_step(True)[1], batch_size=BATCH_SIZE - 1)
+
+
+def test_the_validations_of_two_sites_are_not_pooled(tmp_path, capsys):
+    def run(name, **connection):
+        x, y = records_of(name)
+        validation = (x[:0], y[:0]) if name == "a" else (x, y)
+        options = {"batch_size": BATCH_SIZE, "steps": 2, "validation": validation, "devices": 1}
+        return ccl_jax.train_at_site(step, START, (x, y), name=name, **options, **connection)
+
+    step = make_step(True)[1]
+    validations = [result.summary["validation"] for result in at_sites(tmp_path, run)]
+    assert [x["sites"] for x in validations] == [0, 0, 0] and validations[1]["local"]["loss"] > 0
+    assert "at least three must have validation data" in " ".join(capsys.readouterr().err.split())
+
+
 def test_slow_links_need_only_one_key_agreement(tmp_path, monkeypatch):
     """A site must keep the keys that it forwards until they are sent, although it can already train."""
     agreements, agree, outgoing = [], key_agreement.with_new_keys, Session.outgoing
@@ -319,7 +337,7 @@ def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received,
     [
         ({"algorithm": "qg-dsgdm-n"}, "requires the algorithm tree-all-reduce"),
         ({"algorithm": "all-reduce"}, "requires the algorithm tree-all-reduce"),
-        ({"topology": ccl_jax.graphs.make("ring", 2)}, "at least 3 agents"),
+        ({"topology": ccl_jax.graphs.make("ring", 2)}, "at least 3 sites"),
         ({"compression": "int8"}, "cannot be combined with .compression"),
         ({"lambda_m": 0.1}, "feature loss"),
         ({"gossip_batch_stats": True}, "gossip_batch_stats"),

@@ -146,6 +146,9 @@ class ArrayTask(Task):
     def has_constant_batch(self) -> bool:
         return self._data.has_constant_batch(self._sizes, self._site)
 
+    def count_sites_in_every_step(self) -> int:
+        return sum(size >= self._data.epoch_steps(self._sizes) for size in self._sizes)
+
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)
 
@@ -166,7 +169,7 @@ class ArrayTask(Task):
             model = self._consensus_of(state, is_last=False)
             self.wants_to_stop |= self._validate(self._validation, step, model, is_last=False)
         self._directory.log(row)
-        self._show(step, row["loss"])
+        self._show(step, row["loss"], bool(row["samples"]))
         return progress.after_sending(metrics.traffic)._replace(step=step, seconds_training=seconds)
 
     def notify(self, state: TrainState, metrics: StepMetrics) -> None:
@@ -334,14 +337,15 @@ class ArrayTask(Task):
                 return "unknown"
         return "StopTraining"
 
-    def _show(self, step: int, loss: float) -> None:
+    def _show(self, step: int, loss: float, has_examples: bool) -> None:
         self._bar.set_postfix(loss=loss, refresh=False)
         self._bar.update(step - self._bar.n)
         if time.monotonic() >= self._next_line:
             self._next_line = time.monotonic() + _PROGRESS_LINE_SECONDS
             is_shown = self._options.progress and self._bar.disable
             write = self._log.note if is_shown else self._log.write
-            write(f"Step {step:,} of {self.steps:,}, loss {loss:.4g}.")
+            result = f"loss {loss:.4g}" if has_examples else "with an empty batch"
+            write(f"Step {step:,} of {self.steps:,}, {result}.")
 
 
 def read(

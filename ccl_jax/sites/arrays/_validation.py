@@ -220,10 +220,11 @@ class Validation:
                 "has diverged."
                 for site, names in shown["non_finite"].items()
             ]
-        if self._exchange.is_secure and len(self._exchange.members) < len(self._names):
+        if self._exchange.is_secure and shown.get("sites") == 0:
             return [
-                "With secure sums, a validation needs all sites. This one is not pooled, and affects "
-                "neither the best model nor early stopping."
+                "With secure sums, all sites must take part in a validation, and at least three must "
+                "have validation data. This one is not pooled, and affects neither the best model nor "
+                "early stopping."
             ]
         if shown.get("sites") == 0:
             return ["No connected site has validation data. Pass validation at one site or more."]

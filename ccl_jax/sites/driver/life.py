@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -39,6 +38,7 @@ from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
 from ccl_jax.sites.driver.task import Summary, Task
 from ccl_jax.sites.driver.training import Driver, may_change_batches, may_drop_neighbors
+from ccl_jax.training import secure_sums
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.version import __version__
 
@@ -277,17 +277,29 @@ class Site:
         connection = self._connection
         if task.is_private:
             return
-        if not connection.secure_sums and self._record is None:
-            self._log.note(
-                "warning: This site's neighbours can see its gradients, and may be able to reconstruct "
-                "its examples. To prevent that, use tree-all-reduce with --secure_sums."
-            )
-        may_shrink = (connection.min_sites or math.inf) < len(connection.entries)
-        if connection.secure_sums and may_shrink and task.has_constant_batch():
+        if not connection.secure_sums:
+            if self._record is None:
+                self._log.note(
+                    "warning: This site's neighbours can see its gradients, and may be able to "
+                    "reconstruct its examples. To prevent that, pass --secure_sums, which requires the "
+                    "algorithm tree-all-reduce."
+                )
+            return
+        may_be_absent = len(connection.entries) - (connection.min_sites or len(connection.entries))
+        if may_be_absent and task.has_constant_batch():
             raise ValueError(
                 "Every batch of this site holds all its examples, so a secure sum that is repeated "
                 "without another site could reveal that site's gradient. Pass a smaller --batch_size "
                 "at all sites, or remove --min_sites."
+            )
+        if (count := task.count_sites_in_every_step()) - may_be_absent < secure_sums.FEWEST_SITES:
+            absent = f", and --min_sites allows {may_be_absent} to be absent" * bool(may_be_absent)
+            raise ValueError(
+                f"--secure_sums needs examples from {secure_sums.FEWEST_SITES} sites in every step, "
+                "because a total would otherwise reveal one site's gradient. Small sites have empty "
+                f"batches, so only {count} of the sites contribute to every step{absent}. Pass a "
+                "larger --batch_size at all sites, so that an epoch has no more steps than a small "
+                "site has examples."
             )
 
     def _check_batch_size(self, task: Task) -> None:

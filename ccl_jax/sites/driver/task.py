@@ -91,6 +91,10 @@ class Task(abc.ABC):
         """Whether every step uses all examples of this site, unless the run is private."""
 
     @abc.abstractmethod
+    def count_sites_in_every_step(self) -> int:
+        """Returns the number of sites that are large enough never to have an empty batch."""
+
+    @abc.abstractmethod
     def without_data(self, item: PyTree) -> PyTree:
         """Returns the item of a private step that is only noise."""
 

@@ -141,6 +141,10 @@ class ImageTask(Training, Task):
     def has_constant_batch(self) -> bool:
         return self.feed.steps == 1
 
+    def count_sites_in_every_step(self) -> int:
+        is_large = np.asarray(self.run.data.partition.sizes) >= self.feed.steps
+        return len(set(self.sites.of_agents[is_large]))
+
     def without_data(self, item: PyTree) -> PyTree:
         return privacy.without_data(item)
 
