@@ -27,6 +27,7 @@ def test_the_numbers_of_the_purposes_stay():
         "CLIENTS": 14,
         "ALGORITHM": 15,
         "EVENTS": 16,
+        "PERSONALIZATION": 17,
     }
 
 

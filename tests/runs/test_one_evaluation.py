@@ -64,6 +64,10 @@ class ImageSites:
         self.all = [type("Site", (), {"tests": count, "agents": 1}) for count in tests]
         self.here, self.batch_sizes = range(len(tests)), batch_sizes
 
+    def own_tests(self):
+        ends = np.cumsum([site.tests for site in self.all])
+        return {k: (k, range(ends[k] - self.all[k].tests, ends[k])) for k in self.here}
+
     def by_site(self, tree):
         return {k: jax.tree.map(lambda x, k=k: np.asarray(x)[k : k + 1], tree) for k in self.here}
 

@@ -52,8 +52,8 @@ def test_a_returning_site_gets_the_result_from_neighbours_in_a_later_sum(directo
 def test_any_exception_reaches_the_other_sites_without_its_text(folder, monkeypatch):
     items, program = ArrayTask.items, classifier()
 
-    def fail_at_c(task, step):
-        for number, item in enumerate(items(task, step)):
+    def fail_at_c(task, *position):
+        for number, item in enumerate(items(task, *position)):
             if task._site == 2 and number == 3:
                 raise KeyError("patient 4711")
             yield item
