@@ -1,0 +1,27 @@
+"""The table of the study of personal models."""
+
+from ccl_jax.runs.reporting import statistics
+from experiments._tables import sources
+from experiments.study.outcome import Table, as_table
+
+_ALONE = "alone"
+
+
+def table(data: str) -> Table:
+    """Returns the accuracies before and after personalization, on own data and on other data."""
+    outcome = sources.outcome("personal", data)
+    before, after, others_before, others_after = outcome.study.metrics[:4]
+    columns = {
+        "own data": before,
+        "own data, personal": after,
+        "other data": others_before,
+        "other data, personal": others_after,
+    }
+    rows = []
+    for cell, method in outcome.pairs:
+        row = {"setting": ", ".join(cell), "training": method}
+        for title, name in columns.items():
+            row[title] = outcome.spread(cell, method, name).text(form=".1f")
+        personal, alone = outcome.values(cell, method, after), outcome.values(cell, _ALONE, before)
+        rows.append(row | {"personal minus alone": statistics.paired(personal, alone).text()})
+    return as_table(rows)
