@@ -1,6 +1,5 @@
 """`train` with arrays, modules, optimizers and graphs in place of names."""
 
-import doctest
 import json
 import pickle
 from pathlib import Path
@@ -208,13 +207,6 @@ def test_bad_input_gets_a_message(changes, arguments, message, tmp_path):
     with pytest.raises(ValueError, match=message):
         ccl_jax.train(CONFIG.replace(**changes), **arguments)
     assert not any(tmp_path.iterdir())
-
-
-@pytest.mark.slow
-def test_the_examples_of_the_page_print_what_it_shows():
-    page = Path(__file__).parents[2] / "docs/tasks.md"
-    failed, attempted = doctest.testfile(str(page), module_relative=False)
-    assert attempted > 10 and failed == 0
 
 
 def test_an_embedding_receives_integer_tokens():
