@@ -9,6 +9,11 @@ neighbour j:
 
 The average is atomic, so it preserves the mean of the models. As in the paper's wait-free
 implementation, the update comes first, and the next gradient is computed during the exchange.
+
+Every agent starts averages, as in the paper's Algorithm 1. The paper's implementation and the
+simulator sacs-epfl/decentralized-learning-simulator instead divide the agents into active and passive
+ones, and a passive agent never starts an exchange. In that simulator, the average is not atomic: each
+side averages when the other's model arrives.
 """
 
 from typing import Any

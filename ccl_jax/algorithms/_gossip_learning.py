@@ -8,6 +8,9 @@ newest model to a random neighbour. When it has received m, and m' before that:
 
 The paper's update takes no time. Here a gradient takes `seconds_per_step`, and an agent that was busy
 then continues with the newest messages. The update is a step of minibatch SGD instead of Pegasos.
+
+`merge="own"` selects the rule of the simulator makgyver/gossipy, whose updates also take no time, and
+`merge="age"` that of sacs-epfl/decentralized-learning-simulator.
 """
 
 from typing import Any, NamedTuple
