@@ -38,6 +38,8 @@ def agent(values: FlagValues, run: LoadedRun) -> int | None:
         return None
     number = values.agent.removeprefix(PERSONAL) if run.is_personal else values.agent
     if not number.isdecimal() or int(number) >= run.config.agents:
+        if run.is_personal and run.config.agents == 1:
+            raise ValueError(f"{run.directory} has only one personal model. Pass --agent=personal.")
         choices = f"{PERSONAL}K, where K is" if run.is_personal else f"{CONSENSUS} or"
         raise ValueError(
             f"--agent={values.agent} is not an agent of {run.directory}. Pass {choices} a number "

@@ -52,7 +52,7 @@ class LoadedRun:
         `consensus` is then the mean of the site's own agents.
       privacy: The privacy statement that a private run has recorded; otherwise None.
       is_personal: Whether `agents` holds the personal models. Predictions then require an `agent`,
-        unless there is only one.
+        unless there is only one, and `consensus` remains the shared model.
 
     In a run of a task, `predict` returns the outputs of the task's model, and `dataset` is None.
 

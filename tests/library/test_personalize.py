@@ -56,6 +56,22 @@ def test_an_agent_with_one_class_does_not_rule_out_the_others():
     assert float(bias[0] - bias[1]) == pytest.approx(np.log(31))
 
 
+@pytest.mark.parametrize(
+    "targets",
+    [np.zeros(40, bool), np.zeros(40), np.zeros((40, 1), int), np.eye(2)[np.zeros(40, int)]],
+    ids=["boolean", "float", "column", "one-hot"],
+)
+def test_one_class_is_recognized_in_other_forms_of_labels(targets):
+    def loss_fn(logits, labels):
+        labels = labels.reshape(logits.shape).astype(logits.dtype)
+        return optax.sigmoid_binary_cross_entropy(logits, labels).sum(axis=1)
+
+    width = targets.size // 40
+    shared = {"kernel": jnp.zeros((1, width)), "bias": jnp.zeros(width)}
+    personal = ccl_jax.personalize(make_step(loss_fn=loss_fn), shared, (np.ones((40, 1)), targets))
+    assert (personal.shift, personal.fine_tuning) == (1, 0)
+
+
 def test_the_shift_of_a_single_logit_is_the_log_odds():
     def loss_fn(logits, labels):
         return optax.sigmoid_binary_cross_entropy(logits[:, 0], labels)

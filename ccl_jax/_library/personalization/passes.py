@@ -35,8 +35,8 @@ class Results(NamedTuple):
     Attributes:
       losses: `[n]`, each multiplied by the weight of its example.
       weights: `[n]`, which are 0 for an example that does not count.
-      logits: `[n, classes]`, or `[n, 1]` for two classes; None unless each example has one class.
-      labels: `[n]` integers; None likewise.
+      logits: `[n, classes]`, or `[n, 1]` for two classes; None unless each example can have one class.
+      labels: `[n]` integers, which are negative for a target that is not a class; None likewise.
     """
 
     losses: np.ndarray
@@ -123,11 +123,24 @@ def _losses(objective: Objective, outputs: PyTree, batch: losses.Batch) -> jax.A
 
 
 def _classes(outputs: PyTree, batch: losses.Batch) -> tuple[Any, Any]:
-    """Returns the logits and the labels if each example has one class, and otherwise two Nones."""
+    """Returns the logits and the labels if each example can have one class, and otherwise two Nones."""
     logits = outputs if isinstance(outputs, jax.Array) else custom_loss.logits_in(outputs)
-    labels = batch.labels
-    if not isinstance(labels, jax.Array) or not jnp.issubdtype(labels.dtype, jnp.integer):
+    targets = batch.labels
+    if logits is None or not isinstance(targets, jax.Array):
         return None, None
-    if logits is None or labels.ndim != 1 or logits.ndim > 2 or logits.shape[:1] != labels.shape:
+    if logits.ndim > 2 or logits.shape[:1] != targets.shape[:1]:
         return None, None
-    return logits.reshape(len(labels), -1).astype(jnp.float32), labels
+    logits = logits.reshape(len(targets), -1).astype(jnp.float32)
+    if targets.ndim == 1 and jnp.issubdtype(targets.dtype, jnp.integer):
+        return logits, targets
+    if targets.size != logits.size:
+        return None, None
+    return logits, _from_indicators(targets.reshape(logits.shape).astype(jnp.float32))
+
+
+def _from_indicators(targets: jax.Array) -> jax.Array:
+    """Returns the classes of one-hot rows or of one binary column, and -1 for any other row."""
+    if targets.shape[1] == 1:
+        targets = jnp.concatenate([1 - targets, targets], axis=1)
+    is_one_hot = ((targets != 0).sum(axis=1) == 1) & (targets.max(axis=1) == 1)
+    return jnp.where(is_one_hot, targets.argmax(axis=1), -1)

@@ -139,8 +139,8 @@ def _split(agent: Agent, groups: np.ndarray, rng: np.random.Generator) -> _Halve
 
 def _has_one_class(results: Sequence[Results]) -> bool:
     """Fine-tuning would then rule out all other classes, and no held-out example would contradict it."""
-    labels = [x.labels[x.weights > 0] for x in results if x.labels is not None]
-    return bool(labels) and len(np.unique(np.concatenate(labels))) == 1
+    classes = {int(y) for x in results if x.labels is not None for y in x.labels[x.weights > 0]}
+    return len(classes) == 1 and min(classes) >= 0
 
 
 def _with_shift(

@@ -10,6 +10,11 @@ from ccl_jax.training.metrics import of_summary
 Summary = Mapping[str, Any]
 
 ENTRY = "personalization"
+
+_UNCHANGED = (
+    "A model is unchanged if no change gains reliably, or if its agent has fewer than ten examples or "
+    "groups."
+)
 """The entry of a summary with the strengths that each agent has chosen."""
 
 # The keys of the agents' own data before and after, for tasks, for sites and for other runs on images.
@@ -81,7 +86,8 @@ def describe_choices(entries: Sequence[Mapping[str, Any]]) -> str:
     """Returns a sentence on the changes that were chosen, given the `ENTRY` of some runs."""
     chosen = [pair for x in entries for pair in zip(x["shift"], x["fine_tuning"], strict=True)]
     counts = collections.Counter((shift > 0, fine_tuning > 0) for shift, fine_tuning in chosen)
-    return (
+    sentence = (
         f"Of {len(chosen):,} models, class shift only: {counts[True, False]:,}; fine-tuning only: "
         f"{counts[False, True]:,}; both: {counts[True, True]:,}; unchanged: {counts[False, False]:,}."
     )
+    return f"{sentence}\n{_UNCHANGED}" if counts[False, False] else sentence
