@@ -289,6 +289,7 @@ def make_train_step(
         unnormalized_model=model_checks.unnormalized_name(source),
         clip_norm=clip_norm,
         sam_rho=sam_rho,
+        logit_adjustment=logit_adjustment,
     ).following(built_algorithm)
     step_warnings.of_arguments(choices, built_algorithm, graph, model, objective)
 

@@ -70,6 +70,7 @@ class Choices:
       unnormalized_model: The name of the model, if it is known to have no normalisation.
       clip_norm: The largest norm of a gradient, or None.
       sam_rho: The radius of sharpness-aware minimization.
+      logit_adjustment: The strength of logit adjustment.
     """
 
     algorithm: str | None
@@ -84,6 +85,7 @@ class Choices:
     unnormalized_model: str | None
     clip_norm: float | None
     sam_rho: float
+    logit_adjustment: float = 0.0
 
     @property
     def capabilities(self) -> Capabilities:
@@ -112,7 +114,14 @@ class Choices:
 
 def of_settings(choices: Choices) -> list[str]:
     """Returns the warnings that do not depend on the graph, one line each."""
-    checks = (_idle_faults, _large_decay, _corrected_top_k, _top_k_gossip_rate, _runaway_losses)
+    checks = (
+        _idle_faults,
+        _large_decay,
+        _corrected_top_k,
+        _top_k_gossip_rate,
+        _runaway_losses,
+        _adjusted_exact_averages,
+    )
     return [problem for check in checks for problem in check(choices)]
 
 
@@ -168,6 +177,15 @@ def _idle_faults(choices: Choices) -> Iterator[str]:
         yield (
             f"Without --drop, no messages are lost, so {' and '.join(idle)} will have no effect. "
             "Add, for example, --drop=0.1."
+        )
+
+
+def _adjusted_exact_averages(choices: Choices) -> Iterator[str]:
+    if choices.logit_adjustment and choices.algorithm in (tree_all_reduce.NAME, "all-reduce"):
+        yield (
+            "--logit_adjustment is meant for gossip. With exact averages, the agents do not drift "
+            "apart, and it can suppress a class that only a small agent holds. Remove it, or check "
+            "the recall of such classes."
         )
 
 

@@ -31,6 +31,10 @@ PROBLEMS = {
     "_corrected_top_k": ("strong top-k", *[{"algorithm": "ed", "compression": "top-k:0.1"}] * 2),
     "_top_k_gossip_rate": ("default gossip rate", *[{"compression": "top-k:0.1"}] * 2),
     "_runaway_losses": ("no normalisation", *[{"norm": "none", "lambda_m": 1.0}] * 2),
+    "_adjusted_exact_averages": (
+        "can suppress a class",
+        *[{"algorithm": "tree-all-reduce", "logit_adjustment": 0.5}] * 2,
+    ),
     "_unequal_shares": ("times as much", *[{"algorithm": "dsgd", "topology": "star"}] * 2),
     "_before_the_average": ("With SAM", *[{"algorithm": "all-reduce", "sam_rho": 0.1}] * 2),
     "_drifting_momentum": ("drives agents apart", *[{"topology": "torus"}] * 2),

@@ -168,6 +168,23 @@ def test_the_model_learns_equal_priors_for_a_class_that_is_rare_everywhere():
     assert np.exp(np.diff(state.params[0, 0])) == pytest.approx(odds, rel=1e-4)
 
 
+def test_exact_averages_suppress_the_class_of_a_specialist_and_warn():
+    """Only agent 0 holds class 1, which has a quarter of the examples."""
+    y = np.zeros((300, AGENTS, BATCH), np.int32)
+    y[:, 0] = 1
+    inputs = np.random.default_rng(0).normal(size=(*y.shape, 1)) + 2 * y[..., None]
+    x = np.concatenate([inputs, np.ones_like(inputs)], axis=-1).astype(np.float32)
+    w = np.zeros((2, 2), np.float32)
+
+    def recall(tau):
+        state, _ = train(w, (x, y), "tree-all-reduce", learning_rate=0.1, logit_adjustment=tau)
+        return ((x[:, 0] @ state.params[0]).argmax(axis=-1) == 1).mean()
+
+    plain = recall(0.0)
+    with pytest.warns(UserWarning, match="can suppress a class that only a small agent holds"):
+        assert recall(1.0) < plain - 0.03
+
+
 def test_bfloat16_models_count_beyond_256():
     w, x, y = problem(steps=99)
     state, _ = train(w.astype(jnp.bfloat16), (x.astype(jnp.bfloat16), y), learning_rate=0.01)

@@ -21,6 +21,7 @@ def of(config: Config) -> known_problems.Choices:
         unnormalized_model=config.model if is_normless else None,
         clip_norm=config.clip_norm,
         sam_rho=config.sam_rho,
+        logit_adjustment=config.logit_adjustment,
     )
 
 
