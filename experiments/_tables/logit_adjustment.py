@@ -18,6 +18,8 @@ def gains() -> Table:
         same = [other for other in short.cells if ", ".join(other) == name]
         rows.append(_row(f"CIFAR-10, 5 epochs, {name}", short, same))
         rows.append(_row(f"CIFAR-10, 30 epochs, {name}", long, [cell]))
+    cifar100 = sources.outcome("logit_adjustment", "cifar100")
+    rows.append(_row("CIFAR-100, 25 epochs, mean of 2 grid points", cifar100, cifar100.cells))
     return as_table(rows)
 
 
