@@ -12,8 +12,8 @@ Summary = Mapping[str, Any]
 ENTRY = "personalization"
 
 _UNCHANGED = (
-    "A model is unchanged if no change gains reliably, or if its agent has fewer than ten examples or "
-    "groups."
+    "A model is unchanged if neither method reliably lowers the held-out loss, or if its agent has "
+    "fewer than ten examples or groups."
 )
 """The entry of a summary with the strengths that each agent has chosen."""
 
