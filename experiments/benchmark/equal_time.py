@@ -5,11 +5,15 @@
 One agent alone computes its gradient and its update. The cost of compression and of CCL is the extra
 time of a step of all 16 agents, divided by 16. All steps are timed in alternating rounds, and scaled so
 that the reference step takes `REFERENCE_SECONDS`, whatever the speed of the machine.
+
+The recommended preset computes eigenvectors more often in its first steps. Their extra time is measured
+separately, and the plan spreads it over the steps of each run.
 """
 
 import argparse
 import dataclasses
 import json
+import time
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +44,10 @@ _ROUNDS = 5
 _STEPS = 40
 # The cost of compression does not depend on the batch, and is easier to see next to a small one.
 _SMALL_BATCH = 8
+
+FIRST_STEPS = "extra time of the recommended preset's first steps"
+# SOAP's intervals have reached their full length by then.
+_FIRST_STEP_COUNT = 120
 
 
 def own_step(config: Config) -> Config:
@@ -104,7 +112,31 @@ def measure() -> dict[str, dict[str, float]]:
     return results
 
 
+def measure_first_steps(results: dict[str, dict[str, float]]) -> dict[str, float]:
+    """Returns the modelled seconds by which the preset's first steps exceed as many later steps."""
+    steps = (own_step(x) for x in planned() if "optimizer=soap" in x.hparam)
+    step = next(x for x in steps if x.batch_size == _REFERENCE.batch_size and len(_terms(x)) == 1)
+    program = _program(step)
+    program.run(1)  # The first call of any program is slow.
+    ratios = []
+    for _ in range(3 * _ROUNDS):
+        program.restart()
+        first, later = (_processor_seconds(program, _FIRST_STEP_COUNT) for _ in range(2))
+        ratios.append(first / later)
+    extra_steps = _FIRST_STEP_COUNT * (float(np.median(ratios)) - 1)
+    return {"seconds": round(extra_steps * results[name_of(step)]["seconds_per_step"], 2)}
+
+
+def _processor_seconds(program: workload.Program, steps: int) -> float:
+    start = time.process_time()
+    program.run(steps)
+    return time.process_time() - start
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Times the steps of the study equal_time_rivals.")
     parser.add_argument("file", type=Path, help="the JSON file to write")
-    parser.parse_args().file.write_text(json.dumps(measure(), indent=1) + "\n")
+    file = parser.parse_args().file
+    step_times = measure()
+    step_times[FIRST_STEPS] = measure_first_steps(step_times)
+    file.write_text(json.dumps(step_times, indent=1) + "\n")

@@ -124,6 +124,11 @@ class Program:
         jax.block_until_ready((self._state, metrics))
         return metrics.cross_entropy
 
+    def restart(self) -> None:
+        """Returns to the state before the run's first step, in which all models are equal."""
+        self._state = self.prepared.plan.put(trainer.first_state(self.prepared))
+        jax.block_until_ready(self._state)
+
     def parameters(self) -> dict:
         """The agents' parameters as they are now, on the host."""
         return jax.device_get(self._state.params)
