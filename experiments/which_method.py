@@ -14,6 +14,9 @@ about that factor, so that it needs no more rounds than QG-DSGDm-N on the chosen
 With --bandwidth_mbps, --latency_ms or --seconds_per_step, the command first estimates the time per step
 on that network, also for int4 and diloco. Pass the time of one gradient on --batch_size samples as
 --seconds_per_step. It is scaled to the batch size and the forward passes of each method.
+
+The results are not a ranking at equal time. If computing takes nearly all of a step, tree-all-reduce can
+be more accurate with Muon than with SOAP, which needs more time per step.
 """
 
 import math
@@ -98,7 +101,12 @@ def _print_step_times(
     hosts.tell(
         f"Modelled for {rates.describe()}. The computation time applies to a batch size of "
         f"{config.batch_size}, and is scaled to each method. It does not include the optimizer or "
-        "compression, which can take most of a step with SOAP."
+        "compression. With SOAP and small batches, these can take most of a step."
+    )
+    hosts.tell(
+        "If computing takes nearly all of a step, also try tree-all-reduce with Muon, which can then "
+        "be more accurate than SOAP in the same time: --algorithm=tree-all-reduce "
+        "--hparam=optimizer=muon --lr=0.05."
     )
     hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 
