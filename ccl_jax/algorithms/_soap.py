@@ -56,7 +56,10 @@ _LARGE = 100_000
 _BLOCK_SIZES = ranges.Range(
     "a whole number > 0, or auto", lambda x: x == "auto" or (isinstance(x, int) and x > 0)
 )
-_FREQUENCIES = ranges.COUNT._replace(allowed=f"auto, or {ranges.COUNT.allowed}")
+_FREQUENCIES = ranges.Range(
+    f"auto, or {ranges.COUNT.allowed}",
+    lambda x: x == "auto" if isinstance(x, str) else ranges.COUNT.holds(x),
+)
 _AUTO_BLOCK_SIZE = 256
 # The intervals of precondition_frequency="auto", for a square matrix and for a very thin one.
 _SQUARE_INTERVAL, _MAX_INTERVAL = 4, 40
@@ -151,8 +154,7 @@ def soap(
       [[0. 1.]
        [1. 0.]]
     """
-    if precondition_frequency != "auto":
-        ranges.check_range("precondition_frequency", precondition_frequency, _FREQUENCIES)
+    ranges.check_range("precondition_frequency", precondition_frequency, _FREQUENCIES)
     ranges.check_range("max_precond_dim", max_precond_dim, ranges.COUNT)
     ranges.check_range("block_size", block_size, _BLOCK_SIZES)
 

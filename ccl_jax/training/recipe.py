@@ -68,7 +68,8 @@ def recommended(
       A dictionary with the entries "algorithm", "learning_rate" and "hyperparameters".
 
     Raises:
-      ValueError: If `steps` is below 1, the warm-up is longer than the run, or the rate is not positive.
+      ValueError: If `steps` is below 1, the warm-up is longer than the run, the rate is not positive, or
+        the hyperparameters select another optimizer.
 
     Example:
       >>> def apply_fn(w, x):
@@ -79,6 +80,12 @@ def recommended(
       'tree-all-reduce'
     """
     ranges.check_range("steps", steps, ranges.COUNT)
+    if (optimizer := hyperparameters.get("optimizer", "soap")) != "soap":
+        raise ValueError(
+            f"The recommended settings are for SOAP, not for {optimizer!r}. For another optimizer, "
+            'pass "tree-all-reduce" and a learning rate to make_train_step, with '
+            f'hyperparameters={{"optimizer": {optimizer!r}}}.'
+        )
     renewal = RARE_RENEWAL if renews_rarely(hyperparameters) else {}
     options = HYPERPARAMETERS | renewal | hyperparameters
     if learning_rate is None:

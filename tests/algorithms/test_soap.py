@@ -254,6 +254,7 @@ def test_relative_steps_as_a_hyperparameter(algorithm, adam_rate, bias_step):
         ({"block_size": 0}, "block_size is 0; it must be a whole number"),
         ({"block_size": 2.5}, "block_size is 2.5; it must be a whole number"),
         ({"block_size": "big"}, "block_size is big; it must be a whole number"),
+        ({"precondition_frequency": "Auto"}, "is Auto; it must be auto, or at least 1"),
         ({"relative_step": 0.3}, "true or false"),
     ],
 )

@@ -35,6 +35,11 @@ def test_the_preset_and_the_library_have_the_settings_that_were_tested():
     assert tested == [settings] * 3 * len(recommended.TASKS)
 
 
+def test_the_library_explains_how_to_choose_another_optimizer():
+    with pytest.raises(ValueError, match='pass "tree-all-reduce" and a learning rate'):
+        ccl_jax.recommended(100, optimizer="muon")
+
+
 def test_absolute_steps_have_the_settings_of_the_benchmark():
     benchmark = tuned_presets.get("small/tree-all-reduce-soap")
     assert recommended_preset.ABSOLUTE.items() <= benchmark.items()
