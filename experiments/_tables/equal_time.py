@@ -1,4 +1,4 @@
-"""The manual's table and figure of the study `equal_time`.
+"""The manual's tables and figure of the study `equal_time_rivals`.
 
 `python -m experiments._tables.equal_time` draws the figure.
 """
@@ -9,17 +9,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ccl_jax import plots
+from ccl_jax.runs.reporting import statistics
 from experiments._tables import sources
 from experiments.study import figure_files
 from experiments.study.figure_files import Drawing
-from experiments.study.outcome import Outcome, Table, as_table, show_spread
+from experiments.study.outcome import Outcome, Table, as_table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+_STUDY = "equal_time_rivals"
 _NETWORKS = {
     "regions": "cloud regions",
-    "slow-links": "links of 20 Mbit/s",
+    "slow-links": "slow links",
     "slow-agents": "slow agents",
 }
 _OWN = "local_accuracy_mean"
@@ -33,16 +35,37 @@ _STYLES: dict[str, dict[str, Any]] = {
     metric: {"color": plots.COLORS[index], "marker": plots.marker(index), "linestyle": ""}
     for index, metric in enumerate(_LABELS)
 }
+# Each change, with the method that has it and the method that does not.
+_CHANGES = {
+    "exact averages instead of gossip, with SGD": ("exact (SGD)", "gossip (SGD)"),
+    "exact averages instead of gossip, with Muon": ("exact (Muon)", "gossip (Muon)"),
+    "Muon instead of SGD, with exact averages": ("exact (Muon)", "exact (SGD)"),
+    "SOAP instead of Muon, with exact averages": ("recommended preset", "exact (Muon)"),
+}
 
 
 def table() -> Table:
-    """Returns the accuracy of the agents' own models, by method and network."""
+    """Returns the mean accuracy of the own and the consensus models, by method and network."""
     rows: dict[str, dict[str, str]] = {}
-    for title, outcome in _outcomes().items():
+    for network, outcome in _outcomes().items():
         for cell, method in outcome.pairs:
             row = rows.setdefault(method, {"method": method})
-            row[title] = show_spread(outcome.spread(cell, method, _OWN), _OWN)
+            own, consensus = (outcome.spread(cell, method, name).mean for name in _MODEL_LABELS)
+            row[network] = f"{100 * own:.1f} ({100 * consensus:.1f})"
     return as_table(list(rows.values()))
+
+
+def effects() -> Table:
+    """Returns how the own models' accuracy changes with the averaging and with the optimizer."""
+    rows = []
+    for change, methods in _CHANGES.items():
+        row = {"change": change}
+        for network, outcome in _outcomes().items():
+            (cell,) = outcome.cells
+            changed, baseline = (outcome.values(cell, method, _OWN) for method in methods)
+            row[network] = statistics.paired(changed, baseline).text(form=".1f")
+        rows.append(row)
+    return as_table(rows)
 
 
 def drawing() -> Drawing:
@@ -51,20 +74,19 @@ def drawing() -> Drawing:
         (title, partial(_draw_panel, outcome, list(_MODEL_LABELS)))
         for title, outcome in _outcomes().items()
     ]
-    slow_agents = sources.outcome("equal_time", "slow-agents")
+    slow_agents = sources.outcome(_STUDY, "slow-agents")
     draw_classes = partial(_draw_panel, slow_agents, list(_CLASS_LABELS))
     panels.append(("classes of slow and fast agents", draw_classes))
     legend = [(label, _STYLES[metric]) for metric, label in _LABELS.items()]
-    return Drawing(
-        "equal_time", "Accuracy at equal modelled time", "", panels, legend=legend, shared="xy"
-    )
+    title = "Accuracy at equal modelled time"
+    return Drawing("equal_time", title, "", panels, height=3.6, legend=legend, shared="xy")
 
 
 def _outcomes() -> dict[str, Outcome]:
     """Returns the results of each network, by a title that includes its time budget."""
     outcomes = {}
     for data, network in _NETWORKS.items():
-        outcome = sources.outcome("equal_time", data)
+        outcome = sources.outcome(_STUDY, data)
         outcomes[f"{network}, after {outcome.study.defaults.budget_seconds:g} s"] = outcome
     return outcomes
 

@@ -40,6 +40,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "compression": lambda path: compression.table(sources.read(path)),
     "differences": accuracy.differences,
     "equal_time": equal_time.table,
+    "equal_time_effects": equal_time.effects,
     "first_look": accuracy.first_look,
     "logit_adjustment": logit_adjustment.gains,
     "logit_adjustment_choice": logit_adjustment.choice,

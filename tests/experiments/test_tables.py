@@ -156,6 +156,17 @@ def test_the_situations_have_the_stated_rounds_and_seeds():
     assert {len(outcome.runs(cell, outcome.study.reference)) for cell in outcome.cells} == {3}
 
 
+def runs_at_equal_time(data, **settings):
+    """Returns the summaries of a method's three test runs, in the order of their seeds."""
+    runs = [
+        run
+        for run in sources.read(f"equal_time_rivals-{data}/runs.jsonl")
+        if settings.items() <= run["settings"].items() and "validation" not in run["settings"]
+    ]
+    assert len(runs) == 3
+    return [run["summary"] for run in sorted(runs, key=lambda run: run["seed"])]
+
+
 @pytest.mark.parametrize(
     "panel, data, metrics",
     [
@@ -170,16 +181,37 @@ def test_the_figure_at_equal_time_shows_each_run_in_the_row_of_its_method(panel,
     _, draw = equal_time.drawing().panels[panel]
     draw(axes)
     labels = [label.get_text() for label in axes.get_yticklabels()]
-    lines = [line for line in axes.lines if labels[round(line.get_ydata()[0])] == "AD-PSGD"]
-    runs = [
-        run
-        for run in sources.read(f"equal_time-{data}/runs.jsonl")
-        if run["settings"].get("algorithm") == "ad-psgd" and "validation" not in run["settings"]
-    ]
-    assert len(labels) == 7 and len(runs) == 3
+    lines = [line for line in axes.lines if labels[round(line.get_ydata()[0])] == "gossip learning"]
+    runs = runs_at_equal_time(data, algorithm="gossip-learning")
+    assert len(labels) == 12
     for line, metric in zip(lines, metrics, strict=True):
-        expected = [100 * run["summary"][metric] for run in runs]
+        expected = [100 * run[metric] for run in runs]
         np.testing.assert_allclose(sorted(line.get_xdata()), sorted(expected))
+
+
+@pytest.mark.parametrize("column, data", [(1, "regions"), (2, "slow-links"), (3, "slow-agents")])
+def test_the_tables_at_equal_time_agree_with_the_records(column, data):
+    gossip = runs_at_equal_time(data, algorithm="muon")
+    graph = {"topology": "chain"} if data == "regions" else {}
+    exact = runs_at_equal_time(
+        data, hparam=["optimizer=muon"], algorithm="tree-all-reduce", **graph
+    )
+    own, consensus, exact_own = (
+        np.array([100 * run[metric] for run in runs])
+        for runs, metric in [
+            (gossip, "local_accuracy_mean"),
+            (gossip, "consensus_accuracy"),
+            (exact, "local_accuracy_mean"),
+        ]
+    )
+    accuracies = {row[0]: row[column] for row in equal_time.table()[1]}
+    assert accuracies["gossip (Muon)"] == f"{own.mean():.1f} ({consensus.mean():.1f})"
+
+    gains = exact_own - own
+    low, high = stats.ttest_1samp(gains, 0).confidence_interval()
+    effects = {row[0]: row[column] for row in equal_time.effects()[1]}
+    shown = effects["exact averages instead of gossip, with Muon"]
+    assert shown == f"{gains.mean():+.1f} [{low:+.1f}, {high:+.1f}]"
 
 
 def test_the_gain_of_logit_adjustment_after_longer_training_agrees_with_scipy():
