@@ -1,4 +1,4 @@
-"""Compares QG-DSGDm-N, CCL and tree-all-reduce on a small CIFAR-10 task, in under ten minutes.
+"""Compares QG-DSGDm-N, CCL and tree-all-reduce with SOAP on a small CIFAR-10 task, in under ten minutes.
 
     python -m experiments.which_method
     python -m experiments.which_method --alpha=0.1 --seeds=3
@@ -15,8 +15,8 @@ With --bandwidth_mbps, --latency_ms or --seconds_per_step, the command first est
 on that network, also for int4 and diloco. Pass the time of one gradient on --batch_size samples as
 --seconds_per_step. It is scaled to the batch size and the forward passes of each method.
 
-The results are not a ranking at equal time. If computing takes nearly all of a step, tree-all-reduce can
-be more accurate with Muon than with SOAP, which needs more time per step.
+The methods are compared at equal epochs, not at equal time. If computing takes nearly all of a step,
+tree-all-reduce can be more accurate in the same time with Muon, whose update is cheaper than SOAP's.
 """
 
 import math
@@ -104,9 +104,10 @@ def _print_step_times(
         "compression. With SOAP and small batches, these can take most of a step."
     )
     hosts.tell(
-        "If computing takes nearly all of a step, also try tree-all-reduce with Muon, which can then "
-        "be more accurate than SOAP in the same time: --algorithm=tree-all-reduce "
-        "--hparam=optimizer=muon --lr=0.05."
+        "If the column 'computing' is close to 100%, Muon can be more accurate than SOAP in the same "
+        "time. To try it, pass these flags to a training command such as experiments.cifar10:\n"
+        "  --algorithm=tree-all-reduce --hparam=optimizer=muon --lr=0.05 --schedule=late-decay "
+        "--warmup_epochs=1"
     )
     hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 

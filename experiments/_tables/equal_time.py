@@ -76,7 +76,7 @@ def drawing() -> Drawing:
     ]
     slow_agents = sources.outcome(_STUDY, "slow-agents")
     draw_classes = partial(_draw_panel, slow_agents, list(_CLASS_LABELS))
-    panels.append(("classes of slow and fast agents", draw_classes))
+    panels.append(("slow agents, by group of classes", draw_classes))
     legend = [(label, _STYLES[metric]) for metric, label in _LABELS.items()]
     title = "Accuracy at equal modelled time"
     return Drawing("equal_time", title, "", panels, height=3.6, legend=legend, shared="xy")
