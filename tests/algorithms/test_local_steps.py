@@ -21,8 +21,11 @@ def step_lengths(name: str, steps: int, **network) -> np.ndarray:
     method = algorithms.get(name)
     graph = graphs.make(GRAPHS.get(name, "ring"), AGENTS, stochastic=method.stochastic)
     network = Network(graph, **network)
-    plain = {"momentum": 0.0, "weight_decay": 0.0, "optimizer": "sgd"}
+    plain = {"momentum": 0.0, "weight_decay": 0.0}
     plain |= {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
+    # The baselines have no named optimizer by default, and then use SGD already.
+    if method.hyperparameters.get("optimizer") is not None:
+        plain["optimizer"] = "sgd"
     algorithm = algorithms.make(name, **{k: plain[k] for k in plain if k in method.hyperparameters})
     ones = jnp.ones((AGENTS, 1))
 
