@@ -120,6 +120,8 @@ def _is_removed(inherited: Value, layer: Layer, algorithm: str | None) -> bool:
         switches = "algorithm" in layer.settings and algorithm != origin.settings.get("algorithm")
         if key == "method_name":
             return "algorithm" in layer.settings or "hparam" in layer.settings
+        if key == "momentum" and _names_optimizer_without_momentum(layer):
+            return True
         if key in _HYPERPARAMETER_FLAGS:
             return switches and not _accepts(algorithm, key)
         return switches and key.startswith(HPARAM)
@@ -134,6 +136,12 @@ def _is_removed(inherited: Value, layer: Layer, algorithm: str | None) -> bool:
     method = algorithms.REGISTRY.get(algorithm or "")
     is_shared = method is not None and name in method.hyperparameters
     return origin.settings["algorithm"] != algorithm and not is_shared
+
+
+def _names_optimizer_without_momentum(layer: Layer) -> bool:
+    entries = dict(text.partition("=")[::2] for text in layer.settings.get("hparam", ()))
+    options = algorithms.optimizer_defaults(entries.get("optimizer"))
+    return bool(options) and "momentum" not in options
 
 
 def _accepts(algorithm: str | None, hyperparameter: str) -> bool:

@@ -67,6 +67,13 @@ def test_other_flags_keep_their_meaning(flags, lr, is_relative, has_note, capsys
     assert ("absolute learning rate" in capsys.readouterr().err) == has_note
 
 
+@pytest.mark.parametrize("optimizer, momentum", [("adamw", None), ("rmsprop", 0.8), ("sgd", 0.8)])
+def test_the_momentum_is_omitted_for_an_optimizer_that_has_none(optimizer, momentum, capsys):
+    options = config_of(f"--hparam=optimizer={optimizer}").hyperparameters()
+    assert options.get("momentum") == momentum
+    assert ("momentum=0.8 from preset" in capsys.readouterr().err) == (momentum is None)
+
+
 @pytest.mark.parametrize(
     "flags, frequency, b2",
     [
