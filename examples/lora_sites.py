@@ -81,7 +81,8 @@ def train_together(
         hyperparameters={"optimizer": make_optimizer(steps)},
         loss_fn=next_token_loss,
         trainable={"weights": False, "adapters": True},
-        secure_sums=True,  # A site learns only the total of the gradients.
+        # A site learns only the total of the gradients. With two sites, that hides nothing.
+        secure_sums=len(names) > 2,
     )
     result = ccl_jax.train_at_site(
         step,
@@ -169,9 +170,7 @@ def main(arguments: argparse.Namespace) -> None:
     if arguments.steps < 1:
         raise ValueError(f"--steps is {arguments.steps}. Pass at least 1.")
     if bool(arguments.sites) != (len(arguments.text) == 1):
-        raise ValueError("Pass one --text with --sites, or at least three without --sites.")
-    if len(arguments.text) == 2:
-        raise ValueError("Secure sums require at least three sites. Pass a third --text.")
+        raise ValueError("Pass one --text with --sites, or at least two without --sites.")
     texts = read_texts(arguments.text) or gpt2_text.installed_texts()
     checkpoint = gpt2.find_checkpoint(arguments.model)
     gpt2.load_config(checkpoint)  # An unsupported model is reported once, and not by every site.

@@ -135,7 +135,6 @@ TWO_TEXTS = "--text=a=long.txt --text=b=long.txt"
         ("--steps=0", "--steps is 0"),
         ("--text=a=short.txt", "one --text with --sites"),
         ("--sites=sites.toml", "one --text with --sites"),
-        (TWO_TEXTS, "at least three sites"),
         (f"{TWO_TEXTS} --text=short.txt", "Pass NAME=FILE"),
         (f"{TWO_TEXTS} --text=a=short.txt", "a new name for each site"),
         (f"{TWO_TEXTS} --text=c=absent.txt", "Cannot read absent.txt"),
@@ -175,3 +174,14 @@ def test_the_command_learns_and_saves_only_adapters(tiny, tmp_path):
     embedding = safetensors.numpy.load_file(tiny / "model.safetensors")["transformer.wte.weight"]
     files = [file for file in runs.rglob("*") if file.is_file()]
     assert [file for file in files if embedding[0].tobytes() in file.read_bytes()] == []
+
+
+@pytest.mark.slow
+def test_two_sites_train_without_secure_sums(tiny, tmp_path):
+    (tmp_path / "long.txt").write_text("ab " * 1000)
+    command = [sys.executable, ROOT / "examples/lora_sites.py", f"--model={tiny}", "--steps=2"]
+    command += TWO_TEXTS.split()
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
+    assert result.returncode == 0, result.stderr
+    assert "together" in result.stdout
+    assert "secure_sums" in result.stderr  # The sites warn that their gradients are not masked.
