@@ -12,13 +12,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests import test_examples
 from tests.experiments import test_notebooks
 from tests.experiments.test_notebooks import cifar  # noqa: F401 (a fixture)
+from tests.sites.test_heart_example import write_hospitals
 from tests.support import forks
 from tests.test_examples import BLOCK, default_promotion, registries  # noqa: F401 (fixtures)
+from tests.test_lora_example import example, tiny  # noqa: F401 (fixtures)
 
 HERE = Path(__file__).parent
 TODAY = "".join(page.read_text() for page in (test_examples.README, *test_examples.PAGES))
@@ -100,17 +103,30 @@ def is_program(file):
     [x for x in stored("*/examples/*.py") if is_program(x) and example_has_changed(x)],
     ids=lambda path: path.stem,
 )
-def test_example_programs_learn(file, tmp_path):
+def test_example_programs_learn(file, tmp_path, request):
     # Python would follow a symbolic link, and import the helper modules of another release.
     copy = shutil.copytree(file.parent, tmp_path / "examples") / file.name
     environment = os.environ | {"PYTHONPATH": str(test_examples.ROOT)}
     # The examples train for so long that optimized code is faster overall.
     environment["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"
-    result = subprocess.run([sys.executable, copy], env=environment, capture_output=True, text=True)
+    command = [sys.executable, copy]
+    if file.stem == "heart_sites":
+        write_hospitals(tmp_path)
+        command += [f"--data_dir={tmp_path}"]
+    elif file.stem == "lora_sites":
+        command += [f"--model={request.getfixturevalue('tiny')}", "--steps=20"]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     printed = list(map(int, test_examples.PERCENT.findall(result.stdout)))
     if file.stem == "three_sites":
         test_examples.check_three_sites(result.stdout)
+    elif file.stem == "heart_sites":
+        accuracies = re.findall(r"test accuracy ([\d.]+)%", result.stdout)
+        assert len(accuracies) == 4 and min(map(float, accuracies)) > 90
+    elif file.stem == "lora_sites":
+        rows = {line[:24].strip(): line[24:].split() for line in result.stdout.splitlines()}
+        before, after = (np.array(rows[name], float) for name in ("before training", "together"))
+        assert len(after) == 3 and all(after < before)
     elif file.stem in DOCUMENTED_PERCENTAGES:
         release = file.parents[1].name
         assert printed == pytest.approx(DOCUMENTED_PERCENTAGES[file.stem][release], abs=3)
