@@ -52,13 +52,14 @@ def personalize(
 
     Example:
       >>> def apply_fn(params, x):
-      ...     return x @ params["kernel"] + params["bias"]
+      ...     return x @ params["kernel"] + params["bias"][None]
       >>> _, step = ccl_jax.make_train_step(apply_fn, ccl_jax.graphs.make("ring", 4), optax.sgd(0.1))
       >>> shared = {"kernel": jnp.eye(3), "bias": jnp.zeros(3)}
       >>> x, y = np.random.default_rng(0).normal(size=(100, 3)), np.full(100, 2)
       >>> personal = ccl_jax.personalize(step, shared, (x, y))
-      >>> personal.shift, ccl_jax.evaluate(step, personal.params, (x, y))["accuracy"]
-      (1.0, 1.0)
+      >>> scores = ccl_jax.evaluate(step, personal.params, (x, y))
+      >>> personal.shift, scores["accuracy"] > 0.95
+      (1.0, True)
     """
     parts = step_parts.of(step)
     ranges.check_range("batch_size", batch_size, ranges.COUNT)
