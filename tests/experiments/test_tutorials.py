@@ -117,6 +117,7 @@ assert "Received the model and optimizer state" in Path("outage/oslo.txt").read_
         claims="""
 # The sites add the gradients in another order than the simulation does.
 assert all(largest_difference(x, simulated) < 1e-4 for x in models("healthy"))
+accuracy = 100 * is_correct[:, np.isin(y_test, DIGITS["oslo"])].mean(axis=1)
 on_oslos_digits = dict(zip(predictions, accuracy))
 assert on_oslos_digits[200] > 85 and on_oslos_digits[300] < 70 and on_oslos_digits[800] > 85
 """,
