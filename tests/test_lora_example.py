@@ -159,6 +159,7 @@ def test_the_command_learns_and_saves_only_adapters(tiny, tmp_path):
     command = [sys.executable, ROOT / "examples/lora_sites.py", f"--model={tiny}", "--steps=20"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert result.returncode == 0, result.stderr
+    assert "secure_sums" not in result.stderr  # Sites without them would print a warning.
     header, *lines, _ = result.stdout.splitlines()
     names = header.split()[2:]
     table = {line[:24].strip(): np.array(line[24:].split(), float) for line in lines}
