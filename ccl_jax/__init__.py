@@ -19,7 +19,7 @@ if sys.platform == "win32":  # Runs are locked, ended and forked as on POSIX sys
     raise ImportError("ccl_jax needs a POSIX system such as Linux; on Windows use it in WSL")
 
 try:
-    import jax  # noqa: F401 (reads its settings from the environment)
+    import jax
 except ValueError as error:
     if sys.argv[0].rpartition("/")[2] not in ("-m", "ccl_jax"):  # That is, unless it is a command.
         raise
@@ -29,7 +29,6 @@ except ValueError as error:
 from ccl_jax import (
     _lazy,
     algorithms,
-    compat,
     data,
     devices,
     graphs,
@@ -162,5 +161,4 @@ _lazy.attach(
     __name__,
     dict.fromkeys(_TRAINER, "ccl_jax.runs") | dict.fromkeys(_SITES, "ccl_jax.sites.arrays"),
 )
-compat.install()
 sys.meta_path.append(launcher.Finder)

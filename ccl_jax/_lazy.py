@@ -6,11 +6,9 @@ from collections.abc import Mapping
 from importlib.machinery import PathFinder
 from typing import Any
 
-from ccl_jax._deprecation import TRANSLATORS
-
 
 def attach(module_name: str, exports: Mapping[str, str] | None = None) -> None:
-    """Lets a module provide its submodules, the names that earlier releases had in it, and `exports`.
+    """Lets a module provide its submodules and `exports` as attributes.
 
     Args:
       module_name: The name of a module that is imported, or is being imported.
@@ -26,7 +24,7 @@ def attach(module_name: str, exports: Mapping[str, str] | None = None) -> None:
         submodule = f"{module_name}.{name}"
         if PathFinder.find_spec(submodule, namespace.get("__path__", [])):
             return importlib.import_module(submodule)
-        return TRANSLATORS["old_name"](module_name, name)
+        raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
     namespace.setdefault("__getattr__", find)
     if homes:

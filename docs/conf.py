@@ -112,14 +112,6 @@ def with_download_link(page: str, text: str) -> str:
     return json.dumps(notebook)
 
 
-def skip_old_names(app: Sphinx, what: str, name: str, member: Any, *_: Any) -> bool | None:
-    """Hides the properties that `compat` adds to classes for programs of earlier releases."""
-    if not isinstance(member, property):
-        return None
-    getter = getattr(member.fget, "func", member.fget)
-    return True if getter.__module__.startswith("ccl_jax.compat") else None
-
-
 def drop_attribute_types(
     app: Sphinx, what: str, name: str, member: Any, options: Any, lines: list[str]
 ) -> None:
@@ -153,6 +145,5 @@ def copy_index(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> None:
     app.connect("source-read", extend_page)
-    app.connect("autodoc-skip-member", skip_old_names)
     app.connect("autodoc-process-docstring", drop_attribute_types, priority=600)
     app.connect("build-finished", copy_index)

@@ -7,7 +7,6 @@ import os
 gc.set_threshold(10_000)
 atexit.register(gc.freeze)
 
-# This also lets modules be found by the names that they had in earlier releases.
 from ccl_jax import plots  # noqa: E402
 
 # A notebook hands its backend to the commands that it starts, where it may be missing.

@@ -9,7 +9,7 @@ from typing import Any
 
 from absl import flags
 
-from ccl_jax import algorithms, compat, launcher, settings
+from ccl_jax import algorithms, launcher, settings
 from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation, trackers
 from ccl_jax.runs.config import Config
@@ -19,8 +19,6 @@ from ccl_jax.runs.storage import saved_settings
 from experiments._support import resolver, slurm, text_flags
 from experiments._support.commands import FlagValues, define_common, flag_list, guard, parse
 from experiments._support.resolver import Layer
-
-__getattr__ = compat.names(__name__)
 
 
 def run_main(

@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 from absl import flags
 
-from ccl_jax import plots, sites
+from ccl_jax import plots
 from ccl_jax.names import shortest_ends
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
@@ -39,6 +39,7 @@ from ccl_jax.runs.reporting import chance, curves
 from ccl_jax.runs.storage import saved_settings, task_file
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
+from ccl_jax.sites.images import description
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
 from experiments._support import commands, csv_files
 from experiments._support.commands import FlagValues
@@ -49,7 +50,7 @@ _ASIDE = {f.name for f in _FIELDS if f.metadata["group"] == OUTPUT and f.metadat
 _ASIDE |= {"data_dir", "download", "mirror", "verify_checksums", "compile_cache"}
 _ASIDE |= {"coordinator", "process_id"}
 # What differs between seeds of one setting.
-_OF_SEEDS = {"seed", "seeds", "pack_seeds"}
+_OF_SEEDS = {"seed", "seeds"}
 
 _LEGEND = 36  # Characters of a legend's line beside which the curves are still seen.
 
@@ -188,7 +189,7 @@ def _read(directory: RunDirectory, name: str) -> Compared:
 def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
     """Which images each agent's model of a run is evaluated on."""
     with contextlib.suppress(ValueError):  # The file that tells may be damaged.
-        if sites.agents_in(directory.path) is not None:
+        if description.agents_in(directory.path) is not None:
             return "the test images of its own site"
     names = ("dataset", "task", "data_dir", "partition", "domain", "validation", "test_samples")
     return summary.describe_test_set(Config(**{name: settings[name] for name in names}))

@@ -26,13 +26,14 @@ import jax
 import numpy as np
 from sklearn.metrics import confusion_matrix
 
-from ccl_jax import plots, sites
+from ccl_jax import plots
 from ccl_jax.models import finetuning
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loading import LoadedRun, LoadedTask
 from ccl_jax.runs.preparation import in_memory, run_data
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.summary import describe_test_images, text_table
+from ccl_jax.sites.images import description as site_description
 from experiments import shown, trained
 from experiments._support import commands, csv_files, site_models, task_models
 from experiments.shown import Shown
@@ -267,14 +268,14 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
             "--images with a folder of images or a .npz file."
         )
     config = run.config if data_dir is None else run.config.replace(data_dir=data_dir)
-    if sites.agents_in(run.directory) is None:
+    if site_description.agents_in(run.directory) is None:
         dataset = run_data.load(config).dataset
     else:
-        dataset = sites.load(config, run.dataset.class_names)
+        dataset = site_description.load(config, run.dataset.class_names)
     images = shown.test_set(dataset, run.dataset, config.max_unreadable)
     images.description = describe_test_images(config)
     if (
-        sites.agents_in(run.directory) is not None
+        site_description.agents_in(run.directory) is not None
         and config.agents > 1
         and config.process_id is None
     ):

@@ -32,8 +32,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import sites
-from ccl_jax.compat import joined_sites
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices import hosts, sharing
 from ccl_jax.models import pretrained
@@ -47,7 +45,14 @@ from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import authority, identity
 from ccl_jax.sites.driver import absences, step_times
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.images import real_site, rehearsal, simulation, site_images, site_runs
+from ccl_jax.sites.images import (
+    description,
+    real_site,
+    rehearsal,
+    simulation,
+    site_images,
+    site_runs,
+)
 from experiments._support import (
     commands,
     connection_flags,
@@ -65,7 +70,7 @@ _WITHOUT = (
     *("partition", "alpha", "classes_per_agent", "shards_per_agent", "quantity_alpha"),
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
-    *("devices", "batch_devices", "spmd", "distributed", "pack_seeds", "baseline"),
+    *("devices", "batch_devices", "spmd", "distributed", "baseline"),
     "eval_all_agents",
     *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
 )
@@ -254,13 +259,15 @@ def _train_here(
     batch_sizes: Mapping[int, int] | None = None,
 ) -> dict[str, Any]:
     """Simulates sites whose images have been read, prints the results, and returns the summary."""
-    known = dataclasses.replace(sites.agree(config, own, names), batch_sizes=batch_sizes or {})
-    run = site_runs.build_for(config, own, known, choose_epochs, sites.make_plan(known))
+    known = dataclasses.replace(
+        description.agree(config, own, names), batch_sizes=batch_sizes or {}
+    )
+    run = site_runs.build_for(config, own, known, choose_epochs, description.make_plan(known))
     return _execute(run, own, lambda: simulation.simulate(run), suggest_commands)
 
 
 def _train_with_site_file(config: Config, connection: Connection, choose_epochs: bool) -> None:
-    (dataset,) = sites.read(config, [_data_dir(config)])
+    (dataset,) = description.read(config, [_data_dir(config)])
     _train_connected(config, dataset, connection, choose_epochs)
 
 
@@ -286,14 +293,14 @@ def _execute(
 ) -> dict[str, Any]:
     """Calls `execute`, and prints the sites' classes before and their results after it."""
     known = run.data.sites
-    assert isinstance(known, sites.Sites)
+    assert isinstance(known, description.Sites)
     for note in site_images.overlap_notes(own, [known.all[site].name for site in known.here]):
         hosts.note(f"warning: {note}")
     if not run.config.quiet:
-        hosts.note(sites.classes(known))
+        hosts.note(description.classes(known))
     with signals.resumable(console.resume_command(run.directory.path)):
         summary = execute()
-    hosts.tell(sites.results(summary, known))
+    hosts.tell(description.results(summary, known))
     sweep.tell_personal([summary])
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
@@ -315,7 +322,7 @@ def _describe_traffic(measured: Mapping[str, Mapping[str, int]]) -> str:
 
 def _print_check(config: Config, connection: Connection, choose_epochs: bool) -> None:
     """Prints the state of each connection; raises ValueError if there is a problem."""
-    dataset = sites.read(config, [Path(config.data_dir)])[0] if config.data_dir else None
+    dataset = description.read(config, [Path(config.data_dir)])[0] if config.data_dir else None
     problems, unknown = rehearsal.check(config, dataset, connection, choose_epochs)
     for entry in connection.entries:
         if entry.name in problems:
@@ -396,11 +403,8 @@ def _join(
 
 def train(config: Config, places: Sequence[Path], names: Sequence[str], free: set[str]) -> None:
     """Trains the sites whose images are in `places`, in this process; the rest is as for `join`."""
-    if (joined := joined_sites.connection) is not None:
-        join(config.replace(**joined.settings, data_dir=str(places[0])), free, joined.certificates)
-        return
     config = _as_begun(config, free)
-    _train_here(config, sites.read(config, places), names, "epochs" in free)
+    _train_here(config, description.read(config, places), names, "epochs" in free)
 
 
 def _as_begun(config: Config, free: set[str]) -> Config:

@@ -75,8 +75,7 @@ def test_private_modules_stay_inside_their_package():
         package, separator, _ = module.rpartition("._")
         return not separator or f"{importer}.".startswith(f"{package}.")
 
-    # `compat` rebuilds old functions from the parts of new ones.
-    importers = [module for module in FILES.keys() - DOORS if room(module) != "compat"]
+    importers = FILES.keys() - DOORS
     assert [(a, b) for a in importers for b in imports_of(a) if not is_visible(b, a)] == []
 
 
@@ -85,7 +84,7 @@ def test_the_trainer_datasets_and_sites_load_on_first_use():
 import sys, ccl_jax
 late = ["runs", "sites", "fine_tuning", "data.sets", "data.datasets"]
 assert not [name for name in late if f"ccl_jax.{name}" in sys.modules]
-assert "cifar10" in ccl_jax.data.datasets.REGISTRY and ccl_jax.training.loop.fit
+assert "cifar10" in ccl_jax.data.datasets.REGISTRY and ccl_jax.tasks.heart
 assert ccl_jax.runs.preparation.model_kinds.kind_of("hub:x").handles("resnet8") is False
 assert "grpc" not in sys.modules and "train_at_site" in dir(ccl_jax)
 from ccl_jax import *

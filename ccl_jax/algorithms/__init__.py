@@ -7,7 +7,6 @@
 # First, so that a method written as an extension also works as a module of this package.
 from ccl_jax.algorithms.base import (
     REGISTRY,
-    Advance,
     Algorithm,
     Capabilities,
     Method,
@@ -20,8 +19,8 @@ from ccl_jax.algorithms.base import (
 
 # isort: split
 from ccl_jax.algorithms import (
-    _ad_psgd,  # noqa: F401
-    _gossip_learning,  # noqa: F401
+    _ad_psgd,
+    _gossip_learning,
     adagossip,
     aug_dgm,
     baselines,
@@ -55,61 +54,27 @@ from ccl_jax.algorithms._asynchronous import ASYNCHRONOUS, Event, asynchronous
 from ccl_jax.algorithms._soap import soap
 
 # isort: split
-# For other packages of this project; not part of the public API.
-from ccl_jax.algorithms._asynchronous import is_asynchronous  # noqa: F401
-from ccl_jax.algorithms._exact import ExactUpdate  # noqa: F401
-from ccl_jax.algorithms._fedavg import clients_per_round, has_server_model  # noqa: F401
-from ccl_jax.algorithms._matrix_axes import MatrixAxes  # noqa: F401
-from ccl_jax.algorithms._matrix_options import FLATTEN  # noqa: F401
-from ccl_jax.algorithms._matrix_options import without_model as matrix_options_without_model  # noqa: F401
-from ccl_jax.algorithms._matrix_tracing import trace as trace_matrix_axes  # noqa: F401
-from ccl_jax.algorithms._named_optimizers import defaults_of as optimizer_defaults  # noqa: F401
-from ccl_jax.algorithms._optax import needs_loss  # noqa: F401
-from ccl_jax.algorithms._optax import unwrap as unwrap_optimizer  # noqa: F401
-from ccl_jax.algorithms.diloco import is_diloco  # noqa: F401
+# For other packages of this project.
+from ccl_jax.algorithms._asynchronous import is_asynchronous
+from ccl_jax.algorithms._exact import ExactUpdate
+from ccl_jax.algorithms._fedavg import clients_per_round, has_server_model
+from ccl_jax.algorithms._matrix_axes import MatrixAxes
+from ccl_jax.algorithms._matrix_options import FLATTEN
+from ccl_jax.algorithms._matrix_options import without_model as matrix_options_without_model
+from ccl_jax.algorithms._matrix_tracing import trace as trace_matrix_axes
+from ccl_jax.algorithms._named_optimizers import defaults_of as optimizer_defaults
+from ccl_jax.algorithms._optax import needs_loss
+from ccl_jax.algorithms._optax import unwrap as unwrap_optimizer
+from ccl_jax.algorithms.diloco import is_diloco
 
 __all__ = [
     "ASYNCHRONOUS",
-    "REGISTRY",
-    "Advance",
     "Algorithm",
     "Capabilities",
     "Event",
-    "Method",
-    "adagossip",
     "advance",
     "asynchronous",
-    "aug_dgm",
-    "baselines",
-    "beer",
-    "capabilities",
-    "cga",
-    "check_hyperparameters",
-    "choco",
     "create",
-    "d2",
-    "decentlam",
-    "diloco",
-    "dpa",
-    "dsgd",
-    "edm",
-    "extra",
-    "get",
-    "gradient_tracking",
-    "gut",
-    "kgt",
-    "led",
-    "make",  # An old name of `create`, which `compat` provides.
-    "momentum_tracking",
-    "muon",
-    "ngc",
-    "nids",
-    "optimizers",
-    "push_sum",
-    "quasi_global",
-    "quasi_global_adam",
     "register",
-    "relay",
     "soap",
-    "tree_all_reduce",
 ]

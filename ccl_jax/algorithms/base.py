@@ -29,7 +29,6 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import _messages, signatures, trees
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import _exact, contracts, graph_checks, phases
 from ccl_jax.algorithms.phases import Algorithm
 from ccl_jax.graphs.topology import Stochastic, Topology
@@ -421,7 +420,6 @@ def rate_at(gossip_rate: GossipRate, talk: Round) -> jax.Array | float:
     return gamma if talk.exact is None else jnp.where(talk.exact, 1.0, gamma)
 
 
-@accepts_old_form("gossip_keywords")
 def gossip(talk: Round, message: Message, gossip_rate: GossipRate) -> tuple[PyTree, PyTree]:
     """x + r with r = gamma * (W - I) x.
 

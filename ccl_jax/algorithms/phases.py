@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ccl_jax._deprecation import TRANSLATORS
 from ccl_jax.algorithms import contracts
 from ccl_jax.network import Message, Round
 
@@ -91,10 +90,6 @@ def communicate(
 ) -> Exchange:
     """Runs the exchange that precedes the gradient."""
     result = algorithm.communicate(params, state, comm, lr)
-    if (
-        isinstance(result, tuple) and len(result) == 2
-    ):  # An algorithm written for the first release.
-        result = TRANSLATORS["without_models"](result, algorithm, params, state, comm)
     eval_params, state, models = contracts.parts(
         "communicate", result, "(eval_params, state, models)"
     )

@@ -9,7 +9,11 @@ feeds, streaming, augment      batches and their augmentation
 
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from ccl_jax.data import datasets, sets
+from ccl_jax import _lazy
 
-__all__ = ["datasets", "sets"]
+if TYPE_CHECKING:
+    from ccl_jax.data import datasets
+
+__all__ = ["datasets"]
+
+_lazy.attach(__name__)

@@ -190,8 +190,6 @@ class Dataset:
         test = self.test_labels if test is None else test
         return dataclasses.replace(self, train_labels=train, test_labels=test)
 
-    with_train_labels = with_labels  # Its name in earlier releases.
-
 
 def check_images(subject: str, images: np.ndarray) -> None:
     """Raises ValueError unless images are `[n, H, W, C]` uint8, none of them 0.
@@ -325,8 +323,6 @@ class StreamedDataset:
         view = lambda store, labels: _View(store, np.arange(len(store.labels)), labels)
         kept = self.test if test is None else view(self.test, test)
         return dataclasses.replace(self, train=view(self.train, train), test=kept)
-
-    with_train_labels = with_labels  # Its name in earlier releases.
 
 
 AnyDataset = TypeVar("AnyDataset", Dataset, StreamedDataset)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax import _lazy, _messages, signatures
+from ccl_jax import _messages, signatures
 from ccl_jax.data import fetch, images
 from ccl_jax.data._downsampling import downsample
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
@@ -451,6 +451,5 @@ def shared_files(train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]) ->
     return sum(size(path) in possible and fetch.sha256(path) in known for path in test)
 
 
-_lazy.attach(__name__)
 # The built-in datasets register themselves, like those of a user.
 importlib.import_module("ccl_jax.data.sets")

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 import numpy as np
 from PIL import Image
 
-from ccl_jax import _lazy
 from ccl_jax.data import images
 from ccl_jax.data.dataset import Dataset, Origins
 from ccl_jax.data.partition import Partition, check_alpha
@@ -174,6 +173,3 @@ def _like(first: Dataset, other: Dataset, pixels: np.ndarray) -> np.ndarray:
         scaled = pixels.astype(np.float32) * (first.scale / other.scale)
         pixels = np.clip(scaled.round(), 0, 255).astype(np.uint8)
     return pixels
-
-
-_lazy.attach(__name__)

@@ -27,8 +27,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxlib import _jax
 
-from ccl_jax import _lazy, _messages
-from ccl_jax._deprecation import accepts_old_form
+from ccl_jax import _messages
 from ccl_jax.devices import environment, gpus
 
 PyTree = Any
@@ -36,7 +35,6 @@ PyTree = Any
 _PROXIES = ("grpc_proxy", "https_proxy", "http_proxy")
 
 
-@accepts_old_form("join_sites")
 def join(
     coordinator: str | None = None,
     num_processes: int | None = None,
@@ -453,6 +451,3 @@ def _one_device_a_process() -> Mesh:
 @functools.cache
 def _replicate(mesh: Mesh) -> Any:
     return jax.jit(lambda tree: tree, out_shardings=NamedSharding(mesh, PartitionSpec()))
-
-
-_lazy.attach(__name__)

@@ -5,4 +5,4 @@ for every model name with a source, such as "hub:NAME". The architectures and th
 checkpoints are in `ccl_jax.models`.
 """
 
-from ccl_jax.fine_tuning import _kind  # noqa: F401 (registers itself)
+from ccl_jax.fine_tuning import _kind

@@ -8,7 +8,5 @@ from ccl_jax.kernels.convolution import convolve
 from ccl_jax.kernels.replacement import with_own_convolutions
 
 # isort: split
-# For other packages of this project; not part of the public API.
-from ccl_jax.kernels._rewriting import rewrite  # noqa: F401
-
-__all__ = ["convolve", "with_own_convolutions"]
+# For other packages of this project.
+from ccl_jax.kernels._rewriting import rewrite

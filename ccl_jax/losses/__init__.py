@@ -14,23 +14,4 @@ from ccl_jax.losses import (
     prototype,
 )
 
-__all__ = [
-    "DISTANCES",
-    "NEEDS",
-    "REGISTRY",
-    "Batch",
-    "ClassSums",
-    "FeatureLoss",
-    "Own",
-    "class_sums",
-    "collect",
-    "cross_features",
-    "decorrelation",
-    "feature_norm",
-    "get",
-    "logit_distillation",
-    "masked_mean",
-    "moon",
-    "prototype",
-    "register",
-]
+__all__ = ["Batch", "Own", "masked_mean", "register"]

@@ -16,7 +16,6 @@ import chex
 import jax
 import jax.numpy as jnp
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 
@@ -26,7 +25,6 @@ from ccl_jax.losses.base import Distance, Own
     summary="penalizes correlated features",
     reference="Shi et al., ICLR 2023, arXiv:2210.00226",
 )
-@accepts_old_form("heard")
 def decorrelation_loss(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:
     """The loss of one agent, over the samples of its batch that are no padding."""
     x, mask = own.features, own.mask[:, None]

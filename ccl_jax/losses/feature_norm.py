@@ -15,7 +15,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 
@@ -25,7 +24,6 @@ from ccl_jax.losses.base import Distance, Own
     summary="penalizes the squared norm of the features",
     reference="Nguyen et al. (FedSR), NeurIPS 2022",
 )
-@accepts_old_form("heard")
 def feature_norm_loss(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:
     """The loss of one agent: a mean over samples."""
     return base.masked_mean(jnp.square(own.features).sum(axis=-1), own.mask)

@@ -18,7 +18,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 
@@ -30,7 +29,6 @@ from ccl_jax.losses.base import Distance, Own
     summary="pulls predictions towards the neighbours' predictions on the local batch",
     reference="Hinton et al., arXiv:1503.02531",
 )
-@accepts_old_form("heard")
 def logit_distillation_loss(
     own: Own, received: Mapping[str, Any], distance: Distance, *, temperature: float = 3.0
 ) -> jax.Array:

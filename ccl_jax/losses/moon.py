@@ -24,14 +24,12 @@ import chex
 import jax
 import jax.numpy as jnp
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 
 _SMALLEST_NORM = 1e-8  # of the published code
 
 
-@accepts_old_form("heard")
 def moon_loss(
     features: jax.Array,
     positive: jax.Array,

@@ -11,7 +11,6 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import lowering
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses.base import Own
 from ccl_jax.network import Message, Round
 
@@ -173,7 +172,6 @@ def keep(needs: Iterable[str], own: Own, num_classes: int) -> dict[str, ClassSum
     return {"prototypes": class_sums(own.features, own.labels, own.mask, num_classes)}
 
 
-@accepts_old_form("heard")
 def collect(
     needs: Iterable[str],
     talk: Round,

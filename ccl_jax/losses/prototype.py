@@ -17,7 +17,6 @@ import chex
 import jax
 import jax.numpy as jnp
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.losses import base
 from ccl_jax.losses.base import Distance, Own
 from ccl_jax.losses.needs import NeighborPrototypes
@@ -38,7 +37,6 @@ def mean_prototypes(prototypes: NeighborPrototypes) -> tuple[jax.Array, jax.Arra
     summary="pulls features towards the class means of the neighbours' own features",
     reference="Tan et al., AAAI 2022, arXiv:2105.00243",
 )
-@accepts_old_form("heard")
 def prototype_loss(own: Own, received: Mapping[str, Any], distance: Distance) -> jax.Array:
     """The loss of one agent: a mean over samples and features."""
     chex.assert_rank([own.features, own.labels], [2, 1])

@@ -39,20 +39,13 @@ from ccl_jax.models.vgg import VGG11
 from ccl_jax.names import check_free, look_up, look_up_own
 
 __all__ = [
-    "MODELS",
-    "NORMS",
     "apply_eval",
     "apply_train",
-    "forward_bytes",
-    "from_torch",
-    "hub",
-    "init",
     "load_pretrained",
     "make",
     "plain_layers",
     "register",
     "shapes",
-    "to_torch",
 ]
 
 Made = TypeVar("Made")

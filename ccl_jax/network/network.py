@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.network._round_state import StepInputs
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.round import Round
@@ -104,7 +103,6 @@ class Network(Setup):
 
         return Memory.before(jax.eval_shape(remember))
 
-    @accepts_old_form("empty_memory", memory=Memory)
     def round(
         self,
         step: jax.Array | int,

@@ -32,7 +32,6 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import trees
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.network import _graph_rows, _turns
 from ccl_jax.network._exact_sums import ExactSums
 from ccl_jax.network._links import Links
@@ -132,7 +131,6 @@ class Round(ExactSums):
                 return message
         return None
 
-    @accepts_old_form("bare_arrays", message=Message)
     def mix(self, message: Message) -> PyTree:
         """Gossips: returns `sum_j W[i, j] x_j` for every agent i and every leaf x of a message.
 
@@ -153,7 +151,6 @@ class Round(ExactSums):
             self._reduced.append(message)
         return trees.where(when, self._mean(message.own, when), gossiped)
 
-    @accepts_old_form("bare_arrays", message=Message)
     def approach(self, message: Message, rate: jax.Array | float) -> tuple[PyTree, PyTree]:
         """Gossips with a rate: returns `x + r` and the displacement `r = rate * (W - I) x`."""
         way = jax.tree.map(
@@ -161,7 +158,6 @@ class Round(ExactSums):
         )
         return optax.tree.add(message.own, way), way
 
-    @accepts_old_form("bare_arrays", message=Message)
     def gather(self, message: Message) -> PyTree:
         """Returns the values of each agent's neighbours, as received.
 
@@ -171,7 +167,6 @@ class Round(ExactSums):
         self._accounts.receive(message.sources)
         return self._links.gather(message.known)
 
-    @accepts_old_form("bare_arrays", message=Message)
     def cross(
         self,
         fn: Callable[[PyTree, PyTree], PyTree],
@@ -222,7 +217,6 @@ class Round(ExactSums):
         number = _turns.turn_number(exchange, topology.rounds, network.gossip_steps)
         return _turns.select(edges, self.mask, count, number)
 
-    @accepts_old_form("bare_arrays", name=str)
     def reply(
         self,
         name: str,

@@ -22,37 +22,19 @@ from ccl_jax.privacy._sampling import (
 from ccl_jax.privacy._settings import PrivacySettings, check_settings
 
 # isort: split
-# For other packages of this project; not part of the public API.
-from ccl_jax.privacy._clipping import noisy_mean  # noqa: F401
-from ccl_jax.privacy._guarantee import guarantee_of_task  # noqa: F401
-from ccl_jax.privacy._patients import most_agents  # noqa: F401
-from ccl_jax.privacy._patients import notes as patient_notes  # noqa: F401
-from ccl_jax.privacy._patients import require as require_patients  # noqa: F401
-from ccl_jax.privacy._runs import details as mechanism_details  # noqa: F401
+# For other packages of this project.
+from ccl_jax.privacy._clipping import noisy_mean
+from ccl_jax.privacy._guarantee import guarantee_of_task
+from ccl_jax.privacy._patients import most_agents
+from ccl_jax.privacy._patients import notes as patient_notes
+from ccl_jax.privacy._patients import require as require_patients
+from ccl_jax.privacy._runs import details as mechanism_details
 from ccl_jax.privacy._settings import (
-    BATCH_NORM,  # noqa: F401
-    PATIENT,  # noqa: F401
-    check_centring,  # noqa: F401
-    check_objective,  # noqa: F401
-    unmet_centring_requirement,  # noqa: F401
+    BATCH_NORM,
+    PATIENT,
+    check_centring,
+    check_objective,
+    unmet_centring_requirement,
 )
 
-__all__ = [
-    "Guarantee",
-    "Mechanism",
-    "PrivacySettings",
-    "PrivateBatch",
-    "PrivateFeed",
-    "Sampler",
-    "calibrate",
-    "check_settings",
-    "for_run",
-    "guarantee",
-    "notes",
-    "private_gradient",
-    "steps_per_epoch",
-    "unrecorded_guarantee",
-    "with_noise_key",
-    "with_secret",
-    "without_data",
-]
+__all__ = ["Mechanism", "PrivateBatch", "calibrate", "private_gradient", "with_secret"]

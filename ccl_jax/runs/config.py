@@ -13,8 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import _lazy, _messages, privacy, ranges, settings, tasks
-from ccl_jax._deprecation import TRANSLATORS
+from ccl_jax import _messages, privacy, ranges, settings, tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.settings import DataSettings
 from ccl_jax.devices.settings import DeviceSettings
@@ -23,6 +22,7 @@ from ccl_jax.network.faults import Faults, parse_pair
 from ccl_jax.network.settings import NetworkSettings
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.runs import trackers
+from ccl_jax.runs.storage import formats
 from ccl_jax.settings import AUTO, OUTPUT, in_group, listed
 from ccl_jax.training import schedules
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
@@ -315,10 +315,6 @@ _ARGUMENTS_OF_TRAIN = {
 }
 
 
-# The first settings, up to `validation`, have the same position in every release. The later ones
-# move when a setting is added, so new programs pass them by keyword.
-_STABLE_POSITIONS = 11
-
 _init = Config.__init__
 
 
@@ -326,9 +322,9 @@ _init = Config.__init__
 @_messages.python_names()
 def _checked_init(self: Config, *values: Any, **given: Any) -> None:
     """Answers a setting that there is not with the one that was likely meant."""
-    if len(values) > _STABLE_POSITIONS:
-        values, given = (), TRANSLATORS["positional_config"](values, given)
-    given.pop("made_with", None)  # config.json has it beside the settings.
+    if "made_with" in given:  # The settings come from a config.json.
+        given = formats.settings(given)
+        del given["made_with"]
     known = {field.name: field.metadata["help"] for field in dataclasses.fields(Config)}
     for name in given.keys() - known.keys():
         meant = nearest(name, known)
@@ -345,6 +341,3 @@ Config.__init__ = _checked_init
 
 # Settings that a resumed run may be given others of.
 MAY_DIFFER = frozenset(f.name for f in dataclasses.fields(Config) if f.metadata["may_differ"])
-
-
-_lazy.attach(__name__)

@@ -19,7 +19,6 @@ from typing import Any
 
 import jax
 
-from ccl_jax import _lazy
 from ccl_jax.devices import hosts
 from ccl_jax.runs.storage import formats
 
@@ -59,9 +58,7 @@ class RunDirectory:
     ) -> dict[str, Any]:
         """What config.json says: the settings, and `made_with`; a ValueError if there is no run."""
         try:
-            settings = self.read_json("config.json")
-            formats.of(settings)
-            return settings
+            return formats.settings(self.read_json("config.json"))
         except OSError:
             if below := self.below():
                 remedy = f"it contains the runs {', '.join(below)}; pass the path of one run"
@@ -287,6 +284,3 @@ def plain(value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     return value
-
-
-_lazy.attach(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ccl_jax import _lazy, _messages, plots
+from ccl_jax import _messages, plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.runs import personal, pool, signals, trainer
@@ -412,6 +412,3 @@ def check_ended(results: Sequence[Result]) -> None:
     """
     if lost := [result for result in results if isinstance(result, Diverged)]:
         raise Diverged(f"{len(lost)} of {len(results)} runs diverged. The last one: {lost[-1]}")
-
-
-_lazy.attach(__name__)

@@ -9,8 +9,7 @@ from typing import Any
 import jax
 import optax
 
-from ccl_jax import _lazy, _messages, models, training
-from ccl_jax._deprecation import accepts_old_form
+from ccl_jax import _messages, models, training
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
 from ccl_jax.runs import _budget, loading, personal, preparation, warm_start
@@ -60,7 +59,6 @@ ROLLBACKS = 3
 Result = dict[str, Any] | Diverged
 
 
-@accepts_old_form("prepared_run", config=Config)
 @_messages.python_names()
 def train(
     config: Config,
@@ -420,6 +418,3 @@ def restore_or_init(
     # A shared file system may show a new checkpoint to some of the processes later than to others.
     hosts.agree({"the step of the newest checkpoint": progress.step})
     return state, progress
-
-
-_lazy.attach(__name__)

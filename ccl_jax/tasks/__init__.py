@@ -16,23 +16,22 @@ from ccl_jax import _lazy
 from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 
 # isort: split
-# For other packages of this project; not part of the public API.
-from ccl_jax.tasks import _bad_examples as bad_examples  # noqa: F401
-from ccl_jax.tasks import _columns as columns  # noqa: F401
-from ccl_jax.tasks._dataset import TaskDataset  # noqa: F401
-from ccl_jax.tasks._definition import REGISTRY  # noqa: F401
-from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents  # noqa: F401
-from ccl_jax.tasks._feed import (  # noqa: F401
+# For other packages of this project.
+from ccl_jax.tasks import _bad_examples as bad_examples
+from ccl_jax.tasks import _columns as columns
+from ccl_jax.tasks._dataset import TaskDataset
+from ccl_jax.tasks._definition import REGISTRY
+from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents
+from ccl_jax.tasks._feed import (
     CyclingBatches,
     Order,
     PoissonBatches,
     PrivateTaskFeed,
     TaskFeed,
 )
-from ccl_jax.tasks._reading import Site, load  # noqa: F401
-from ccl_jax.tasks._split import Split  # noqa: F401
+from ccl_jax.tasks._reading import Site, load
+from ccl_jax.tasks._split import Split
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]
-
 
 _lazy.attach(__name__)

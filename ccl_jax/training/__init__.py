@@ -24,21 +24,11 @@ from ccl_jax.training.step import (
 )
 
 # isort: split
-# For other packages of this project; not part of the public API.
-from ccl_jax.training._assembly import assemble  # noqa: F401
+# For other packages of this project.
+from ccl_jax.training._assembly import assemble
 from ccl_jax.training._model import (
-    FunctionalModel,  # noqa: F401
-    as_functional,  # noqa: F401
+    FunctionalModel,
+    as_functional,
 )
 
-__all__ = [
-    "Objective",
-    "StepMetrics",
-    "TrainState",
-    "freeze_offline",
-    "init_state",
-    "make_features_fn",
-    "make_loss_fn",
-    "make_step",
-    "skip_non_finite",
-]
+__all__ = ["Objective", "StepMetrics", "TrainState", "init_state"]

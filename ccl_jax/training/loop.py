@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from ccl_jax import _lazy
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
@@ -258,6 +257,3 @@ class Clock:
         """Seconds since the last lap."""
         before, self._last = self._last, time.perf_counter()
         return self._last - before
-
-
-_lazy.attach(__name__)

@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 
 from ccl_jax import losses, ranges
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import Method
 from ccl_jax.names import look_up
 from ccl_jax.network import Network
@@ -64,7 +63,6 @@ class _Classes:
 
 
 # Dataclasses have the fields of the last base first: the number of classes, which has no default.
-@accepts_old_form("positional_objective")
 @dataclasses.dataclass(frozen=True)
 class Objective(LossSettings, _Classes):
     """Cross-entropy + lambda_m L_mv + lambda_d L_dv + other feature losses.

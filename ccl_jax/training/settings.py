@@ -120,12 +120,6 @@ class TrainingSettings:
         ranges.between(1, 1000),
         may_differ=True,
     )
-    pack_seeds: str = of_training(
-        AUTO,
-        "deprecated and ignored: seeds train one after another",
-        ranges.one_of((AUTO, "yes", "no")),
-        may_differ=True,
-    )
     chunk_steps: int = of_training(
         0,
         (

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import losses, lowering, models, randomness, trees
-from ccl_jax._deprecation import accepts_old_form
 from ccl_jax.algorithms import (
     Algorithm,
     ExactUpdate,
@@ -143,7 +142,6 @@ class StepMetrics(NamedTuple):
 Step = Callable[[TrainState, Batch], tuple[TrainState, StepMetrics]]
 
 
-@accepts_old_form("without_objective")
 def init_state(
     model: Model,
     algorithm: Algorithm,

@@ -23,7 +23,6 @@ from typing import Any, TextIO
 import jax
 from absl import flags
 
-from ccl_jax import compat
 from ccl_jax.devices import hosts
 from ccl_jax.launcher import without_password
 from ccl_jax.names import nearest
@@ -125,7 +124,7 @@ def parse(
     if "help" not in values:
         define_common(values)
     try:
-        rest = values(list(map(compat.preset, sys.argv if argv is None else argv)))[1:]
+        rest = values(list(sys.argv if argv is None else argv))[1:]
     except flags.UnrecognizedFlagError as error:
         known = {name: values[name].help for name in values}
         known |= {f"no{name}": "" for name in values if values[name].boolean}

@@ -22,9 +22,7 @@ from ccl_jax.runs.directory import plain
 from experiments._support import commands
 from experiments.parity import functions, matrices, quadratics, traces, trained
 from experiments.parity.traces import Replayer
-from experiments.parity.trained import LOSS_TOLERANCE, NORM_TOLERANCE, replay
-
-__all__ = ["LOSS_TOLERANCE", "NORM_TOLERANCE", "REPLAYERS", "main", "replay"]
+from experiments.parity.trained import replay
 
 # The first that fits replays a recording; one that none fits is of training.
 REPLAYERS: tuple[Replayer, ...] = (

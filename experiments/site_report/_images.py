@@ -8,8 +8,8 @@ import numpy as np
 
 from ccl_jax.data import grouped_splits
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images
+from ccl_jax.sites.images.description import Sites
 
 FOLDS = 5
 NEVER_TESTED = -1

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms, sites
+from ccl_jax import algorithms
 from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
@@ -22,7 +22,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.personal.images import ImageAdapter
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.runs.storage.stored_rules import spreads_samples
-from ccl_jax.sites.images import site_runs
+from ccl_jax.sites.images import description, site_runs
 from ccl_jax.training import TrainState, evaluated_weights, evaluation
 from ccl_jax.training.divergence import Diverged
 from experiments.site_report._images import Images
@@ -57,7 +57,7 @@ class SubsetTrainer:
 
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
-        assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, sites.Sites)
+        assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, description.Sites)
         assert run.dataset.train_origins and run.dataset.test_origins
         self._sites = run.data.sites
         # A dataset needs a test image, but the runs here are evaluated by `predict`. Without its
@@ -177,7 +177,7 @@ class SubsetTrainer:
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [
-            shard[sites.divide_site(len(shard), 1, seed, number)[0]]
+            shard[description.divide_site(len(shard), 1, seed, number)[0]]
             for number, shard in enumerate(shards)
         ]
         partition = Partition("sites", tuple(shuffled))

@@ -36,8 +36,8 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
-from ccl_jax.sites import Sites
 from ccl_jax.sites.images import site_images, site_runs
+from ccl_jax.sites.images.description import Sites
 from experiments._support import commands, saved_flags, site_flags, site_models
 from experiments.site_report import (
     _csv,

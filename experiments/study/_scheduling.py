@@ -51,12 +51,11 @@ def run(
     results: Path,
     workers: int = 1,
     tune_only: bool = False,
-    pack_seeds: bool = False,
 ) -> None:
     """Runs what is missing of a study: tuning, what it chose, and runners-up that are as good.
 
     Every record is added to the study's runs.jsonl when it is there, also if a signal ends this by
-    `checkpoints.Stopped`. `pack_seeds` is deprecated and has no effect.
+    `checkpoints.Stopped`.
     """
     pool.check_workers(workers)
     if study.tune is not None and study.tune.trials:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import compat, ranges, settings
+from ccl_jax import ranges, settings
 from ccl_jax.names import check_distinct, look_up, look_up_own
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.runs import preparation
@@ -26,13 +26,11 @@ from experiments.study._quantities import Quantity
 from experiments.study.plan import Job, Settings, Study, Tune, comparable
 from experiments.study.run_identity import default_of
 
-__getattr__ = compat.names(__name__)
-
 FOLDER = Path(__file__).with_name("plans")
 
 # A study's seeds are a list of their own; files and what is shown are the study's business.
 _RESERVED = {
-    *("seed", "seeds", "pack_seeds", "workdir", "resume", "progress", "figures", "on_divergence"),
+    *("seed", "seeds", "workdir", "resume", "progress", "figures", "on_divergence"),
     *("track", "track_project", "track_group", "compile_cache"),
 }
 

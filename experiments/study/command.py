@@ -73,7 +73,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         (flags.DEFINE_bool, "explain", False, "print each setting with its source; train nothing"),
         (flags.DEFINE_integer, "workers", 1, "number of parallel runs", 1),
         (flags.DEFINE_float, "hours", None, hours, 1e-6),
-        (flags.DEFINE_bool, "pack_seeds", False, "deprecated; has no effect"),
         (flags.DEFINE_bool, "tune_only", False, "stop after hyperparameter tuning"),
         (flags.DEFINE_multi_string, "rerun", [], again),
         (flags.DEFINE_bool, "keep_runs", False, KEEP_RUNS_HELP),

@@ -55,7 +55,7 @@ class Outcome:
         self, study: Study, found: Sequence[tuple[Job, Record]], link: Assumptions | None = None
     ) -> None:
         self.study = study
-        self.timer = Timer(found, Assumptions.of(link))
+        self.timer = Timer(found, link or Assumptions())
         self.metric = study.metrics[0]  # It decides.
         self.deciding = study.quantity(self.metric)
         found = scores.with_levels(study, [(job, self.timer.apply(job, x)) for job, x in found])

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from ccl_jax import compat, losses, tasks
+from ccl_jax import losses, tasks
 from ccl_jax.runs.config import Config
 from ccl_jax.settings import AUTO, literal
 from ccl_jax.training import metrics
@@ -41,8 +41,6 @@ Cell = tuple[str, ...]
 """A label for each axis."""
 Choices = Mapping[tuple[str, Cell], Settings]
 """What tuning has chosen for each method and tuning cell: a trial, with its learning rate at least."""
-
-__getattr__ = compat.names(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,7 +101,6 @@ class Tune:
     margin_counts_collapse: bool = False
 
 
-@compat.accepts_old_form("one_target", targets=tuple)
 @dataclasses.dataclass(frozen=True)
 class Study:
     """A plan on one of its datasets, as `catalogue` describes it.

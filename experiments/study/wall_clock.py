@@ -7,10 +7,10 @@ the run's exchanges; see `_exchange`.
 import math
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from ccl_jax import algorithms, compat, graphs
+from ccl_jax import algorithms, graphs
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Speeds
 from ccl_jax.network.settings import SPEED_SETTINGS
@@ -19,8 +19,6 @@ from ccl_jax.runs import preparation
 from experiments.study import _exchange, _paths, inputs, records
 from experiments.study.plan import Job
 from experiments.study.records import Record
-
-__getattr__ = compat.names(__name__)
 
 _ASYNCHRONOUS = (
     "The speeds determine how an asynchronous method trains, so its runs cannot be timed for other "
@@ -39,14 +37,6 @@ class Assumptions(NamedTuple):
     latency_ms: float | str | None = None
     gflops: float | None = None
     seconds_per_step: float | str | None = None
-
-    @classmethod
-    def of(cls, given: Sequence[Any] | None) -> "Assumptions":
-        """Also accepts the `Link` of earlier releases, which states the fields that it changes."""
-        if isinstance(given, cls):
-            return given
-        pairs = zip(given or DEFAULTS, DEFAULTS, strict=True)
-        return cls._make(None if value == default else value for value, default in pairs)
 
     def stated(self) -> dict[str, Any]:
         """Returns the speeds that are not None."""

@@ -42,7 +42,7 @@ def recursion(gamma, quasi_global, local_steps, b2=B2):
 @pytest.mark.parametrize("quasi_global", [False, True])
 def test_it_is_the_published_recursion(quasi_global, local_steps, float64):
     hyper = {"momentum": BETA, "b2": B2, "weight_decay": 0.02}
-    algorithm = algorithms.make(
+    algorithm = algorithms.create(
         "adagossip", gossip_rate=0.06, quasi_global_momentum=quasi_global, **hyper
     )
     q = problem(compressor=TOP, compression_start="zero", local_steps=local_steps)
@@ -56,14 +56,14 @@ def test_without_a_memory_of_moves(float64):
     """At b2 = 0 a coordinate moves by gamma, or by all of h where that is less."""
     hyper = {"momentum": BETA, "b2": 0.0, "weight_decay": 0.02}
     q = problem(compressor=TOP, compression_start="zero")
-    ours = q.run(algorithms.make("adagossip", gossip_rate=0.06, **hyper), RATES)
+    ours = q.run(algorithms.create("adagossip", gossip_rate=0.06, **hyper), RATES)
     np.testing.assert_allclose(ours, recursion(0.06, False, 1, b2=0.0), rtol=0, atol=1e-12)
 
 
 def test_where_every_coordinate_is_at_the_bound_it_is_gossip_at_rate_1():
     """Where gossip has never moved a coordinate by more than 1, the root of s is below 1."""
     q, rates = problem(compressor=TOP), [0.01] * 16
-    dsgd = q.run(algorithms.make("dsgdm-n", gossip_rate=1.0), rates)
-    ours = q.run(algorithms.make("adagossip", gossip_rate=1.0), rates)
+    dsgd = q.run(algorithms.create("dsgdm-n", gossip_rate=1.0), rates)
+    ours = q.run(algorithms.create("adagossip", gossip_rate=1.0), rates)
     np.testing.assert_allclose(ours, dsgd, rtol=0, atol=1e-5)
-    assert np.abs(dsgd - q.run(algorithms.make("dsgdm-n", gossip_rate=0.9), rates)).max() > 0.01
+    assert np.abs(dsgd - q.run(algorithms.create("dsgdm-n", gossip_rate=0.9), rates)).max() > 0.01

@@ -21,7 +21,7 @@ def test_the_base_methods_have_names_and_say_what_they_are():
         assert method.summary and method.reference and method.graph
         assert "\n" not in method.summary
         assert method.capabilities, f"{name} declares no capabilities; see docs/extending.md"
-        assert isinstance(algorithms.make(name), algorithms.Algorithm)
+        assert isinstance(algorithms.create(name), algorithms.Algorithm)
 
 
 def test_methods_are_imported_after_what_they_use():
@@ -35,7 +35,7 @@ def test_a_name_fixes_what_it_stands_for():
     assert "nesterov" not in algorithms.get("dsgdm-n").hyperparameters
     assert algorithms.get("dsgdm").hyperparameters["momentum"] == 0.9
     with pytest.raises(ValueError, match=r"dsgd has no hyperparameter momentum.* are: weight"):
-        algorithms.make("dsgd", momentum=0.5)
+        algorithms.create("dsgd", momentum=0.5)
 
 
 @pytest.mark.parametrize(
@@ -44,18 +44,18 @@ def test_a_name_fixes_what_it_stands_for():
 )
 def test_an_unknown_name_is_answered_with_the_nearest(wrong, right):
     with pytest.raises(ValueError, match=f"unknown algorithm '{wrong}': did you mean '{right}'"):
-        algorithms.make(wrong)
+        algorithms.create(wrong)
 
 
 @pytest.mark.parametrize("name", ["ccl", "CCL"])
 def test_ccl_is_explained(name):
     with pytest.raises(ValueError, match=r"loss that can be added to any .* lambda_m and lambda_d"):
-        algorithms.make(name)
+        algorithms.create(name)
 
 
 def test_an_unknown_hyper_parameter_is_named_with_those_there_are():
     with pytest.raises(ValueError, match=r"no hyperparameter betta.* are: momentum, weight_decay"):
-        algorithms.make("dsgdm-n", betta=0.9)
+        algorithms.create("dsgdm-n", betta=0.9)
 
 
 def test_gossip_moves_by_the_rate_times_what_the_others_differ():
@@ -110,7 +110,7 @@ def test_the_rate_to_divide_by_is_never_zero():
 def test_a_value_of_the_wrong_kind_is_refused(name, wrong):
     (key,) = wrong
     with pytest.raises(ValueError, match=f"{key} of {name} is .* it must be"):
-        algorithms.make(name, **wrong)
+        algorithms.create(name, **wrong)
 
 
 @pytest.fixture

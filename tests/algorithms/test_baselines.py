@@ -22,7 +22,7 @@ def gradients(quadratics, x):
 def test_federated_averaging_is_the_published_one(quadratics, eps):
     # Rounds of 3 local steps; the average of a round opens the next.
     quadratics.network = Network(graphs.make("star", AGENTS), local_steps=3)
-    path = quadratics.run(algorithms.make("fedavg", weight_decay=0.0), [LR] * 9)
+    path = quadratics.run(algorithms.create("fedavg", weight_decay=0.0), [LR] * 9)
     server = quadratics.start
     for r in range(3):
         clients = np.tile(server, (AGENTS, 1))
@@ -33,7 +33,7 @@ def test_federated_averaging_is_the_published_one(quadratics, eps):
 
 
 def test_all_reduce_keeps_agents_equal_and_sees_all_data(quadratics, eps):
-    algorithm = algorithms.make("all-reduce", momentum=0.0, nesterov=False, weight_decay=0.0)
+    algorithm = algorithms.create("all-reduce", momentum=0.0, nesterov=False, weight_decay=0.0)
     path = quadratics.run(algorithm, [LR] * 5)
     x = np.tile(quadratics.start, (AGENTS, 1))
     for agents in path:
@@ -42,7 +42,7 @@ def test_all_reduce_keeps_agents_equal_and_sees_all_data(quadratics, eps):
 
 
 def test_isolated_agents_see_their_own(quadratics, eps):
-    algorithm = algorithms.make("isolated", momentum=0.5, nesterov=False, weight_decay=0.0)
+    algorithm = algorithms.create("isolated", momentum=0.5, nesterov=False, weight_decay=0.0)
     x, m = np.tile(quadratics.start, (AGENTS, 1)), 0.0
     for agents in quadratics.run(algorithm, [LR] * 5):
         m = 0.5 * m + gradients(quadratics, x)

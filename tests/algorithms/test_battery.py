@@ -154,7 +154,7 @@ class Runner:
         )
         method.check(topology, **hyper)
         self.topology, self.network = topology, Network(topology)
-        self.algorithm = algorithms.make(name, **hyper)
+        self.algorithm = algorithms.create(name, **hyper)
         self.compilations = 0
         self.step = jax.jit(self._step)
         self.init = jax.jit(lambda x: self.algorithm.init(x, self.network.round(0)))

@@ -39,7 +39,7 @@ def published(rates, beta, zero_start):
 @pytest.mark.parametrize("name, beta", [("beer", 0.0), ("motef", 0.7)])
 def test_it_is_the_published_recursion(name, beta, start, float64):
     momentum = {"momentum": beta} if name == "motef" else {}
-    algorithm = algorithms.make(name, gossip_rate=GAMMA, weight_decay=0.0, **momentum)
+    algorithm = algorithms.create(name, gossip_rate=GAMMA, weight_decay=0.0, **momentum)
     ours = problem(compressor=TOP, compression_start=start).run(algorithm, RATES)
     # A learning rate belongs to the tracker of its step, in both.
     np.testing.assert_allclose(ours, published(RATES, beta, start == "zero"), rtol=0, atol=1e-12)
@@ -51,7 +51,9 @@ def test_it_is_the_published_recursion(name, beta, start, float64):
 def test_compressed_trackers_reach_the_optimum_where_compressed_dsgd_stalls(name, start, float64):
     q = problem(compressor=TOP, compression_start=start)
     away = lambda name, **hyper: np.abs(
-        q.run(algorithms.make(name, weight_decay=0.0, gossip_rate=0.2, **hyper), [0.05] * 1200)[-1]
+        q.run(algorithms.create(name, weight_decay=0.0, gossip_rate=0.2, **hyper), [0.05] * 1200)[
+            -1
+        ]
         - q.optimum
     ).max()
     assert away(name) < 1e-9
@@ -60,7 +62,7 @@ def test_compressed_trackers_reach_the_optimum_where_compressed_dsgd_stalls(name
 
 
 def test_with_the_zero_start_of_the_published_experiments_it_stays_away(float64):
-    algorithm = algorithms.make("motef", weight_decay=0.0, gossip_rate=0.2, start="zero")
+    algorithm = algorithms.create("motef", weight_decay=0.0, gossip_rate=0.2, start="zero")
     q = problem(compressor=TOP, compression_start="zero")
     end = q.run(algorithm, [0.05] * 1200)[-1]
     # The mean of v is the mean of m and of g_0 for good: it rests where the mean gradient is -g_0.
@@ -72,23 +74,23 @@ def test_with_the_zero_start_of_the_published_experiments_it_stays_away(float64)
 
 def test_without_compression_beer_is_gradient_tracking(eps):
     q, shared = problem(), {"weight_decay": 0.02, "gossip_rate": 0.8}
-    ours = q.run(algorithms.make("beer", **shared), RATES)
+    ours = q.run(algorithms.create("beer", **shared), RATES)
     # It exchanges trackers one step earlier, which only the first one notices.
-    tracking = q.run(algorithms.make("dsgt", momentum=0.0, **shared), RATES)
+    tracking = q.run(algorithms.create("dsgt", momentum=0.0, **shared), RATES)
     np.testing.assert_allclose(ours, tracking, rtol=0, atol=200 * eps)
 
 
 def test_motef_without_momentum_is_beer(eps):
     q = problem(compressor=TOP)
-    ours = q.run(algorithms.make("motef", momentum=0.0, gossip_rate=GAMMA), RATES)
-    beer = q.run(algorithms.make("beer", gossip_rate=GAMMA), RATES)
+    ours = q.run(algorithms.create("motef", momentum=0.0, gossip_rate=GAMMA), RATES)
+    beer = q.run(algorithms.create("beer", gossip_rate=GAMMA), RATES)
     np.testing.assert_array_equal(ours, beer)
 
 
 def test_refuses():
     with pytest.raises(ValueError, match="start is 'x'; it must be gradient or zero"):
-        algorithms.make("motef", start="x")
+        algorithms.create("motef", start="x")
     with pytest.raises(ValueError, match="beer has no hyperparameter momentum"):
-        algorithms.make("beer", momentum=0.5)
+        algorithms.create("beer", momentum=0.5)
     with pytest.raises(ValueError, match="needs a doubly stochastic mixing matrix"):
         algorithms.get("beer").check(graphs.make("star", 5))

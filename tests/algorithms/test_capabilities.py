@@ -69,7 +69,7 @@ def test_noise_grows_with_the_steps_where_adding_up_is_declared(name):
     """Every loss is |x|^2 / 2, and all start at its optimum: what they move is noise."""
     method = algorithms.get(name)
     network = Network(graphs.make("chain", 4, weights="metropolis"), message_noise=0.02)
-    algorithm, x = algorithms.make(name, weight_decay=0.0), jnp.zeros((4, 64))
+    algorithm, x = algorithms.create(name, weight_decay=0.0), jnp.zeros((4, 64))
 
     def step(carry, t):
         gradient = lambda at, models: (at, jnp.mean(at**2))

@@ -83,7 +83,7 @@ def test_more_neighbours_than_coordinates(degree, size):
 def test_by_hand():
     # One neighbour with the opposite gradient, twice as long: v = 0.5 makes them cancel.
     network = Network(graphs.make("ring", 2)).round(0)
-    algorithm = algorithms.make("cga")
+    algorithm = algorithms.create("cga")
     own = jnp.array([[2.0, 0.0], [0.0, 2.0]])
     # What comes back to 0 is what 1 made for it, and the other way round.
     cross = jnp.array([[[0.0, 6.0]], [[-4.0, 0.0]]])

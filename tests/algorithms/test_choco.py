@@ -28,7 +28,7 @@ def test_mixed_with_the_new_copies(start, float64):
         path.append(x)
         h = h + top_k(x - h, KEPT)
         x = x + GAMMA * mix @ h
-    algorithm = algorithms.make("choco-sgd", momentum=BETA, weight_decay=0.0, gossip_rate=GAMMA)
+    algorithm = algorithms.create("choco-sgd", momentum=BETA, weight_decay=0.0, gossip_rate=GAMMA)
     ours = problem(compressor=TOP, compression_start=start).run(algorithm, RATES)
     np.testing.assert_allclose(ours, path, rtol=0, atol=1e-12)
 
@@ -44,12 +44,12 @@ def test_mixed_with_the_copies_of_the_step_before(start, float64):
         h = h + top_k(x - h, KEPT)
         path.append(x)
     hyper = {"momentum": BETA, "weight_decay": 0.0, "gradient_at": "unmixed"}
-    algorithm = algorithms.make("choco-sgd", gossip_rate=GAMMA, **hyper)
+    algorithm = algorithms.create("choco-sgd", gossip_rate=GAMMA, **hyper)
     ours = problem(compressor=TOP, compression_start=start).run(algorithm, RATES)
     np.testing.assert_allclose(ours, path, rtol=0, atol=1e-12)
 
 
 def test_without_compression_it_is_dsgd():
-    ours = problem().run(algorithms.make("choco-sgd", gossip_rate=GAMMA), RATES)
-    dsgd = problem().run(algorithms.make("dsgd", gossip_rate=GAMMA), RATES)
+    ours = problem().run(algorithms.create("choco-sgd", gossip_rate=GAMMA), RATES)
+    dsgd = problem().run(algorithms.create("dsgd", gossip_rate=GAMMA), RATES)
     np.testing.assert_array_equal(ours, dsgd)

@@ -29,13 +29,13 @@ def optimum(quadratics):
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 def test_edm_is_the_published_recursion(momentum, eps):
     quadratics, written = problem(momentum=momentum, weight_decay=0.01)
-    algorithm = algorithms.make("edm", momentum=momentum, weight_decay=0.01)
+    algorithm = algorithms.create("edm", momentum=momentum, weight_decay=0.01)
     sent = quadratics.run(algorithm, [0.05] * 16)
     # Ours are sent before the mix that ends a step of the paper.
     mixed = np.einsum("ij,tjx->tix", ring_weights(5), sent)
     np.testing.assert_allclose(mixed, rec.edm(written), rtol=0, atol=200 * eps)
     if momentum == 0:
-        d2 = quadratics.run(algorithms.make("d2", weight_decay=0.01), [0.05] * 16)
+        d2 = quadratics.run(algorithms.create("d2", weight_decay=0.01), [0.05] * 16)
         np.testing.assert_allclose(sent, d2, rtol=0, atol=100 * eps)
 
 
@@ -45,7 +45,7 @@ def test_edm_is_the_published_recursion(momentum, eps):
 )
 def test_extra_and_its_relative_are_the_published_recursions(name, recursion, eps):
     quadratics, written = problem(weight_decay=0.01)
-    path = quadratics.run(algorithms.make(name, weight_decay=0.01), [0.05] * 16)
+    path = quadratics.run(algorithms.create(name, weight_decay=0.01), [0.05] * 16)
     np.testing.assert_allclose(path, recursion(written), rtol=0, atol=200 * eps)
 
 
@@ -55,7 +55,7 @@ def test_extra_and_its_relative_are_the_published_recursions(name, recursion, ep
 )
 def test_those_that_end_a_step_with_the_mix_are_the_published_recursions(name, recursion, v, eps):
     quadratics, written = problem(weight_decay=0.01)
-    sent = quadratics.run(algorithms.make(name, weight_decay=0.01), [0.05] * 16)
+    sent = quadratics.run(algorithms.create(name, weight_decay=0.01), [0.05] * 16)
     mixed = np.einsum("ij,tjx->tix", v * ring_weights(5) + (1 - v) * np.eye(5), sent)
     if name == "nids":  # the first is not mixed
         mixed[0] = sent[0]
@@ -72,7 +72,7 @@ def test_five_local_steps_reach_the_exact_optimum_where_dsgd_stalls(name, float6
     coins = 0 if algorithms.get(name).capabilities.by_chance else None
     quadratics.network = Network(graphs.make("ring", 5), local_steps=5, coins=coins)
     algorithms.capabilities.check_network(algorithms.get(name), quadratics.network)
-    end = lambda name: quadratics.run(algorithms.make(name, weight_decay=0.0), [0.05] * 1500)[-1]
+    end = lambda name: quadratics.run(algorithms.create(name, weight_decay=0.0), [0.05] * 1500)[-1]
     best = optimum(quadratics)
     np.testing.assert_allclose(end(name), np.tile(best, (5, 1)), rtol=0, atol=1e-11)
     assert np.abs(end("dsgd") - best).max() > 0.5
@@ -84,7 +84,7 @@ def test_five_local_steps_reach_the_exact_optimum_where_dsgd_stalls(name, float6
 def test_a_drop_of_the_learning_rate_does_not_disturb_who_is_there(name, float64):
     """What a step corrects is kept in units of gradients: a tenth of the rate, a tenth of the step."""
     quadratics = Quadratics(agents=5, size=3, seed=0)
-    path = quadratics.run(algorithms.make(name, weight_decay=0.0), [0.05] * 1500 + [0.005] * 20)
+    path = quadratics.run(algorithms.create(name, weight_decay=0.0), [0.05] * 1500 + [0.005] * 20)
     np.testing.assert_allclose(
         path[1499:], np.broadcast_to(optimum(quadratics), path[1499:].shape), rtol=0, atol=1e-11
     )
@@ -92,7 +92,7 @@ def test_a_drop_of_the_learning_rate_does_not_disturb_who_is_there(name, float64
 
 def test_the_published_form_is_disturbed(float64):
     quadratics = Quadratics(agents=5, size=3, seed=0)
-    algorithm = algorithms.make("exact-diffusion", momentum=0.0, weight_decay=0.0)
+    algorithm = algorithms.create("exact-diffusion", momentum=0.0, weight_decay=0.0)
     path = quadratics.run(algorithm, [0.05] * 1500 + [0.005] * 20)
     assert np.abs(path[1510] - optimum(quadratics)).max() > 0.01
 
@@ -103,7 +103,7 @@ def test_steps_at_rate_zero_change_nothing(name, eps):
     """A warm-up starts with them; roundoff over a rate of nearly 0 must not become a gradient."""
     quadratics = Quadratics(agents=5, size=3, seed=0)
     momentum = {"momentum": 0.0} if name == "edm" else {}
-    run = lambda rates: quadratics.run(algorithms.make(name, **momentum), rates)
+    run = lambda rates: quadratics.run(algorithms.create(name, **momentum), rates)
     warmed, plain = run([0.0, 0.0] + [0.05] * 6)[2:], run([0.05] * 6)
     if name == "nids":  # its first step, the one that is not mixed, was at rate 0
         plain = run([0.0] + [0.05] * 6)[1:]
@@ -144,7 +144,7 @@ def test_trackers_reach_the_optimum_where_messages_are_lost(name, float64):
 
 def run_with_memory(quadratics, network, name, steps):
     """The last models, on a network that remembers."""
-    algorithm = algorithms.make(name, weight_decay=0.0)
+    algorithm = algorithms.create(name, weight_decay=0.0)
     a, c = (jnp.asarray(x, float) for x in (quadratics.curvature, quadratics.minimum))
     own = lambda at, _: (jax.vmap(lambda x, a, c: a @ (x - c))(at, a, c), None)
     lr = jnp.asarray(0.05, float)

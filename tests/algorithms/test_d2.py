@@ -38,7 +38,7 @@ def test_an_even_number_of_gossip_steps_is_stable_where_one_is_not(name):
     with pytest.raises(ValueError, match=r"is -0\.333 .* or --gossip_steps=2"):
         check(ring)
     quadratics = Quadratics(agents=4, size=3, seed=0, gossip_steps=2)
-    x = quadratics.run(algorithms.make(name, weight_decay=0.0), [0.05] * 600)[-1]
+    x = quadratics.run(algorithms.create(name, weight_decay=0.0), [0.05] * 600)[-1]
     np.testing.assert_allclose(x, np.tile(quadratics.optimum, (4, 1)), atol=5e-3)
 
 
@@ -51,7 +51,7 @@ def test_the_bound_is_that_of_the_recursion(eigenvalue, grows):
 def test_all_forms_agree_at_a_constant_rate_and_differ_at_a_drop(eps):
     quadratics = Quadratics(agents=5, size=3, seed=0)
     run = lambda form, rates: quadratics.run(
-        algorithms.make("d2", form=form, weight_decay=0.01), rates
+        algorithms.create("d2", form=form, weight_decay=0.01), rates
     )
     paths = [run(form, [0.05] * 12) for form in ("lr-safe", "published", "correction")]
     np.testing.assert_allclose(paths[1], paths[0], rtol=0, atol=80 * eps)
@@ -63,13 +63,13 @@ def test_all_forms_agree_at_a_constant_rate_and_differ_at_a_drop(eps):
 def test_steps_at_rate_zero_change_nothing(eps):
     """A warm-up starts with them; roundoff over a rate of nearly 0 must not become a gradient."""
     quadratics = Quadratics(agents=5, size=3, seed=0)
-    run = lambda form, rates: quadratics.run(algorithms.make("d2", form=form), rates)
+    run = lambda form, rates: quadratics.run(algorithms.create("d2", form=form), rates)
     warmed = run("lr-safe", [0.0, 0.0] + [0.05] * 6)[2:]
     np.testing.assert_allclose(warmed, run("correction", [0.05] * 6), rtol=0, atol=80 * eps)
 
 
 def test_refuses():
     with pytest.raises(ValueError, match="form is 'newest'; it must be lr-safe or"):
-        algorithms.make("d2", form="newest")
+        algorithms.create("d2", form="newest")
     with pytest.raises(ValueError, match=r"no momentum.*form.*correction"):
-        algorithms.make("d2", momentum=0.9)
+        algorithms.create("d2", momentum=0.9)

@@ -21,7 +21,7 @@ def test_the_recursion(eps):
     quadratics = Quadratics(agents=5, size=3, seed=6)
     rates = [0.05] * 8 + [0.01] * 4
     for momentum in (0.0, 0.7):
-        algorithm = algorithms.make("decentlam", momentum=momentum, weight_decay=0.0)
+        algorithm = algorithms.create("decentlam", momentum=momentum, weight_decay=0.0)
         np.testing.assert_allclose(
             quadratics.run(algorithm, rates),
             half_steps(quadratics, momentum, rates),
@@ -32,6 +32,8 @@ def test_the_recursion(eps):
 
 def test_without_momentum_it_is_dsgd(eps):
     quadratics = Quadratics(agents=5, size=3, seed=6)
-    ours = quadratics.run(algorithms.make("decentlam", momentum=0.0, weight_decay=0.0), [0.05] * 9)
-    dsgd = quadratics.run(algorithms.make("dsgd", weight_decay=0.0), [0.05] * 9)
+    ours = quadratics.run(
+        algorithms.create("decentlam", momentum=0.0, weight_decay=0.0), [0.05] * 9
+    )
+    dsgd = quadratics.run(algorithms.create("dsgd", weight_decay=0.0), [0.05] * 9)
     np.testing.assert_allclose(ours, dsgd, rtol=0, atol=80 * eps)

@@ -47,7 +47,7 @@ def test_the_recursion_step_by_step(agents, changes, float64):
     one_exchange = c["t_gossip_x"] > 0
     if one_exchange:
         hyper["t_x"] = c["t_gossip_x"]
-    algorithm = algorithms.make("dpa-1g" if one_exchange else "dpa", **hyper)
+    algorithm = algorithms.create("dpa-1g" if one_exchange else "dpa", **hyper)
     found = quadratics.run(algorithm, [0.1] * steps)
     # The mix that ends a step of DPA opens the next one here.
     expected = plain.dpa(problem, mixed=one_exchange)
@@ -104,7 +104,7 @@ def test_defaults_are_the_published_values():
 )
 def test_hyperparameters_out_of_range(name, hyper, answer):
     with pytest.raises(ValueError) as error:
-        algorithms.make(name, **hyper)
+        algorithms.create(name, **hyper)
     assert answer in str(error.value)
     assert "\n" not in str(error.value)
 
@@ -118,7 +118,7 @@ def test_the_bound_on_the_smallest_eigenvalue_is_sharp(momentum, ema_factor, flo
         """How far two agents are from each other in the end, where nothing is learned."""
         own = (1 + eigenvalue) / 2
         pair = topology.from_matrix("pair", np.array([[own, 1 - own], [1 - own, own]]))
-        algorithm = algorithms.make("dpa", **hyper, schedule_steps=1, a_end=0.1)
+        algorithm = algorithms.create("dpa", **hyper, schedule_steps=1, a_end=0.1)
         network, params = Network(pair), jnp.array([[1.0], [-1.0]])
         if eigenvalue > bound:
             dpa.check_stable(pair, hyper)
@@ -148,7 +148,7 @@ def test_models_follow_as_fast_as_momentum_allows(times, converges, float64):
     a = times * f * (1 - beta) * b / (1 - b)
     hyper = {"momentum": beta, "ema_factor": f, "a_end": a, "b_end": b, "schedule_steps": 1}
     quadratics = Quadratics(agents=3, size=3, seed=0)
-    path = quadratics.run(algorithms.make("dpa", **hyper), [0.03] * 3000)
+    path = quadratics.run(algorithms.create("dpa", **hyper), [0.03] * 3000)
     errors = np.abs(path - quadratics.optimum).max(axis=(1, 2))
     assert (errors[-100:].max() < 0.1 * errors[0]) == converges
 

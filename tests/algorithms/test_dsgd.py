@@ -42,7 +42,7 @@ def recursion(beta, nesterov, decay, gamma):
 )
 def test_follows_the_recursion(name, beta, nesterov, gamma, eps):
     momentum = {} if name == "dsgd" else {"momentum": beta}
-    algorithm = algorithms.make(name, weight_decay=0.05, gossip_rate=gamma, **momentum)
+    algorithm = algorithms.create(name, weight_decay=0.05, gossip_rate=gamma, **momentum)
     expected = recursion(beta, nesterov, 0.05, gamma)
     np.testing.assert_allclose(PROBLEM.run(algorithm, RATES), expected, rtol=0, atol=80 * eps)
 
@@ -57,7 +57,7 @@ def test_with_gossip_rate_one_it_is_adapt_then_combine_half_a_step_later(eps):
         m = beta * m + u
         half = x - eta * (u + beta * m)
         x = weights @ half
-    ours = PROBLEM.run(algorithms.make("dsgdm-n", momentum=beta, weight_decay=0.0), RATES)
+    ours = PROBLEM.run(algorithms.create("dsgdm-n", momentum=beta, weight_decay=0.0), RATES)
     np.testing.assert_allclose(ours[-1], half, rtol=0, atol=80 * eps)
 
 
@@ -76,18 +76,18 @@ def test_momentum_may_begin_anew_at_every_exchange(restart, eps):
         x = x - 0.05 * m
         path.append(x)
     settings = {"momentum": beta, "weight_decay": 0.0, "restart_momentum": restart}
-    ours = problem.run(algorithms.make("dsgdm", **settings), [0.05] * 7)
+    ours = problem.run(algorithms.create("dsgdm", **settings), [0.05] * 7)
     np.testing.assert_allclose(ours, path, rtol=0, atol=80 * eps)
 
 
 def test_defaults_are_the_published_ones():
-    published = algorithms.make("dsgdm-n", momentum=0.9, weight_decay=1e-4, gossip_rate=1.0)
-    ours = PROBLEM.run(algorithms.make("dsgdm-n"), RATES)
+    published = algorithms.create("dsgdm-n", momentum=0.9, weight_decay=1e-4, gossip_rate=1.0)
+    ours = PROBLEM.run(algorithms.create("dsgdm-n"), RATES)
     np.testing.assert_array_equal(ours, PROBLEM.run(published, RATES))
 
 
 def test_momentum_is_of_the_parameters_type():
-    algorithm = algorithms.make("dsgdm-n")
+    algorithm = algorithms.create("dsgdm-n")
 
     def step(params):
         talk = PROBLEM.network.round(0)

@@ -11,7 +11,7 @@ from tests.algorithms.quadratics import Quadratics, first_state
 
 def test_trackers_have_the_mean_of_the_gradients(eps):
     quadratics = Quadratics(agents=5, size=3, seed=1)
-    algorithm = algorithms.make("dsgt", momentum=0.5, weight_decay=0.0)
+    algorithm = algorithms.create("dsgt", momentum=0.5, weight_decay=0.0)
     a, c = (jnp.asarray(x, float) for x in (quadratics.curvature, quadratics.minimum))
     x = jnp.asarray(np.tile(quadratics.start, (5, 1)), float)
     state = first_state(algorithm, x, quadratics.network)
@@ -39,7 +39,7 @@ def test_the_mean_of_update_tracking_takes_mean_steps(momentum, eps):
     quadratics = Quadratics(agents=5, size=3, seed=2)
     quadratics.curvature[:] = quadratics.curvature[0]
     path = quadratics.run(
-        algorithms.make("update-tracking", momentum=momentum, nesterov=False, weight_decay=0.0),
+        algorithms.create("update-tracking", momentum=momentum, nesterov=False, weight_decay=0.0),
         [0.05] * 15,
     )
     x, m = quadratics.start, 0.0

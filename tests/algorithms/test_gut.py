@@ -10,7 +10,7 @@ RATES = [0.05] * 12
 
 
 def run(name, **hyper):
-    return Quadratics(agents=5, size=3, seed=4).run(algorithms.make(name, **hyper), RATES)
+    return Quadratics(agents=5, size=3, seed=4).run(algorithms.create(name, **hyper), RATES)
 
 
 def test_without_tracking_and_momentum_it_is_dsgd(eps):

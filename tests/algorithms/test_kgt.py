@@ -31,7 +31,7 @@ def published(quadratics, steps, server, rates):
 def test_is_the_published_recursion(steps, server, eps):
     quadratics = Quadratics(agents=5, size=3, seed=4)
     quadratics.network = Network(graphs.make("ring", 5), local_steps=steps)
-    algorithm = algorithms.make("k-gt", server_step_size=server, weight_decay=0.01)
+    algorithm = algorithms.create("k-gt", server_step_size=server, weight_decay=0.01)
     # The rate drops between rounds: then the published z is still the mean direction of a round.
     rates = [0.05] * 4 + [0.01] * 4
     path = quadratics.run(algorithm, np.repeat(rates, steps).tolist())
@@ -41,16 +41,16 @@ def test_is_the_published_recursion(steps, server, eps):
 
 def test_with_one_step_it_is_atc_tracking_and_update_tracking(eps):
     quadratics = Quadratics(agents=5, size=3, seed=4)
-    path = quadratics.run(algorithms.make("k-gt"), [0.05] * 12)
-    np.testing.assert_array_equal(quadratics.run(algorithms.make("atc-gt"), [0.05] * 12), path)
-    updates = quadratics.run(algorithms.make("update-tracking", momentum=0.0), [0.05] * 12)
+    path = quadratics.run(algorithms.create("k-gt"), [0.05] * 12)
+    np.testing.assert_array_equal(quadratics.run(algorithms.create("atc-gt"), [0.05] * 12), path)
+    updates = quadratics.run(algorithms.create("update-tracking", momentum=0.0), [0.05] * 12)
     np.testing.assert_allclose(updates, path, rtol=0, atol=200 * eps)
 
 
 def test_corrections_sum_to_zero_and_change_at_exchanges_only(eps):
     quadratics = Quadratics(agents=5, size=3, seed=1)
     network = Network(graphs.make("ring", 5), local_steps=3)
-    algorithm = algorithms.make("k-gt", server_step_size=0.8)
+    algorithm = algorithms.create("k-gt", server_step_size=0.8)
     a, c = (jnp.asarray(x, float) for x in (quadratics.curvature, quadratics.minimum))
     x = jnp.tile(jnp.asarray(quadratics.start, float), (5, 1))
     state = first_state(algorithm, x, network)

@@ -20,7 +20,7 @@ def network(local_steps, coins=None):
 def run(name, steps, talking, **hyper):
     quadratics = Quadratics(agents=5, size=3, seed=4)
     quadratics.network = talking
-    return quadratics.run(algorithms.make(name, weight_decay=0.0, **hyper), [0.05] * steps)
+    return quadratics.run(algorithms.create(name, weight_decay=0.0, **hyper), [0.05] * steps)
 
 
 def gradients(x):

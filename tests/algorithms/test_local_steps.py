@@ -26,7 +26,9 @@ def step_lengths(name: str, steps: int, **network) -> np.ndarray:
     # The baselines have no named optimizer by default, and then use SGD already.
     if method.hyperparameters.get("optimizer") is not None:
         plain["optimizer"] = "sgd"
-    algorithm = algorithms.make(name, **{k: plain[k] for k in plain if k in method.hyperparameters})
+    algorithm = algorithms.create(
+        name, **{k: plain[k] for k in plain if k in method.hyperparameters}
+    )
     ones = jnp.ones((AGENTS, 1))
 
     def advance(carry, t):
@@ -71,7 +73,7 @@ def test_equal_gradients_give_equal_steps(name, local_steps):
 def test_momentum_of_gossip_does_not_drive_agents_apart(name):
     """Where it took up the gossip of five steps as that of one, they were 1e8 apart after 100 steps."""
     quadratics = Quadratics(agents=8, size=3, seed=0, local_steps=5)
-    end = quadratics.run(algorithms.make(name), [0.05] * 200)[-1]
+    end = quadratics.run(algorithms.create(name), [0.05] * 200)[-1]
     # They stay within what their own minima are apart.
     assert np.ptp(end, axis=0).max() < np.ptp(quadratics.minimum, axis=0).max()
 

@@ -10,7 +10,7 @@ from tests.algorithms.quadratics import Quadratics
 def first_steps(start):
     quadratics = Quadratics(agents=4, size=3, seed=0)
     gradients = np.stack([quadratics.gradient(i, quadratics.start) for i in range(4)])
-    algorithm = algorithms.make("momentum-tracking", momentum=0.9, weight_decay=0.0, start=start)
+    algorithm = algorithms.create("momentum-tracking", momentum=0.9, weight_decay=0.0, start=start)
     return quadratics.start, gradients, quadratics.run(algorithm, [0.1])[0]
 
 
@@ -31,7 +31,7 @@ def test_the_mean_does_not_depend_on_the_start(eps):
     quadratics.curvature[:] = quadratics.curvature[0]
     paths = [
         quadratics.run(
-            algorithms.make("momentum-tracking", momentum=0.8, weight_decay=0.0, start=start),
+            algorithms.create("momentum-tracking", momentum=0.8, weight_decay=0.0, start=start),
             [0.05] * 12,
         )
         for start in ("zero", "global")
@@ -42,4 +42,4 @@ def test_the_mean_does_not_depend_on_the_start(eps):
 
 def test_refuses_another_start():
     with pytest.raises(ValueError, match="start is 'local'; it must be zero or global"):
-        algorithms.make("momentum-tracking", start="local")
+        algorithms.create("momentum-tracking", start="local")

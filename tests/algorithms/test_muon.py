@@ -73,13 +73,13 @@ def test_other_steps():
     nothing = muon.direction("newton-schulz", jax.tree.map(jnp.zeros_like, tree))
     assert all((leaf == 0).all() for leaf in jax.tree.leaves(nothing))
     with pytest.raises(ValueError, match="step is 'svd'"):
-        algorithms.make("demuon", step="svd")
+        algorithms.create("demuon", step="svd")
 
 
 @pytest.mark.parametrize("steps", [0, 2.5, 101, True])
 def test_iterations_are_a_whole_number(steps):
     with pytest.raises(ValueError, match="it must be a whole number, 1 to 100"):
-        algorithms.make("muon", newton_schulz_steps=steps)
+        algorithms.create("muon", newton_schulz_steps=steps)
 
 
 @pytest.mark.parametrize("name", ["muon", "demuon"])
@@ -96,7 +96,7 @@ SHAPES = {"w": (4, 3), "b": (3,)}
 def trained(name, agents, steps, lr, **hyper):
     """Runs on given gradients; the models they were taken at, the gradients and the states."""
     rng = np.random.default_rng(2)
-    algorithm = algorithms.make(name, **hyper)
+    algorithm = algorithms.create(name, **hyper)
     network = Network(graphs.make("full" if agents < 3 else "ring", agents))
     draw = lambda: {k: jnp.asarray(rng.normal(size=(agents, *s))) for k, s in SHAPES.items()}
     params, gradients, at, states = draw(), [draw() for _ in range(steps)], [], []
@@ -159,7 +159,7 @@ def test_the_tracker_has_the_mean_of_the_momenta(float64):
 def test_plain_steps_are_gradient_tracking(settings, float64):
     # Without momentum and orthogonalisation y is DSGT's tracker, and both end in the common optimum.
     quadratics = Quadratics(agents=5, size=3, seed=3, **settings)
-    algorithm = algorithms.make("demuon", momentum=0.0, weight_decay=0.0, step="plain")
+    algorithm = algorithms.create("demuon", momentum=0.0, weight_decay=0.0, step="plain")
     last = quadratics.run(algorithm, [0.1] * 600)[-1]
     a, c = quadratics.curvature, quadratics.minimum
     best = np.linalg.solve(a.sum(axis=0), np.einsum("ixy,iy->x", a, c))

@@ -22,7 +22,7 @@ from tests.support.rounds import talk
     ],
 )
 def test_merged_gradients(alpha, merged):
-    algorithm = algorithms.make("ngc", alpha=alpha)
+    algorithm = algorithms.create("ngc", alpha=alpha)
 
     def combine(talk, own, cross):
         return algorithm.combine(own, cross, algorithm.init(own, talk), talk)[0]
@@ -34,7 +34,7 @@ def test_merged_gradients(alpha, merged):
 
 def test_compressed_gradients_are_made_up_for():
     network = Network(graphs.make("ring", 3))
-    algorithm = algorithms.make("comp-ngc", alpha=0.0)
+    algorithm = algorithms.create("comp-ngc", alpha=0.0)
     rng = np.random.default_rng(0)
     own = jnp.asarray(rng.normal(size=(3, 4)), jnp.float32)
     cross = jnp.asarray(rng.normal(size=(3, 2, 4)), jnp.float32)
@@ -50,7 +50,7 @@ def test_compressed_gradients_are_made_up_for():
 
 def test_refuses():
     with pytest.raises(ValueError, match=r"alpha of NGC is 1.5; it must be in \[0, 1\]"):
-        algorithms.make("ngc", alpha=1.5)
+        algorithms.create("ngc", alpha=1.5)
     for name in ("ngc", "comp-ngc", "cga", "comp-cga"):
         with pytest.raises(ValueError, match=r"undirected|static graph"):
             algorithms.get(name).check(graphs.make("one-peer-exponential", 8))

@@ -13,7 +13,7 @@ from ccl_jax.network import Network
 def two_steps(name, grads, x, **hyper):
     """Of agents that are equal to begin with, so that the first mix changes nothing."""
     network = Network(graphs.make("ring", len(x)))
-    algorithm = algorithms.make(name, **hyper)
+    algorithm = algorithms.create(name, **hyper)
 
     @jax.jit
     def run(x, grads):
@@ -66,20 +66,20 @@ def test_weight_decay_inside_the_gradient_and_beside_it_differ():
 
 def test_refuses():
     with pytest.raises(ValueError, match=r"no optimizer 'lyon'.* such as lion"):
-        algorithms.make("optax", optimizer="lyon")
+        algorithms.create("optax", optimizer="lyon")
     with pytest.raises(ValueError, match="no optimizer 'apply_updates'"):
-        algorithms.make("optax", optimizer="apply_updates")
+        algorithms.create("optax", optimizer="apply_updates")
     with pytest.raises(ValueError, match="lion has no argument eps"):
-        algorithms.make("optax", optimizer="lion", eps=1.0)
+        algorithms.create("optax", optimizer="lion", eps=1.0)
     with pytest.raises(ValueError, match=r"learning rate cannot be a hyperparameter"):
-        algorithms.make("optax", optimizer="lion", learning_rate=0.1)
+        algorithms.create("optax", optimizer="lion", learning_rate=0.1)
     with pytest.raises(
         ValueError, match=r"nesterov of optax\.sgd is 'no'; it must be true or false"
     ):
-        algorithms.make("optax", optimizer="sgd", momentum=0.9, nesterov="no")
-    algorithms.make("optax", optimizer="sgd", momentum=0.9, nesterov=True)
+        algorithms.create("optax", optimizer="sgd", momentum=0.9, nesterov="no")
+    algorithms.create("optax", optimizer="sgd", momentum=0.9, nesterov=True)
     for options in ({"optimizer": "lbfgs"}, {"optimizer": "lion", "mu_dtype": "abc"}):
         with pytest.raises(ValueError, match="cannot be used as the local optimizer"):
-            algorithms.make("optax", **options)
+            algorithms.create("optax", **options)
     with pytest.raises(ValueError, match="not proportional to the learning rate"):
-        algorithms.make("optax", optimizer="fromage")
+        algorithms.create("optax", optimizer="fromage")

@@ -20,7 +20,7 @@ PUSH = SENDS / SENDS.sum(axis=0)
 
 def test_frozen_models_reach_the_plain_mean(eps):
     network = Network(topology.from_matrix("push", PUSH, stochastic="column"))
-    algorithm = algorithms.make("sgp")
+    algorithm = algorithms.create("sgp")
     x = first = jnp.asarray(np.random.default_rng(0).normal(size=(5, 2)), float)
     state = first_state(algorithm, x, network)
 
@@ -44,7 +44,7 @@ def test_one_step_by_hand():
     # Two agents: 0 keeps all, 1 gives half of it away.
     push = np.array([[1.0, 0.5], [0.0, 0.5]])
     network = Network(topology.from_matrix("push", push, stochastic="column"))
-    algorithm = algorithms.make("sgp", momentum=0.0, nesterov=False, weight_decay=0.1)
+    algorithm = algorithms.create("sgp", momentum=0.0, nesterov=False, weight_decay=0.1)
 
     @jax.jit
     def step(x, gradients):
@@ -67,7 +67,7 @@ def test_on_a_ring_it_is_dsgd_in_what_neighbours_know_too():
     for name in ("sgp", "dsgdm-n"):
         stochastic = algorithms.get(name).stochastic
         network = Network(graphs.make("ring", 4, stochastic=stochastic), compressor=SIGN)
-        algorithm = algorithms.make(name)
+        algorithm = algorithms.create(name)
         state = training.init_state(
             TinyModel(), algorithm, network, objective, IMAGE, jax.random.key(0)
         )
@@ -89,7 +89,7 @@ def test_a_copy_that_starts_at_zero_is_the_zero_model():
     """Of its weight, too, neighbours know nothing yet: 0 / 0 would be NaN in every cross-feature."""
     graph = graphs.make("exponential", 5, stochastic="column")
     network = Network(graph, compressor=SIGN, compression_start="zero")
-    algorithm = algorithms.make("sgp")
+    algorithm = algorithms.create("sgp")
     x = jnp.arange(10.0).reshape(5, 2)
 
     @jax.jit

@@ -56,7 +56,7 @@ def moving_average(beta, nesterov, factor):
 @pytest.mark.parametrize("gamma", [1.0, 0.7])
 @pytest.mark.parametrize("nesterov", [True, False])
 def test_displacement_follows_the_recursion(nesterov, gamma, eps):
-    algorithm = algorithms.make(
+    algorithm = algorithms.create(
         f"qg-dsgdm{SUFFIX[nesterov]}", momentum=0.8, weight_decay=DECAY, gossip_rate=gamma
     )
     expected = displacement(0.8, nesterov, gamma)
@@ -68,7 +68,7 @@ def test_with_local_steps_momentum_takes_up_gossip_as_a_move_per_step():
     pulled = Quadratics(agents=2, size=1, seed=0, local_steps=2)
     pulled.start, pulled.curvature = np.zeros(1), np.full((2, 1, 1), 1e-6)
     pulled.minimum = np.array([[-1e6], [1e6]])
-    algorithm = algorithms.make("qg-dsgdm", momentum=0.5, weight_decay=0.0)
+    algorithm = algorithms.create("qg-dsgdm", momentum=0.5, weight_decay=0.0)
     # Moves of 1 and 1 + 1/2. Gossip then takes back 2.5 in two steps: (1.5 - 2.5 / 2) / 2 + 1.
     expected = np.array([-1, -2.5, -1.125])
     path = pulled.run(algorithm, [1.0] * 3)[:, :, 0]
@@ -78,7 +78,7 @@ def test_with_local_steps_momentum_takes_up_gossip_as_a_move_per_step():
 @pytest.mark.parametrize("factor", [0.1, 0.4])
 @pytest.mark.parametrize("nesterov", [True, False])
 def test_moving_average_follows_the_recursion(nesterov, factor, eps):
-    algorithm = algorithms.make(
+    algorithm = algorithms.create(
         f"qg-dsgdm{SUFFIX[nesterov]}-ema", momentum=0.8, weight_decay=DECAY, ema_factor=factor
     )
     expected = moving_average(0.8, nesterov, factor)
@@ -96,20 +96,20 @@ def test_displacement_without_nesterov_is_heavy_ball_on_the_total_displacement(e
         g = np.array([PROBLEM.gradient(i, mixed[i]) for i in range(n)])
         x = mixed - eta * (beta * (previous - mixed) / eta + g)
         previous = mixed
-    ours = PROBLEM.run(algorithms.make("qg-dsgdm", momentum=beta, weight_decay=0.0), [eta] * 5)
+    ours = PROBLEM.run(algorithms.create("qg-dsgdm", momentum=beta, weight_decay=0.0), [eta] * 5)
     np.testing.assert_allclose(ours[-1], x, rtol=0, atol=80 * eps)
 
 
 def test_the_moving_average_factor_is_a_tenth_whatever_the_momentum(eps):
     method = algorithms.get("qg-dsgdm-n-ema")
     assert method.hyperparameters["ema_factor"] == 0.1
-    ours = PROBLEM.run(algorithms.make(method.name, momentum=0.8, weight_decay=DECAY), RATES)
+    ours = PROBLEM.run(algorithms.create(method.name, momentum=0.8, weight_decay=DECAY), RATES)
     np.testing.assert_allclose(ours, moving_average(0.8, True, 0.1), rtol=0, atol=160 * eps)
 
 
 @pytest.mark.parametrize("name", ["qg-dsgdm-n", "qg-dsgdm-n-ema"])
 def test_a_warm_up_that_starts_at_rate_zero_stays_finite(name):
-    path = PROBLEM.run(algorithms.make(name), [0.0, 0.05, 0.1, 0.1])
+    path = PROBLEM.run(algorithms.create(name), [0.0, 0.05, 0.1, 0.1])
     assert np.isfinite(path).all()
     np.testing.assert_allclose(path[0], np.tile(PROBLEM.start, (6, 1)), rtol=1e-5, atol=1e-6)
     assert np.abs(path[-1] - path[0]).max() > 0.01
@@ -120,5 +120,5 @@ def test_agents_with_one_loss_reach_its_minimum(name, float64):
     alike = Quadratics(agents=4, size=3, seed=2)
     alike.curvature[:] = alike.curvature[0]
     alike.minimum[:] = alike.minimum[0]
-    end = alike.run(algorithms.make(name, weight_decay=0.0), [0.1] * 800)[-1]
+    end = alike.run(algorithms.create(name, weight_decay=0.0), [0.1] * 800)[-1]
     np.testing.assert_allclose(end, alike.minimum, rtol=0, atol=1e-9)

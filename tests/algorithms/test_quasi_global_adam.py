@@ -15,7 +15,7 @@ def test_the_first_step_is_adam():
     grads = {"w": jnp.array([[1.0, -2.0], [0.5, 0.1], [-3.0, 4.0]])}
     steps = []
     for name in ("qg-adam", "adam"):
-        algorithm = algorithms.make(name, weight_decay=0.0)
+        algorithm = algorithms.create(name, weight_decay=0.0)
 
         @jax.jit
         def step(x, algorithm=algorithm):
@@ -29,7 +29,7 @@ def test_the_first_step_is_adam():
 
 
 def test_the_displacement_has_one_norm_over_all_tensors_of_an_agent():
-    algorithm = algorithms.make("qg-adam", b2=0.5)
+    algorithm = algorithms.create("qg-adam", b2=0.5)
     x = {"a": jnp.zeros((3, 1)), "b": jnp.zeros((3, 1))}
 
     @jax.jit

@@ -25,7 +25,7 @@ TREES = {
 def test_a_model_at_distance_d_arrives_after_d_steps(tree, fill, overlap, eps):
     graph = TREES[tree]
     agents, network = len(graph), Network(graphs.from_networkx(graph))
-    algorithm = algorithms.make("relaysgd", fill=fill, overlap=overlap)
+    algorithm = algorithms.create("relaysgd", fill=fill, overlap=overlap)
     rng = np.random.default_rng(0)
     x0 = np.tile(rng.normal(size=3), (agents, 1))
     z = rng.normal(size=(agents, 3))
@@ -53,4 +53,4 @@ def test_needs_a_tree(graph):
 
 def test_refuses_another_fill():
     with pytest.raises(ValueError, match="fill is 'zero'; it must be start or counts"):
-        algorithms.make("relaysgd", fill="zero")
+        algorithms.create("relaysgd", fill="zero")

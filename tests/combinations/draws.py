@@ -68,7 +68,7 @@ NOT_DRAWN = {
     *("coordinator", "num_processes", "process_id", "distributed", "join_seconds"),
     *("verify_checksums", "workers", "max_unreadable", "download"),
     # They make several runs, or a run that is meant to be unrepeatable.
-    *("seeds", "pack_seeds", "dp_secret"),
+    *("seeds", "dp_secret"),
     *(name for name, field in FIELDS.items() if field.metadata["group"] == OUTPUT),
 } - {"eval_every", "measure_heterogeneity", "on_divergence", "checkpoint_every", "keep"}
 

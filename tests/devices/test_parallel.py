@@ -61,7 +61,7 @@ def run(
     method = algorithms.get(name)
     graph = graph or SUITABLE.get(name, "ring")
     made = graphs.make(graph, AGENTS, stochastic=method.stochastic)
-    algorithm = algorithms.make(name, **(hyperparameters or {}))
+    algorithm = algorithms.create(name, **(hyperparameters or {}))
     network = Network(made, devices=devices, **options)
     plan = parallel.Plan(devices * batch_devices, form, batch_devices)
     step = plan.wrap(
@@ -248,7 +248,7 @@ def test_each_step_with_int8_is_the_same_on_four_devices():
     where rounding of the last bit has moved it past the middle between two levels.
     """
     options = {"compressor": compression.INT8, "local_steps": 2}
-    algorithm = algorithms.make("dsgt")
+    algorithm = algorithms.create("dsgt")
     plan = parallel.Plan(4)
     plain, sharded = (
         training.make_step(
@@ -275,7 +275,7 @@ def test_each_device_sees_its_part_of_a_batch():
     """8 agents x 8 samples over 2 x 4 devices: the forward pass of each is on 2 samples, 4 times."""
     network = Network(graphs.make("ring", AGENTS), devices=2)
     plan = parallel.Plan(8, batch_devices=4)
-    algorithm = algorithms.make("dsgd")
+    algorithm = algorithms.create("dsgd")
     objective = Objective(CLASSES)
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: 0.1)
     state = training.init_state(MODEL, algorithm, network, objective, IMAGE, KEY)
@@ -337,7 +337,7 @@ def test_all_parameters_cross_together_one_buffer_a_direction():
 def test_a_step_on_a_ring_crosses_twice_for_each_kind_of_message(objective, messages, form):
     """One buffer a direction: gossip and cross-features share the models' crossing."""
     network = Network(graphs.make("ring", AGENTS), devices=4)
-    plan, algorithm = parallel.Plan(4, form), algorithms.make("qg-dsgdm-n")
+    plan, algorithm = parallel.Plan(4, form), algorithms.create("qg-dsgdm-n")
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: jnp.float32(0.02))
     state = training.init_state(MODEL, algorithm, network, objective, IMAGE, KEY)
     program = jax.jit(plan.wrap(step)).lower(plan.put(state), plan.put(batch(AGENTS, 5)))
@@ -356,7 +356,7 @@ def test_sites_compute_what_a_simulation_does(name):
 
 def test_images_stay_at_their_site():
     network = Network(graphs.make("ring", AGENTS), devices=4, sites=True)
-    plan, algorithm = parallel.Plan(4), algorithms.make("qg-dsgdm-n")
+    plan, algorithm = parallel.Plan(4), algorithms.create("qg-dsgdm-n")
     step = training.make_step(MODEL, algorithm, network, CCL, lambda t: jnp.float32(0.02))
     state = training.init_state(MODEL, algorithm, network, CCL, IMAGE, KEY)
     program = jax.jit(plan.wrap(step)).lower(plan.put(state), plan.put(batch(AGENTS, 5)))

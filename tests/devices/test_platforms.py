@@ -43,7 +43,7 @@ def test_every_method_with_ccl_is_lowered(name):
     method = algorithms.get(name)
     graph = graphs.make(SUITABLE.get(name, "ring"), AGENTS, stochastic=method.stochastic)
     weights = () if name in ASYNCHRONOUS else (0.1, 0.1)
-    parts = (algorithms.make(name), Network(graph), Objective(CLASSES, *weights))
+    parts = (algorithms.create(name), Network(graph), Objective(CLASSES, *weights))
     state = training.step.state_shapes(Small(), *parts, IMAGE)
     for platform, backend in BACKENDS.items():
         step = training.make_step(Small(), *parts, lambda t: jnp.float32(0.1))
@@ -90,7 +90,7 @@ def test_private_steps_and_decompositions_are_lowered(variant, platform):
 def test_soap_is_lowered_for_tpus_without_lapack_or_float64(name):
     model = ResNet(CLASSES, blocks=(1, 1, 1), width=16)  # Its largest factor has 576 rows.
     network = Network(graphs.make("ring", AGENTS))
-    parts = (algorithms.make(name, optimizer="soap"), network, Objective(CLASSES))
+    parts = (algorithms.create(name, optimizer="soap"), network, Objective(CLASSES))
     state = training.init_state(model, *parts, IMAGE, jax.random.key(0))
     step = training.make_step(model, *parts, lambda t: jnp.float32(0.1))
     with lowering.compiled_for("tpu"):
@@ -105,7 +105,7 @@ def test_two_steps_of_ccl_end_in_the_same_models_on_all_platforms(devices):
     agents, image = 8, (8, 8, 3)
     model = ResNet(CLASSES, blocks=(1, 1, 1), width=16)
     network = Network(graphs.make("ring", agents), devices=devices)
-    parts = (algorithms.make("qg-dsgdm-n"), network, Objective(CLASSES, 0.1, 0.1))
+    parts = (algorithms.create("qg-dsgdm-n"), network, Objective(CLASSES, 0.1, 0.1))
     plan = Plan(devices)
     start = training.init_state(model, *parts, image, jax.random.key(0))
     start = plan.put(start._replace(params=spread(start.params, 0.05)))

@@ -99,7 +99,7 @@ def test_a_method_that_keeps_its_head_is_measured(registries):
         return mixed | {"head": params["head"]}, state, None
 
     enter = algorithms.register("own-heads", summary="-", reference="-")
-    enter(lambda: algorithms.make("dsgd")._replace(communicate=communicate))
+    enter(lambda: algorithms.create("dsgd")._replace(communicate=communicate))
     assert re.search("sends: +0.99 P d", methods.details(algorithms.get("own-heads")))
 
 
@@ -128,7 +128,7 @@ def test_every_method_has_settings_that_it_accepts():
             hyper = {key: value for key, value in entry.values.items() if key in taken}
             if isinstance(rate := hyper.get("gossip_rate"), str):
                 hyper["gossip_rate"] = schedules.gossip_rate(rate, epoch_steps=1)
-            algorithms.make(name, **hyper)
+            algorithms.create(name, **hyper)
 
 
 def test_every_feature_loss_has_settings_that_it_accepts():

@@ -17,7 +17,7 @@ from ccl_jax import algorithms
 
 @algorithms.register("own-m", summary="x", reference="x", capabilities=algorithms.base.GOSSIP)
 def own(*, momentum=0.9):
-    base = algorithms.make("dsgdm-n")
+    base = algorithms.create("dsgdm-n")
     return algorithms.Algorithm(base.init, COMMUNICATE, UPDATE)
 """
 LOSS = """

@@ -42,7 +42,6 @@ def test_every_row_links_to_the_file_that_defines_its_name():
 def test_the_docstring_describes_all_arguments_and_the_result(name):
     target = resolve(name)
     docstring = inspect.getdoc(target)
-    assert not target.__module__.startswith("ccl_jax.compat")
     assert "\nExample:\n" in docstring
     if inspect.isfunction(target):
         assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)

@@ -152,7 +152,10 @@ def test_a_loss_of_ones_own_is_in_the_gradient_and_in_the_metrics(registries):
         return losses.masked_mean(0.5 * jnp.square(own.logits).sum(axis=-1), own.mask)
 
     objective = Objective(CLASSES, feature_losses=(("small_logits", 0.3),))
-    algorithm, network = algorithms.make("dsgd", weight_decay=0.0), Network(graphs.make("ring", 3))
+    algorithm, network = (
+        algorithms.create("dsgd", weight_decay=0.0),
+        Network(graphs.make("ring", 3)),
+    )
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: 0.1)
     given = (MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
     state = training.init_state(*given, params=drawn())

@@ -201,7 +201,7 @@ def of(*names):
 )
 def test_only_what_is_needed_is_computed_and_sent(method, chosen, foreign, sizes):
     objective = Objective(CLASSES, **chosen)
-    algorithm, network = algorithms.make(method), Network(graphs.make("ring", 3))
+    algorithm, network = algorithms.create(method), Network(graphs.make("ring", 3))
     model = Counted()
     given = (model, algorithm, network, objective, IMAGE, jax.random.key(0))
     state = training.init_state(*given, params=drawn(model))

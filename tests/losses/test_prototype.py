@@ -78,7 +78,7 @@ def test_replays_the_authors_code_where_all_are_neighbours(client, float64):
 def build(method="dsgd", graph="ring", agents=4, objective=PROTOTYPE, **options):
     """A jitted step and a state in which agents already differ."""
     topology = graphs.make(graph, agents, stochastic=algorithms.get(method).stochastic)
-    algorithm = algorithms.make(method, weight_decay=0.0)
+    algorithm = algorithms.create(method, weight_decay=0.0)
     network = Network(topology, **options)
     given = (MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
     state = training.init_state(*given, params=drawn())

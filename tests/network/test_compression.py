@@ -121,7 +121,7 @@ def test_dsgd_converges_under_compression(name, rate):
     rng = np.random.default_rng(2)
     c = jnp.asarray(rng.normal(size=(5, 8)), jnp.float32)
     network = Network(graphs.make("ring", 5), compressor=compression.make(name))
-    algorithm = algorithms.make("dsgd", gossip_rate=rate, weight_decay=0.0)
+    algorithm = algorithms.create("dsgd", gossip_rate=rate, weight_decay=0.0)
 
     @jax.jit
     def step(x, state, memory, t):

@@ -176,7 +176,7 @@ class Quadratics:
 
     def __init__(self, network: Network, name: str, lr: float, **hyper) -> None:
         self.centres = jax.random.normal(jax.random.key(1), (AGENTS, 3))
-        algorithm = algorithms.make(name, weight_decay=0.0, **hyper)
+        algorithm = algorithms.create(name, weight_decay=0.0, **hyper)
 
         def step(carry, now):
             (x, state, memory), (t, lr) = carry, now
@@ -202,7 +202,7 @@ class Quadratics:
 @pytest.mark.slow
 def test_who_is_offline_does_not_train():
     network = ring(offline=0.5, offline_length=2.0, seed=12)
-    algorithm = algorithms.make("qg-dsgdm-n")
+    algorithm = algorithms.create("qg-dsgdm-n")
     objective = training.Objective(CLASSES, 0.1, 0.1)
     step = jax.jit(training.make_step(TinyModel(), algorithm, network, objective, lambda t: 0.1))
     state = training.init_state(
@@ -230,7 +230,7 @@ def test_faults_do_not_depend_on_the_number_of_devices(form):
     faults = Faults(
         drop=0.3, drop_burst=2.0, offline=0.2, offline_length=2.0, straggle=0.3, seed=13
     )
-    algorithm, ends = algorithms.make("qg-dsgdm-n"), []
+    algorithm, ends = algorithms.create("qg-dsgdm-n"), []
     for devices in (1, 3):
         network = Network(graphs.make("ring", AGENTS), faults=faults, devices=devices)
         plan = parallel.Plan(devices, form)
@@ -278,7 +278,7 @@ def test_relay_counts_drop_with_the_messages():
 
 def test_a_relayed_message_that_is_lost_was_sent():
     """It answers nothing: what an agent has not heard does not keep it from sending."""
-    chain, algorithm = graphs.make("chain", AGENTS), algorithms.make("relaysgd", fill="counts")
+    chain, algorithm = graphs.make("chain", AGENTS), algorithms.create("relaysgd", fill="counts")
     network = Network(chain, faults=Faults(drop=0.4, offline=0.2, seed=5))
     x = jnp.ones((AGENTS, 5))
     state = first_state(algorithm, x, network)

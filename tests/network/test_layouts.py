@@ -252,7 +252,7 @@ def replying():
         replies = comm.reply("gradients", jax.tree.map(lambda x: jnp.stack([x, 2 * x], 1), grads))
         return jax.tree.map(lambda x, g: x - lr * g.sum(axis=1), params, replies), state
 
-    dsgd = ccl_jax.algorithms.make("dsgd")
+    dsgd = ccl_jax.algorithms.create("dsgd")
     return dsgd._replace(update=update)
 
 

@@ -43,7 +43,7 @@ def build(name, graph, agents, lambdas=(0.05, 0.05), hyper=None, **settings):
     """A step, what makes its first state, and a batch."""
     method = algorithms.get(name)
     network = Network(graphs.make(graph, agents, stochastic=method.stochastic), **settings)
-    algorithm = algorithms.make(name, **hyper or {})
+    algorithm = algorithms.create(name, **hyper or {})
     objective = Objective(CLASSES, *lambdas)
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: 0.01)
     data = batch(agents)

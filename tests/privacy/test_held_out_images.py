@@ -5,10 +5,9 @@ import json
 import numpy as np
 import pytest
 
-from ccl_jax import sites
 from ccl_jax.runs.preparation import run_data
 from ccl_jax.runs.storage import formats
-from ccl_jax.sites.images import disclosure, site_images, site_runs
+from ccl_jax.sites.images import description, disclosure, site_images, site_runs
 from tests.support import site_photos
 
 PRIVATE = site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
@@ -86,7 +85,7 @@ def test_declared_classes_are_all_that_a_site_tells(tmp_path):
     root = site_photos.folders(tmp_path, {"red": 20, "green": 5})
     config = PRIVATE.replace(class_names="red, blue,green")
     dataset = site_images.read_site(config, root)
-    assert sites.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
+    assert description.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
     names = [dataset.class_names[label] for label in dataset.train_labels]
     assert names == [file.split("/")[-2] for file in dataset.train_origins.files]
     assert run_data.load(config.replace(data_dir=str(root))).dataset.num_classes == 3

@@ -236,7 +236,7 @@ def test_a_directory_is_free_again_where_the_first_step_cannot_be_made(error, fr
     def fail(*_):
         raise error
 
-    mine(algorithms.make("dsgd")._replace(update=fail))
+    mine(algorithms.create("dsgd")._replace(update=fail))
     config = tiny_main.DEFAULTS.replace(algorithm="mine", workdir="run", figures=False, devices=1)
     with pytest.raises(type(error)):
         trainer.train(config)

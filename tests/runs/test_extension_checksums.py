@@ -12,7 +12,7 @@ from experiments import extensions
 
 METHOD = """
 from ccl_jax import algorithms
-algorithms.register("mine", summary="-", reference="-")(lambda: algorithms.make("dsgd"))
+algorithms.register("mine", summary="-", reference="-")(lambda: algorithms.create("dsgd"))
 """
 LOSS = """
 from ccl_jax import losses
@@ -49,7 +49,7 @@ CELL = """
 from ccl_jax import algorithms
 @algorithms.register("mine", summary="-", reference="-")
 def mine():
-    return algorithms.make({method!r})
+    return algorithms.create({method!r})
 {rest}
 """
 

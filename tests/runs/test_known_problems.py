@@ -126,7 +126,7 @@ def test_settings_of_failing_links_without_failures_are_said(chosen, said):
 )
 def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16} | chosen)
-    algorithm = algorithms.make(config.algorithm, **config.hyperparameters())
+    algorithm = algorithms.create(config.algorithm, **config.hyperparameters())
     notes = known_problems.of_graph(config, algorithm, make_topology(config))
     assert len(notes) == said and all("another algorithm" in note for note in notes)
     # The weights of the one-peer graph are already lazy.
@@ -146,7 +146,7 @@ def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
 def test_an_agent_whose_data_count_more_is_said(chosen, said):
     config = Config(**{"algorithm": "dsgdm-n", "agents": 16} | chosen)
     notes = known_problems.of_graph(
-        config, algorithms.make(config.algorithm), make_topology(config)
+        config, algorithms.create(config.algorithm), make_topology(config)
     )
     assert [said in note for note in notes] == ([True] if said else [])
 

@@ -24,7 +24,7 @@ RUN = Config(model="digits-cnn", agents=3, epochs=1, progress=False, figures=Fal
 def precisions() -> list[str]:
     """Those of all products of CCL's step, as it is traced now."""
     model, image = models.make("digits-cnn", 10), (8, 8, 1)
-    parts = (algorithms.make("dsgd"), Network(graphs.make("ring", 3)), Objective(10, 0.1, 0.1))
+    parts = (algorithms.create("dsgd"), Network(graphs.make("ring", 3)), Objective(10, 0.1, 0.1))
     state = training.init_state(model, *parts, image, jax.random.key(0))
     step = training.make_step(model, *parts, lambda t: jnp.float32(0.1))
     batch = Batch(jnp.zeros((3, 2, *image)), jnp.zeros((3, 2), jnp.int32), jnp.ones((3, 2), bool))

@@ -48,8 +48,8 @@ def files(path):
 
 @pytest.mark.slow
 def test_a_seed_is_what_it_is_alone(tmp_path, capsys):
-    """To the bit; with a flag that released programs give."""
-    assert run(tmp_path / "all", "--seeds=2", "--devices=1", "--pack_seeds=yes") == 0
+    """The results are bitwise equal."""
+    assert run(tmp_path / "all", "--seeds=2", "--devices=1") == 0
     assert "mean ± standard deviation" in capsys.readouterr().out
     assert {path.name for path in (tmp_path / "all").iterdir()} == {
         "seed-2",
@@ -62,7 +62,7 @@ def test_a_seed_is_what_it_is_alone(tmp_path, capsys):
     same_rows(rows_of(own), rows_of(other))
     settings, wanted = (RunDirectory(path).settings() for path in (own, other))
     differ = {name for name in wanted if settings[name] != wanted[name]}
-    assert differ == {"workdir", "pack_seeds"}
+    assert differ == {"workdir"}
     assert RunDirectory(own).summary()["seed"] == ccl_jax.load_run(own).config.seed == 3
 
 

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from ccl_jax.compat import joined_sites
-from ccl_jax.devices import hosts
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import authority
 from ccl_jax.sites._transport.rendezvous import Rendezvous
@@ -115,21 +113,6 @@ def test_sites_may_have_different_numbers_of_agents(digits, tmp_path):
     assert [RunDirectory(tmp_path / name).own_agents() for name in "ab"] == [[0], [1, 2, 3]]
     first, second = (RunDirectory(tmp_path / name).summary() for name in "ab")
     assert first["consensus_loss"] == second["consensus_loss"] < 1
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_program_may_join_and_then_train(digits, tmp_path, monkeypatch):
-    monkeypatch.setattr(joined_sites, "connection", None)
-    data = digits("ab")
-    flags = flags_by_site("ab", data, tmp_path)
-    config = site.USUAL.replace(dataset="npz", model="mlp", epochs=1, checkpoint_every=1)
-    with Processes(tmp_path) as sites:
-        sites.start("b", [*COMMON, "--epochs=1", *flags["b"]])
-        assert hosts.join(flags["a"][0].partition("=")[2], 2, 0, sites=True) and hosts.are_sites()
-        site.train(config.replace(workdir=str(tmp_path / "a")), [data / "a.npz"], ["a"], set())
-        sites.wait()
-    assert RunDirectory(tmp_path / "a").summary()["complete"]
 
 
 @pytest.mark.slow

@@ -8,12 +8,11 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from ccl_jax import sites
 from ccl_jax.runs import trainer
 from ccl_jax.sites.driver.step import stages
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import SiteStep
-from ccl_jax.sites.images import site_runs
+from ccl_jax.sites.images import description, site_runs
 from ccl_jax.sites.images.simulation import make_program
 from experiments._support import recommended_preset
 from tests.sites.test_sums import Clocked
@@ -91,9 +90,9 @@ def prepare(data, **settings):
         settings["topology"] = "full"
     config = site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
     config = config.replace(epochs=1, lr=0.01).replace(**settings)
-    own = sites.read(config, sites.places(config))
-    known = sites.agree(config, own, list("abcd"))
-    return site_runs.build_for(config, own, known, False, sites.make_plan(known))
+    own = description.read(config, description.places(config))
+    known = description.agree(config, own, list("abcd"))
+    return site_runs.build_for(config, own, known, False, description.make_plan(known))
 
 
 @pytest.mark.slow_except("qg-dsgdm-n", "ccl", "recommended", "compression and local steps")

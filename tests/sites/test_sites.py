@@ -7,9 +7,9 @@ import shutil
 import numpy as np
 import pytest
 
-from ccl_jax import sites
 from ccl_jax.devices import hosts
 from ccl_jax.runs.preparation import run_data
+from ccl_jax.sites.images import description
 from experiments import site
 from tests.support import digits_of_sites
 from tests.support.digits_of_sites import simulate
@@ -32,8 +32,8 @@ def config(data):
 
 def all_known(config):
     """The images of all sites, and what sites know of each other."""
-    own = sites.read(config, sites.places(config))
-    return own, sites.agree(config, own, ["site 0", "site 1", "site 2"])
+    own = description.read(config, description.places(config))
+    return own, description.agree(config, own, ["site 0", "site 1", "site 2"])
 
 
 def test_sites_tell_each_other_names_and_numbers(config):
@@ -47,8 +47,8 @@ def test_a_site_sees_the_batches_that_its_agents_have_in_the_simulation(config):
     """With nothing but its own images."""
     own, known = all_known(config.replace(agents=2))
     whole = config.replace(agents=6, batch_size=5)
-    simulated = sites.share(whole, own, known)
-    alone = sites.share(whole, own[1:2], dataclasses.replace(known, here=(1,)))
+    simulated = description.share(whole, own, known)
+    alone = description.share(whole, own[1:2], dataclasses.replace(known, here=(1,)))
     assert len(alone.dataset.train_images) == 100
     assert alone.report["agents"].tolist() == [2, 3]
     here = np.array([2, 3])
@@ -63,11 +63,11 @@ def test_a_site_that_would_train_something_else_is_named(config):
     own, _ = all_known(config)
     wide = dataclasses.replace(own[1], **{k: getattr(own[1], k)[:, :, :5] for k in IMAGES})
     with pytest.raises(ValueError) as raised:
-        sites.agree(config, [own[0], wide, own[2]], ["site 0", "site 1", "site 2"])
+        description.agree(config, [own[0], wide, own[2]], ["site 0", "site 1", "site 2"])
     assert_mentions(raised.value, "image size", "8 x 5", "site 1", "8 x 8")
     shouting = dataclasses.replace(own[2], class_names=("digit 0", "DIGIT 3"))
     with pytest.raises(ValueError, match="'digit 3' at site 1 and 'DIGIT 3' at site 2"):
-        sites.agree(config, [*own[:2], shouting], ["site 0", "site 1", "site 2"])
+        description.agree(config, [*own[:2], shouting], ["site 0", "site 1", "site 2"])
 
 
 def test_a_site_with_another_pretrained_network_is_named(config, tmp_path):
@@ -77,7 +77,9 @@ def test_a_site_with_another_pretrained_network_is_named(config, tmp_path):
     other = digits_of_sites.save_network(tmp_path / "other", seed=2)
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
     models = {"site 0": network, "site 1": f"hub:{tmp_path / 'copy'}", "site 2": other}
-    told = {name: sites.must_agree(config.replace(model=m), images) for name, m in models.items()}
+    told = {
+        name: description.must_agree(config.replace(model=m), images) for name, m in models.items()
+    }
     assert told["site 0"] == told["site 1"]  # The path does not matter.
     with pytest.raises(ValueError, match=r"the pretrained model's weights is '\w+' at site 2"):
         hosts.check_equal(told)

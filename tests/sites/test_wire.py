@@ -9,9 +9,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from ccl_jax import sites
 from ccl_jax.network import compression
-from ccl_jax.sites import is_valid_facts
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
@@ -19,6 +17,7 @@ from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.roster import Roster, Status
 from ccl_jax.sites._transport.session import Process, Session
 from ccl_jax.sites.driver import absences, final_report, run_identity
+from ccl_jax.sites.images import description
 from ccl_jax.sites.images.scoring import is_valid_scores
 
 VALUES = np.random.default_rng(0).normal(size=1000).astype(np.float32)
@@ -204,14 +203,14 @@ def test_fuzzed_control_frames_never_raise():
             sent[chosen] = bytes([kind]) + frames.encode_json(mutate_json(fields, random))
         link, roster = (
             Link("peer"),
-            Roster(2, lambda x: run_identity.is_valid_entry(x, is_valid_facts)),
+            Roster(2, lambda x: run_identity.is_valid_entry(x, description.is_valid_facts)),
         )
         process = Process("own", {"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
         session = Session(process, link)
         for frame in sent:
             session.handle(frame)
         for known in (*roster.agreed, *(x.entry for x in roster.statuses().values())):
-            assert sites.is_valid_facts(known["facts"])
+            assert description.is_valid_facts(known["facts"])
     assert len(warnings) > 1000
     assert all("peer" in line and line.isprintable() for line in warnings)
 

@@ -32,7 +32,7 @@ class FewSteps:
         **network,
     ):
         topology = graphs.make(graph, agents, stochastic=algorithms.get(method).stochastic)
-        algorithm = algorithms.make(method, **({"weight_decay": 0.0} | (hyper or {})))
+        algorithm = algorithms.create(method, **({"weight_decay": 0.0} | (hyper or {})))
         self.agents, self.model = agents, model
         build = (model, algorithm, Network(topology, **network), objective or Objective(CLASSES))
         self.state = training.init_state(*build, IMAGE, jax.random.key(0), params=drawn(model))

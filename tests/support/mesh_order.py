@@ -76,7 +76,7 @@ def _own_data(plan: parallel.Plan, agents: int) -> None:
 
 def _equal_numbers(plan: parallel.Plan, agents: int) -> None:
     """CCL's step against the same on one device."""
-    algorithm, objective = algorithms.make("qg-dsgdm-n"), Objective(CLASSES, 0.05, 0.05)
+    algorithm, objective = algorithms.create("qg-dsgdm-n"), Objective(CLASSES, 0.05, 0.05)
     graph, rate = graphs.make("ring", agents), lambda t: jnp.float32(0.02)
     one, many = (Network(graph, devices=devices) for devices in (1, plan.blocks))
     state = training.init_state(TinyModel(), algorithm, one, objective, IMAGE, jax.random.key(0))

@@ -52,7 +52,7 @@ def first_state(config: Config, about: DatasetInfo) -> training.TrainState:
     model = preparation.make_model(config, about.num_classes)
     return training.init_state(
         model,
-        algorithms.make(config.algorithm, **config.hyperparameters()),
+        algorithms.create(config.algorithm, **config.hyperparameters()),
         Network(preparation.make_topology(config)),
         training.Objective(about.num_classes),
         about.image_shape,

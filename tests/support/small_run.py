@@ -101,7 +101,7 @@ class Experiment:
         **hyper,
     ):
         lr = 0.05
-        self.algorithm = algorithms.make(name, **hyper)
+        self.algorithm = algorithms.create(name, **hyper)
         topology = graphs.make(graph, AGENTS, stochastic=algorithms.get(name).stochastic)
         network = Network(
             topology,

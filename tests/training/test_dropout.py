@@ -26,7 +26,7 @@ def run(devices, steps=2):
     """What each agent's kernel changes by in each step, from equal models and on equal images."""
     network, plan = Network(graphs.make("ring", 4), devices=devices), parallel.Plan(devices)
     # Without gossip: what differs between agents comes of their masks.
-    algorithm, objective = algorithms.make("isolated"), Objective(CLASSES)
+    algorithm, objective = algorithms.create("isolated"), Objective(CLASSES)
     model = Dropping()
     made = training.make_step(model, algorithm, network, objective, lambda t: jnp.float32(0.1))
     key = jax.random.key(3)

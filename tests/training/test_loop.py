@@ -53,7 +53,7 @@ def evaluation(state):
 def first_state(agents):
     """All runs start from it, as no loss here has a memory; to draw it takes longer than to train."""
     network = Network(graphs.make("full", agents))
-    algorithm = algorithms.make("dsgd", weight_decay=0.0)
+    algorithm = algorithms.create("dsgd", weight_decay=0.0)
     objective = training.Objective(CLASSES)
     return training.init_state(MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
 
@@ -64,7 +64,7 @@ class Experiment:
     def __init__(self, dataset, split, *, lr=0.1, augmentation=none, objective=None):
         self.traces, self.rows, self.steps = 0, [], []
         network = Network(graphs.make("full", split.agents))
-        algorithm = algorithms.make("dsgd", weight_decay=0.0)
+        algorithm = algorithms.create("dsgd", weight_decay=0.0)
         objective = objective or training.Objective(CLASSES)
         step = training.make_step(MODEL, algorithm, network, objective, lambda t: lr)
         self.feed = InMemory(dataset, split, BATCH, SEED)

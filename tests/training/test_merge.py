@@ -201,7 +201,7 @@ def test_averages_are_gossip_before_the_step_and_exact_from_it_on(devices, gossi
     "name, rate", [("choco-sgd", 0.1), ("dsgdm-n", AveragingRate(0.1, 1.5, 4)), ("adagossip", 0.1)]
 )
 def test_an_exact_average_is_one_whatever_the_gossip_rate(name, rate):
-    algorithm = algorithms.make(name, gossip_rate=rate)
+    algorithm = algorithms.create(name, gossip_rate=rate)
     x = jnp.arange(24.0).reshape(4, SIZE) ** 2
     state = first_state(algorithm, x, Network(RING))
     if name == "adagossip":  # Whose rate is 1 as long as it knows of no second moment.

@@ -23,7 +23,7 @@ LR, BETA, DECAY = 0.1, 0.9, 1e-2
 def build(agents, objective, name="qg-dsgdm-n", graph=None, lr=LR, **hyper):
     """A jitted step and a state in which agents already differ."""
     hyper = {"weight_decay": DECAY} | hyper
-    algorithm = algorithms.make(name, **hyper)
+    algorithm = algorithms.create(name, **hyper)
     graph = graph if graph is not None else graphs.make("ring", agents)
     network = Network(graph)
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: lr)
@@ -262,7 +262,7 @@ def test_one_compilation_a_run_with_a_changing_rate_and_padding():
         traces += 1
         return jnp.where(t > 2, 0.01, 0.1)
 
-    algorithm = algorithms.make("qg-dsgdm-n")
+    algorithm = algorithms.create("qg-dsgdm-n")
     network = Network(graphs.make("ring", 4))
     objective = Objective(CLASSES, 0.1, 0.1)
     state = training.init_state(MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
@@ -283,7 +283,7 @@ def everything(state):
 def skipping():
     """A step that may not be taken, the plain one, and a state with memory of every kind."""
     objective = Objective(CLASSES, 0.1, 0.1, feature_losses=(("prototype", 0.1),))
-    algorithm = algorithms.make("qg-dsgdm-n")
+    algorithm = algorithms.create("qg-dsgdm-n")
     network = Network(graphs.make("ring", 4), compressor=compression.SIGN)
     state = training.init_state(MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
     plain = training.make_step(MODEL, algorithm, network, objective, lambda t: LR)
@@ -334,7 +334,7 @@ def test_a_step_whose_update_overflows_is_not_taken_either():
 )
 def test_after_a_first_step_that_was_skipped_everyone_still_knows_the_start(settings):
     """At learning rate 0 nothing may move, whatever is sent late or compressed."""
-    algorithm, objective = algorithms.make("dsgd", weight_decay=0.0), Objective(CLASSES)
+    algorithm, objective = algorithms.create("dsgd", weight_decay=0.0), Objective(CLASSES)
     network = Network(graphs.make("ring", 5), **settings)
     step = training.make_step(MODEL, algorithm, network, objective, lambda t: 0.0)
     start = training.init_state(MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
@@ -351,7 +351,10 @@ def test_after_a_first_step_that_was_skipped_everyone_still_knows_the_start(sett
 
 def test_who_is_offline_keeps_everything_and_has_seen_nothing():
     objective = Objective(CLASSES, 0.1, feature_losses=(("prototype", 0.1),))
-    algorithm, faults = algorithms.make("qg-dsgdm-n"), Faults(offline=0.5, offline_length=2, seed=3)
+    algorithm, faults = (
+        algorithms.create("qg-dsgdm-n"),
+        Faults(offline=0.5, offline_length=2, seed=3),
+    )
     network = Network(graphs.make("ring", 4), faults=faults)
     state = training.init_state(MODEL, algorithm, network, objective, IMAGE, jax.random.key(0))
     step = jax.jit(training.make_step(MODEL, algorithm, network, objective, lambda t: LR))
@@ -374,7 +377,7 @@ def test_who_is_offline_keeps_everything_and_has_seen_nothing():
 
 
 def test_models_that_a_method_does_not_send_are_sent_once_for_losses_and_cross_gradients():
-    inner = algorithms.make("isolated")
+    inner = algorithms.create("isolated")
     own = inner._replace(combine=lambda grads, cross, state, talk: (grads, state))
     objective, network = Objective(CLASSES, lambda_m=0.1), Network(graphs.make("ring", 4))
     state = training.init_state(MODEL, own, network, objective, IMAGE, jax.random.key(0))

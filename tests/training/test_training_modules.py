@@ -31,7 +31,7 @@ class OwnNetwork(nn.Module):
 
 
 def build(model=None, name="qg-dsgdm-n", objective=None, **options):
-    algorithm = algorithms.make(name)
+    algorithm = algorithms.create(name)
     network = Network(graphs.make("ring", AGENTS, stochastic=algorithms.get(name).stochastic))
     objective = objective or Objective(CLASSES, 0.1, 0.1)
     model = model or OwnNetwork()

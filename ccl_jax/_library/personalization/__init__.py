@@ -8,4 +8,4 @@ the class frequencies, and `tuning`. `passes` applies the model, and `function` 
 from ccl_jax._library.personalization.function import personalize
 from ccl_jax._library.personalization.selection import NOT_PRIVATE, PersonalModel, adapt
 
-__all__ = ["NOT_PRIVATE", "PersonalModel", "adapt", "personalize"]
+__all__ = ["personalize"]

@@ -8,10 +8,4 @@ hub/, tfds             the Hugging Face Hub and TensorFlow Datasets
 file_names, spelling   the handling of names that all readers share
 """
 
-from ccl_jax import _lazy
 from ccl_jax.data.sets import digits, elpv, hub, own, photographs, published
-
-__all__ = ["digits", "elpv", "hub", "own", "photographs", "published"]
-
-
-_lazy.attach(__name__)

@@ -13,5 +13,3 @@ from ccl_jax.runs.personal._phase import (
     is_pending,
     note_if_memorized,
 )
-
-__all__ = ["ENTRY", "NOT_PRIVATE", "Personal", "add", "compute", "is_pending", "note_if_memorized"]

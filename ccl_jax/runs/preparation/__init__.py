@@ -9,13 +9,12 @@ provenance                  versions and checksums, which a resumed run must mat
 known_problems              warnings about settings that train badly
 """
 
-from ccl_jax import _lazy
-from ccl_jax.runs.preparation._speeds import may_name_clients  # noqa: F401
+from ccl_jax.runs.preparation._speeds import may_name_clients
 from ccl_jax.runs.preparation._workdir import as_begun, check_directory, more_epochs, new_workdir
 from ccl_jax.runs.preparation.building import (
     Run,
     build,
-    build_with_objects,  # noqa: F401
+    build_with_objects,
     check_settings,
     make_model,
     make_plan,
@@ -27,23 +26,4 @@ from ccl_jax.runs.preparation.building import (
     request_devices,
 )
 
-__all__ = [
-    "Run",
-    "as_begun",
-    "build",
-    "check_directory",
-    "check_settings",
-    "make_model",
-    "make_plan",
-    "make_topology",
-    "more_epochs",
-    "new_workdir",
-    "precision",
-    "prepare",
-    "prepare_memory",
-    "rebuild",
-    "request_devices",
-]
-
-
-_lazy.attach(__name__)
+__all__ = ["Run", "prepare"]

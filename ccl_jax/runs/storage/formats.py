@@ -84,6 +84,12 @@ def of(settings: Mapping[str, Any]) -> int:
     return found
 
 
+def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns stored settings without `pack_seeds`, which had no effect on a run."""
+    of(stored)
+    return {name: value for name, value in stored.items() if name != "pack_seeds"}
+
+
 def progress(value: Mapping[str, Any]) -> dict[str, Any]:
     """What progress.json says, as today's would."""
     totals = dict(value["totals"])

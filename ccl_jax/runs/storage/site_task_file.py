@@ -51,8 +51,7 @@ def read(directory: RunDirectory) -> SiteTaskFile:
         content = SiteTaskFile(**directory.read_json(NAME))
     except (TypeError, ValueError):
         raise ValueError(f"{directory.path / NAME} is damaged. Restore it.") from None
-    formats.of(content.settings)
-    return content
+    return content._replace(settings=formats.settings(content.settings))
 
 
 def write_models(directory: RunDirectory, own: Variables, consensus: Variables, row: Row) -> None:

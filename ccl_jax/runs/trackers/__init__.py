@@ -1,7 +1,6 @@
 """Experiment trackers, for `--track`; one a file, `base` the contract."""
 
 # First, so that a tracker written as an extension also works as a module of this package.
-from ccl_jax import _lazy
 from ccl_jax.runs.trackers.base import (
     REGISTRY,
     Tracked,
@@ -17,19 +16,4 @@ from ccl_jax.runs.trackers.mlflow import MLflow
 from ccl_jax.runs.trackers.tensorboard import EventFile, TensorBoard
 from ccl_jax.runs.trackers.wandb import WandB
 
-__all__ = [
-    "REGISTRY",
-    "EventFile",
-    "MLflow",
-    "TensorBoard",
-    "Tracked",
-    "Tracker",
-    "Trackers",
-    "WandB",
-    "check_installed",
-    "numbers",
-    "register",
-]
-
-
-_lazy.attach(__name__)
+__all__ = ["Tracker", "register"]

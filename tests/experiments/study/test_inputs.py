@@ -18,7 +18,7 @@ CANNOT_AFFECT_RESULTS = {
         "data_dir download mirror verify_checksums max_unreadable"
     ),
     "divide the computation, which changes at most the rounding": (
-        "devices batch_devices spmd chunk_steps compile_cache workers pack_seeds coordinator "
+        "devices batch_devices spmd chunk_steps compile_cache workers coordinator "
         "num_processes process_id distributed join_seconds agents_at_once"
     ),
     "select the output": (

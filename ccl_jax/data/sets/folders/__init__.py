@@ -9,7 +9,6 @@ rule can read.
 `find_in_folders` convert it to training and test images, and `find_all` to images for prediction.
 """
 
-from ccl_jax import _lazy
 from ccl_jax.data.sets.folders._files import CONTACT_SHEET
 from ccl_jax.data.sets.folders._images import FolderImages, Found
 from ccl_jax.data.sets.folders._manifest import Manifest, Row
@@ -30,29 +29,3 @@ from ccl_jax.data.sets.folders._settings import FOLDERS, NONE, Ambiguous, Layout
 from ccl_jax.data.sets.folders._template import read_template as read_template
 from ccl_jax.data.sets.folders._trials import template_advice as template_advice
 from ccl_jax.data.sets.folders._validate import SHARED_TESTS as SHARED_TESTS
-
-__all__ = [
-    "CONTACT_SHEET",
-    "FOLDERS",
-    "NONE",
-    "Ambiguous",
-    "FolderImages",
-    "Found",
-    "Layout",
-    "Manifest",
-    "NothingSaid",
-    "Row",
-    "find",
-    "find_all",
-    "find_in_folders",
-    "find_published",
-    "find_site",
-    "find_sites",
-    "for_partition",
-    "read_manifest",
-    "site_folders",
-    "write_csv",
-]
-
-
-_lazy.attach(__name__)

@@ -24,7 +24,7 @@ def load_hub(request: Request) -> Dataset:
     writer_id has the users.
     """
     try:
-        from huggingface_hub import get_cached_repo_tree  # noqa: F401 (new in version 1.23)
+        from huggingface_hub import get_cached_repo_tree
     except ImportError as error:
         raise ValueError(
             f"{request.name} needs huggingface_hub 1.23 or later: run `pip install -U huggingface_hub`."

@@ -1,1 +1,0 @@
-../../f8f7ed5c/examples/gpt2_text.py

@@ -1,1 +1,0 @@
-../26427b1/ccl_in_ten_minutes.py

@@ -1,1 +1,0 @@
-../26427b1/your_own_algorithm.py

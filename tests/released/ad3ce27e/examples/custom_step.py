@@ -1,1 +1,0 @@
-../../49ae896d/examples/custom_step.py

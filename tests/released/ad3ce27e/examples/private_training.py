@@ -1,1 +1,0 @@
-../../e3ae6277/examples/private_training.py

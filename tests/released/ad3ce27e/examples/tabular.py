@@ -1,1 +1,0 @@
-../../49ae896d/examples/tabular.py

@@ -1,1 +1,0 @@
-../../689b4683/examples/three_sites.py

@@ -1,1 +1,0 @@
-../49ae896d/ccl_in_ten_minutes.py

@@ -1,1 +1,0 @@
-../49ae896d/your_own_algorithm.py

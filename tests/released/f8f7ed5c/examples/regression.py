@@ -1,1 +1,0 @@
-../../753723fb/examples/regression.py

@@ -1,1 +1,0 @@
-../753723fb/your_own_algorithm.py
