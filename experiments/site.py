@@ -25,8 +25,6 @@ docs/sites.md describes the setup, and docs/site_reference.md lists what other s
 """
 
 import dataclasses
-import ipaddress
-import socket
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -42,7 +40,7 @@ from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import seeds_table
-from ccl_jax.sites import authority, identity
+from ccl_jax.sites import identity
 from ccl_jax.sites.driver import absences, step_times
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import (
@@ -71,13 +69,10 @@ _WITHOUT = (
     *("domain", "feature_shift", "label_noise", "train_samples", "test_samples"),
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
     *("devices", "batch_devices", "spmd", "distributed", "baseline"),
-    "eval_all_agents",
+    *("coordinator", "num_processes", "process_id", "join_seconds", "eval_all_agents"),
     *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
-
-# Settings that suit the images unless they are given; a run that is resumed keeps its own.
-_CHOSEN = {"epochs", "batch_size", "eval_every"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -88,7 +83,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     connection_flags.define(values)
     site_flags.define_settings(values, SETTINGS)
-    connection_flags.explain_coordinator(values)
     values["workdir"].help = "run directory; default: runs/NAME with --name, otherwise a new one"
 
     def body() -> None:
@@ -105,10 +99,8 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         site_task.run(given | at_site, connecting, simulate)
         return
     is_simulation = simulate is not None
-    if is_simulation and given.keys() & {"coordinator", "data_dir"}:
-        raise ValueError(
-            "--simulate cannot be combined with --coordinator or --data_dir. Remove them."
-        )
+    if is_simulation and "data_dir" in given:
+        raise ValueError("--simulate cannot be combined with --data_dir. Remove one of them.")
     if is_simulation and connecting.get("serve"):
         raise ValueError("--serve cannot be combined with --simulate. Remove one of them.")
     if is_simulation:
@@ -120,16 +112,13 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         saved, was_simulation = _saved_settings(workdir)
         if "site_batch_size" in saved:
             connecting = {"site_batch_size": saved.pop("site_batch_size")} | connecting
-        is_simulation |= was_simulation and "coordinator" not in given and "sites" not in connecting
-        given, connecting = connection_flags.with_saved(workdir, saved | given, connecting)
+        is_simulation |= was_simulation and "sites" not in connecting
+        given, connecting = saved | given, connection_flags.with_saved(workdir, connecting)
     file = connection_flags.read_site_file(given, connecting)
     if file is not None and file.topology is not None:
         given["topology"] = file.topology
-    if not is_simulation:
-        addresses = (
-            [entry.address for entry in file.entries] if file else [given.get("coordinator")]
-        )
-        sharing.share_if_local(addresses)
+    if file is not None and not is_simulation:
+        sharing.share_if_local([entry.address for entry in file.entries])
     config = dataclasses.replace(USUAL, **given)
     if is_simulation and not connecting.get("check"):
         names = file and [entry.name for entry in file.entries]
@@ -149,15 +138,16 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         action = _print_check if connecting.get("check") else _train_with_site_file
         config = _with_defaults(config, given.keys(), may_fall_back=False)
         action(config, connection, "epochs" not in given)
+    elif config.resume:
+        raise ValueError(
+            f"{config.workdir} does not record a site file. Pass --sites and --name (see "
+            "docs/sites.md). If the run began with --coordinator, choose names whose alphabetical "
+            "order is that of --process_id."
+        )
     else:
-        connection_flags.require_coordinator(config)
-        if not connecting.get("unencrypted") and not connecting.get("certificates"):
-            check_private(config.coordinator or "")
-        folder = connecting.get("certificates")
-        certificates = authority.read(Path(folder)) if folder else None
-        _data_dir(config)  # Report a missing flag before the backbone is downloaded.
-        _join(
-            _with_defaults(config, given.keys()), _CHOSEN - given.keys(), certificates, connecting
+        raise ValueError(
+            "--sites is required. Pass the site file (see docs/sites.md) with --name at every site, or "
+            "pass --simulate=DIR to train on one machine."
         )
 
 
@@ -268,12 +258,6 @@ def _train_here(
 
 def _train_with_site_file(config: Config, connection: Connection, choose_epochs: bool) -> None:
     (dataset,) = description.read(config, [_data_dir(config)])
-    _train_connected(config, dataset, connection, choose_epochs)
-
-
-def _train_connected(
-    config: Config, dataset: Dataset, connection: Connection, choose_epochs: bool
-) -> None:
     with real_site.prepared(config, dataset, connection, choose_epochs) as (run, execute):
         _execute(run, [dataset], execute)
 
@@ -344,76 +328,6 @@ def _data_dir(config: Config) -> Path:
     if config.data_dir is None:
         raise ValueError("--data_dir is required. Pass the folder with this site's images.")
     return Path(config.data_dir)
-
-
-def is_private(address: str) -> bool:
-    """Whether an address is one of a private network, such as Tailscale's, not of the Internet."""
-    return not ipaddress.ip_address(address.partition("%")[0]).is_global
-
-
-def check_private(coordinator: str) -> None:
-    """Raises ValueError if HOST:PORT is on a public network, where strangers could join."""
-    host = coordinator.rpartition(":")[0].strip("[]")
-    try:
-        found = [str(entry[4][0]) for entry in socket.getaddrinfo(host, None)]
-    except OSError:
-        return  # Who joins it says so.
-    if public := [address for address in found if not is_private(address)]:
-        raise ValueError(
-            f"The coordinator {host} has the public address {public[0]}, but without certificates "
-            "anyone who reaches it can join. Use --sites (see docs/sites.md), pass --certificates, or "
-            "accept the risk with --unencrypted."
-        )
-
-
-def join(config: Config, free: set[str], secured_by: authority.Certificates | None) -> None:
-    """Finds the other sites through `config.coordinator`, and trains this site's agents with theirs.
-
-    `config.agents` are those of one site; `free` has the names of settings that were not given.
-    """
-    folder = {"certificates": str(secured_by.cert.parent)} if secured_by else {}
-    _join(config, free, secured_by, folder)
-
-
-def _join(
-    config: Config,
-    free: set[str],
-    certificates: authority.Certificates | None,
-    connecting: Mapping[str, Any],
-) -> None:
-    _data_dir(config)
-    coordinator = config.coordinator or ""
-    host, address = coordinator.rpartition(":")[0], hosts.own_address(coordinator)
-    local = (address or "").startswith("127.") and host not in ("localhost", "127.0.0.1")
-    if config.process_id == 0 and local:
-        raise ValueError(
-            f"{host} resolves to {address} on this machine, which other machines cannot reach. Pass "
-            "this machine's network address as --coordinator at every site."
-        )
-    config = _as_begun(config, free)
-    connection, dataset = real_site.from_coordinator(config, certificates)
-    if certificates is None:
-        hosts.note(
-            "warning: The connections are encrypted, but the other sites have not proved their "
-            "identity. Use --sites unless you trust everyone on this network."
-        )
-    connection = connection_flags.with_options(connection, config, connecting)
-    _train_connected(config, dataset, connection, "epochs" in free)
-
-
-def train(config: Config, places: Sequence[Path], names: Sequence[str], free: set[str]) -> None:
-    """Trains the sites whose images are in `places`, in this process; the rest is as for `join`."""
-    config = _as_begun(config, free)
-    _train_here(config, description.read(config, places), names, "epochs" in free)
-
-
-def _as_begun(config: Config, free: set[str]) -> Config:
-    """A resumed run keeps the values that were chosen for the settings in `free`."""
-    if not (config.resume and config.workdir):
-        return config
-    directory = RunDirectory(config.workdir)
-    directory.settings()  # Raises where there is none.
-    return preparation.as_begun(config, directory, sorted(free))
 
 
 if __name__ == "__main__":

@@ -194,7 +194,7 @@ def test_the_index_lists_every_example_with_its_command():
     for first, *cells in rows(INDEX.read_text()):
         if link := re.fullmatch(r"\[(.+)\]\(\1\)", first):
             listed[link[1]] = cells
-    files = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*.sh")]
+    files = list(ROOT.glob("examples/*.py"))
     assert sorted(listed) == sorted(path.name for path in files)
     sources = "".join(path.read_text() for path in files)
     for name, cells in listed.items():

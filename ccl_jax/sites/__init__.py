@@ -10,4 +10,4 @@ The package has three layers, and each imports only those below it:
 """
 
 # The commands use these modules to create and read keys and site files.
-from ccl_jax.sites._transport import authority, identity, site_file
+from ccl_jax.sites._transport import identity, site_file

@@ -30,14 +30,10 @@ _TEXTS = {
     "listen": "local HOST:PORT to listen on; default: the port of this site's address",
     "proxy": "HTTP proxy through which this site dials its neighbours, as http://HOST:PORT or "
     "http://USER:PASSWORD@HOST:PORT; the password is not saved",
-    "certificates": "with --coordinator: folder with cert.pem, key.pem and ca.pem, which authenticate "
-    "the sites",
     "site_batch_size": site_batch_flag.HELP,
 }
-_PATHS = ("sites", "key", "certificates")
-
-# The settings of a Config that connect sites without a site file.
-_COORDINATOR = ("coordinator", "num_processes", "process_id")
+_PATHS = ("sites", "key")
+_NAMES = (*_TEXTS, "check", "serve", "patience", "min_sites")
 
 
 def define(values: flags.FlagValues) -> None:
@@ -58,22 +54,11 @@ def define(values: flags.FlagValues) -> None:
         "majority; default: wait for all sites"
     )
     flags.DEFINE_integer("min_sites", None, text, flag_values=values)
-    text = "with --coordinator: allow a public address without --certificates; TLS stays on"
-    flags.DEFINE_bool("unencrypted", False, text, flag_values=values)
-
-
-def explain_coordinator(values: flags.FlagValues) -> None:
-    """Replaces the help of settings that mean something else in a cluster."""
-    values[
-        "coordinator"
-    ].help = "HOST:PORT of site 0, through which sites without --sites find each other"
-    values["join_seconds"].help = "seconds to wait for all sites to connect to --coordinator"
 
 
 def given(values: flags.FlagValues) -> dict[str, Any]:
     """Returns the flags that were passed."""
-    names = (*_TEXTS, "check", "serve", "patience", "min_sites", "unencrypted")
-    passed: dict[str, Any] = {name: values[name].value for name in names if values[name].present}
+    passed: dict[str, Any] = {name: values[name].value for name in _NAMES if values[name].present}
     check_options(passed.get("patience", PATIENCE_SECONDS), passed.get("listen"))
     if passed.get("check") and passed.get("serve"):
         raise ValueError("--check cannot be combined with --serve. Remove one of them.")
@@ -89,18 +74,12 @@ def run_directory(settings: Mapping[str, Any], connecting: Mapping[str, Any]) ->
     return {"workdir": str(workdir), "resume": has_run and settings.get("resume", True)}
 
 
-def with_saved(
-    workdir: Path, settings: Mapping[str, Any], connecting: Mapping[str, Any]
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Adds the saved flags of a resumed site, unless it is now connected in the other way."""
+def with_saved(workdir: Path, connecting: Mapping[str, Any]) -> dict[str, Any]:
+    """Adds the saved flags of a resumed site, except those that the command no longer has."""
     saved = run_identity.saved_flags(RunDirectory(workdir))
-    has_switched = "coordinator" in settings if "sites" in saved else "sites" in connecting
-    if has_switched:
-        saved = {}
     if saved.get("patience", 0) is None:  # JSON has no infinity.
         saved["patience"] = math.inf
-    saved_settings = {name: saved.pop(name) for name in _COORDINATOR if name in saved}
-    return saved_settings | dict(settings), saved | dict(connecting)
+    return {name: saved[name] for name in _NAMES if name in saved} | dict(connecting)
 
 
 def read_site_file(
@@ -113,8 +92,6 @@ def read_site_file(
         ):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
-    for name in sorted({*settings, *connecting} & {*_COORDINATOR, "certificates", "unencrypted"}):
-        raise ValueError(f"--{name} cannot be combined with --sites. Remove --{name}.")
     file = site_file.read(Path(connecting["sites"]))
     topology = file.topology or settings.get("topology", "")
     if settings.get("topology", topology) != topology:
@@ -140,17 +117,12 @@ def connection(
     default = default_key_path(Path(connecting["sites"]), connecting["name"])
     connecting = {"key": str(default), **connecting}
     found = from_site_file(file, connecting["name"], Path(connecting["key"]), config.agents)
-    return with_options(found, config, connecting)
-
-
-def with_options(found: Connection, config: Config, connecting: Mapping[str, Any]) -> Connection:
-    """Adds this site's own options to a connection, and the flags to save for --resume."""
+    if config.resume:
+        found = run_identity.with_saved_agents(found, RunDirectory(config.workdir or ""))
     saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if "proxy" in saved:
         saved["proxy"] = without_password(saved["proxy"])
-    if config.coordinator:
-        saved |= {name: getattr(config, name) for name in _COORDINATOR}
     patience = connecting.get("patience", PATIENCE_SECONDS)
     return dataclasses.replace(
         found,
@@ -160,19 +132,4 @@ def with_options(found: Connection, config: Config, connecting: Mapping[str, Any
         min_sites=connecting.get("min_sites"),
         proxy=proxy_of(connecting.get("proxy")),
         site_batch_size=site_batch_flag.of_real_site(connecting.get("site_batch_size")),
-    )
-
-
-def require_coordinator(config: Config) -> None:
-    """Raises ValueError for a real site that has neither --sites nor --coordinator."""
-    if config.coordinator is not None:
-        return
-    if config.resume:
-        raise ValueError(
-            "The run directory does not record how this site was connected. Pass --sites and --name "
-            "again, or --coordinator, --num_processes, --process_id and any --certificates."
-        )
-    raise ValueError(
-        "--sites is required. Pass the site file (see docs/sites.md) with --name at every site, or "
-        "pass --simulate=DIR to train on one machine."
     )

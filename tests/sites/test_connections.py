@@ -47,12 +47,12 @@ class Sites:
         return Node(entries or self.entries, site, key or self.keys[site], process, listen, proxy)
 
     def neighbors(self, node, patience=60, rejoining=None):
-        neighbors = Neighbors(node, self.graph, patience, False, self.notes.append)
+        neighbors = Neighbors(node, self.graph, patience, self.notes.append)
         neighbors.start({}, rejoining)
         return neighbors
 
-    def start(self, node, facts="facts", stops_together=False):
-        neighbors = Neighbors(node, self.graph, 0, stops_together, self.notes.append)
+    def start(self, node, facts="facts"):
+        neighbors = Neighbors(node, self.graph, 0, self.notes.append)
         return Start(node, neighbors, {"facts": facts}, self.notes.append)
 
 
@@ -263,15 +263,6 @@ def test_a_site_that_is_started_twice_is_named(monkeypatch):
         with sites.node(0, listen=elsewhere) as second, pytest.raises(ValueError, match="twice"):
             sites.start(second).wait_for_entries()
         assert first.process.links[1].connection is connection
-
-
-def test_a_site_that_never_connects_after_the_coordinator_is_not_told_to_resume():
-    """A firewall may allow the coordinator's port, but not the random ports of the links."""
-    sites = Sites()
-    with sites.node(0) as node:
-        start = sites.start(node, stops_together=True)
-        with pytest.raises(ConnectionError, match=r"No connection to b .* uses random ports"):
-            start.wait_for_entries()
 
 
 @pytest.mark.parametrize("tolerates_loss", [False, True])

@@ -92,7 +92,7 @@ MISTAKES = {
     "cannot be read (No such file": (str, ["--sites=none.toml", "--name=berlin"]),
     "does not match the certificate of berlin": (str, [*BERLIN, "--key=lyon.key"]),
     "is not an unencrypted private key": (str, [*BERLIN, "--key=berlin.toml"]),
-    "--coordinator cannot be combined": (str, [*BERLIN, "--coordinator=127.0.0.1:1"]),
+    "Unknown command line flag 'coordinator'": (str, [*BERLIN, "--coordinator=127.0.0.1:1"]),
     "--patience must be at least 0": (str, [*BERLIN, "--patience=-1"]),
     "--data_dir is required": (str, BERLIN),
     "is not a valid TOML file": (lambda text: text[:-30], BERLIN),
@@ -132,7 +132,7 @@ def test_the_check_passes_if_all_sites_run_it(text, capsys):
 
 def test_infinite_patience_is_saved(tmp_path):
     RunDirectory(tmp_path).write_json("site.json", {"flags": {"sites": "x", "patience": math.inf}})
-    assert connection_flags.with_saved(tmp_path, {}, {})[1]["patience"] == math.inf
+    assert connection_flags.with_saved(tmp_path, {})["patience"] == math.inf
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,6 @@ REFUSED = {
         [],
         "--sites is required. Pass the site file",
     ),
-    "no images": (["--coordinator=127.0.0.1:1"], "Pass the folder with this site's images"),
     "partition": (["--partition=iid"], "Unknown command line flag 'partition'"),
     "no folder": (["--simulate=missing"], "missing contains 0 folders"),
     "no sites": (["--simulate=."], ". contains 0 folders, but a simulation needs at least two"),
@@ -126,10 +125,3 @@ def test_a_simulation_is_resumed_with_its_directory_alone(seeds, data, tmp_path)
     assert site.main(["site", f"--workdir={tmp_path}", "--resume", "--epochs=2"]) == 0
     stored = [json.loads(file.read_text()) for file in tmp_path.rglob("summary.json")]
     assert [(summary["agents"], summary["epochs"]) for summary in stored] == [(6, 2)] * seeds
-
-
-def test_private_networks_are_known_by_their_addresses():
-    """Of loopback, home and company networks, WireGuard's usual ones, and those of Tailscale."""
-    private = ("127.0.0.1", "10.77.0.1", "172.16.0.9", "192.168.1.4", "100.100.2.3", "fd00::1")
-    assert all(map(site.is_private, private))
-    assert not site.is_private("100.128.0.1") and not site.is_private("172.32.0.1")

@@ -18,6 +18,4 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   session        the protocol of one connection
   node           one site's gRPC server and clients
   diagnosis      the reason why a neighbour cannot be reached
-  rendezvous     the setup of a run that is started with --coordinator instead of a site file
-  authority      the certificates that protect the rendezvous
 """

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from cryptography import x509
 
-from ccl_jax.sites._transport import authority, identity, node, site_file
+from ccl_jax.sites._transport import identity, node, site_file
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.proxy import LoginError, Proxy, ProxyError
+from ccl_jax.sites._transport.proxy import LoginError, Proxy, ProxyError, reason_of
 from ccl_jax.sites._transport.site_file import Entry
 
 _TIMEOUT_SECONDS = 5
@@ -100,7 +100,7 @@ def check_proxy(site: Node, has_begun: bool = False) -> None:
 
 
 @contextlib.contextmanager
-def key_file(key: bytes, certificate: x509.Certificate) -> Iterator[Path]:
+def _key_file(key: bytes, certificate: x509.Certificate) -> Iterator[Path]:
     """Writes a key and its certificate to a private temporary file, because `ssl` only reads files."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "identity.pem"
@@ -128,7 +128,7 @@ def _handshake_problem(own: Entry, key: bytes, other: Entry, proxy: Proxy | None
     # The certificate is compared below, and this connection carries no data.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    with key_file(key, own.certificate) as path:
+    with _key_file(key, own.certificate) as path:
         context.load_cert_chain(path)
     with _connect(other.address or "", proxy) as connection:
         try:
@@ -166,4 +166,4 @@ def _connect(address: str, proxy: Proxy | None) -> socket.socket:
 def _reason(error: OSError) -> str:
     if isinstance(error, TimeoutError):
         return f"no answer within {_TIMEOUT_SECONDS} seconds"
-    return authority.reason(error)
+    return reason_of(error)

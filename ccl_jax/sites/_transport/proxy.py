@@ -14,7 +14,7 @@ import socket
 import urllib.parse
 from typing import Any
 
-from ccl_jax.sites._transport import authority, site_file
+from ccl_jax.sites._transport import site_file
 
 # Saved flags and printed commands have this instead of the password; see `launcher.without_password`.
 _HIDDEN_PASSWORD = "***"
@@ -82,7 +82,7 @@ class Proxy:
             place = site_file.split_address(self.address)
             connection = socket.create_connection(place, timeout_seconds)
         except OSError as error:
-            reason = "no answer" if isinstance(error, TimeoutError) else authority.reason(error)
+            reason = "no answer" if isinstance(error, TimeoutError) else reason_of(error)
             raise ProxyError(
                 f"The proxy at {self.address} is unreachable ({reason}). Check the host and the port in "
                 "--proxy."
@@ -155,3 +155,9 @@ def parse(url: Any) -> Proxy:
         return Proxy(address)
     credentials = urllib.parse.unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
     return Proxy(address, f"Basic {base64.b64encode(credentials).decode()}")
+
+
+def reason_of(error: OSError) -> str:
+    """Returns the explanation of OpenSSL or of the system, without error numbers."""
+    text = getattr(error, "reason", None) or error.strerror or "connection closed"
+    return str(text).lower().replace("_", " ")

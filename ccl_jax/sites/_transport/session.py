@@ -22,11 +22,9 @@ BYE       ends it because the sender is interrupted or has failed.
 """
 
 import collections
-import contextlib
 import dataclasses
 import io
 import secrets
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -73,7 +71,7 @@ class Process:
       times: The times that the sites have reported.
       failure: An error that ends this process, which the training thread raises.
       departure: The reason why this process leaves, if the neighbours must learn of it.
-      farewells: By name, the signal that has stopped a neighbour, or 0 if it left after an error.
+      farewells: The names of the neighbours that have announced that they leave.
       verdicts: The outcome of the last handshake by name: a problem, or None.
       instance: A random name of this process, which distinguishes a restart from a reconnection.
       peer_settings: By name, the settings that a neighbour has sent to a check.
@@ -91,7 +89,7 @@ class Process:
     saved_step: int = 0
     failure: Exception | None = None
     departure: Failure | None = None
-    farewells: dict[str, int] = dataclasses.field(default_factory=dict)
+    farewells: set[str] = dataclasses.field(default_factory=set)
     verdicts: dict[str, str | None] = dataclasses.field(default_factory=dict)
     instance: str = dataclasses.field(default_factory=lambda: secrets.token_hex(8))
     started_at: float = dataclasses.field(default_factory=time.monotonic)
@@ -349,7 +347,7 @@ class Session:
         process.log(
             f"Connected to {link.name} ({self._peer}), process {frames.printable(instance)}."
         )
-        process.farewells.pop(link.name, None)
+        process.farewells.discard(link.name)
         if process.departure is not None:
             self.send(Kind.FAILED, **process.departure._asdict())
             return
@@ -453,7 +451,7 @@ class Session:
     def _on_bye(self, signal: int) -> None:
         cause = "was interrupted" if signal else "has stopped after an error"
         self._process.log(f"{self._link.name} {cause}.")
-        self._process.farewells[self._link.name] = _known_signal(signal)
+        self._process.farewells.add(self._link.name)
         self.end()
 
     def _difference(self, own: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
@@ -476,9 +474,3 @@ class Session:
         else:
             self._process.warn(f"warning: {difference}")
         self.end()
-
-
-def _known_signal(number: int) -> int:
-    with contextlib.suppress(ValueError):
-        return signal.Signals(number)
-    return 0

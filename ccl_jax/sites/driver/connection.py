@@ -28,7 +28,6 @@ class Connection:
       flags: The flags from which this connection was made, which are saved for --resume.
       listen: The local HOST:PORT, if it differs from the site's address.
       patience_seconds: How long to wait for a disconnected neighbour, also in a check.
-      is_temporary: Whether addresses and keys are valid for these processes only.
       min_sites: The size of the smallest group that continues with exact averages; None waits.
       site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
       proxy: The HTTP proxy through which this site dials.
@@ -42,7 +41,6 @@ class Connection:
     flags: dict[str, Any] = dataclasses.field(default_factory=dict)
     listen: str | None = None
     patience_seconds: float = PATIENCE_SECONDS
-    is_temporary: bool = False
     min_sites: int | None = None
     site_batch_size: int | None = None
     proxy: Proxy | None = None

@@ -94,7 +94,7 @@ class Group(Neighbors):
     def __init__(
         self, node: Node, graph: nx.Graph, connection: Connection, note: Callable[[str], None]
     ) -> None:
-        super().__init__(node, graph, connection.patience_seconds, connection.is_temporary, note)
+        super().__init__(node, graph, connection.patience_seconds, note)
         self._connection, self.is_secure = connection, connection.secure_sums
         self.membership, self.is_formed = Membership(), not self.is_secure
         min_sites = connection.min_sites
@@ -256,8 +256,6 @@ class Group(Neighbors):
             )
         if must_change or is_overdue:
             self._raise_if_neighbor_finished()
-        if is_overdue and self.stops_together:
-            raise ConnectionError(self._explain_loss(link))
         if must_change or (is_overdue and self._gives_up):
             raise Regroup
         if not link.is_dropped and not self._gives_up and self._has_failed(link):
@@ -287,7 +285,7 @@ class Group(Neighbors):
         majority = self._smallest_group
         others = self.graph.subgraph(self.graph.nodes - {neighbor})
         remaining = nx.node_connected_component(others, self._node.site)
-        if self._gives_up or self.stops_together or len(remaining) < majority:
+        if self._gives_up or len(remaining) < majority:
             return ""
         return f" To continue without it, restart the other sites with --min_sites={majority}."
 

@@ -138,7 +138,7 @@ class JointSum:
         diagnosis.check_proxy(node)
         self._log.write(f"Starting the sum {self._label!r}.")
         patience_seconds = self._connection.patience_seconds
-        neighbors = _AllSites(node, self._graph, patience_seconds, False, self._log.note)
+        neighbors = _AllSites(node, self._graph, patience_seconds, self._log.note)
         with node, neighbors.delivering_failure():
             try:
                 return self._compute(node, neighbors)

@@ -108,8 +108,7 @@ class Site:
         if has_common_state:
             self.neighbors = Group(self.node, graph, connection, log.note)
         else:
-            waiting = (connection.patience_seconds, connection.is_temporary)
-            self.neighbors = Neighbors(self.node, graph, *waiting, log.note)
+            self.neighbors = Neighbors(self.node, graph, connection.patience_seconds, log.note)
 
     @contextlib.contextmanager
     def joined(self, own: OwnData, prepare: Callable[[Entries], Task]) -> Iterator[Any]:
@@ -172,8 +171,7 @@ class Site:
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
         self._record_result()
-        # With --coordinator, all sites are restarted together, and the others may need the result.
-        if _UNCONFIRMED in summary and not self._connection.is_temporary:
+        if _UNCONFIRMED in summary:
             return summary
         if (result := self._read_result(summary)) is None:
             return summary

@@ -2,13 +2,12 @@
 
 A site waits for a neighbour as long as the two are connected, however slow the neighbour is. If the
 neighbour has been away for longer than the patience since it last completed a step, there are
-three cases:
+two cases:
 
   * A method that tolerates dropped messages continues without the neighbour, and readmits it when it
     returns. A site that has lost all of its neighbours waits instead, because it has probably been cut
     off itself, and would otherwise run ahead of the others. Of two sites, either continues alone.
   * Any other method waits, unless all sites hold the same state; see `group`.
-  * In a run with --coordinator, a restarted site cannot be found again, so all sites save and exit.
 
 A neighbour that has announced a failure needs its operator. A site that would have to wait for it saves,
 passes the failure on and exits: after the patience, or at once if a restart cannot help.
@@ -55,9 +54,6 @@ _DELIVERY_SECONDS = 60
 # The longest time for which a site waits for its neighbours to try a failed run again.
 _RETRY_SECONDS = 60
 
-# A site that fails at the start has no run directory to resume.
-_RESTART_ADVICE = "all sites with --resume, or with a new --workdir if the run had not begun yet"
-
 # A wait is reported after this long, and then again at this interval.
 _FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
 
@@ -99,7 +95,6 @@ class Neighbors(Exchange):
       node: The open node of this site.
       graph: All sites and their links.
       patience_seconds: How long to wait for a disconnected neighbour.
-      stops_together: Whether all sites exit if one is lost.
       note: Shows a line to the user.
 
     Attributes:
@@ -117,12 +112,11 @@ class Neighbors(Exchange):
         node: Node,
         graph: nx.Graph,
         patience_seconds: float,
-        stops_together: bool,
         note: Callable[[str], None],
     ) -> None:
         super().__init__(graph, [node.site])
         self._node, self.process, self._note = node, node.process, note
-        self.patience_seconds, self.stops_together = patience_seconds, stops_together
+        self.patience_seconds = patience_seconds
         self._next = self._awaited = Key(START, 0)
         self._next_note = 0.0
         self.links = node.process.links
@@ -148,9 +142,6 @@ class Neighbors(Exchange):
     def check_before_start(self) -> None:
         """Raises the error, if any, that ends the wait for the other sites."""
         self._raise_if_ended()
-        for link in self.links.values():
-            if self.stops_together and self._is_overdue(link):
-                raise ConnectionError(self._explain_loss(link))
 
     def start(self, run: Mapping[str, Any], rejoining: Rejoining | None = None) -> None:
         """Asks the neighbours for messages.
@@ -236,7 +227,7 @@ class Neighbors(Exchange):
             may_resume = departure.site == self.process.name and not departure.is_final
             return not is_informed or (may_resume and link.has_unsent)
         was_lost = link.outages.instance is not None and link.name not in self.process.farewells
-        may_return = was_lost and not (self.stops_together or self._is_overdue(link))
+        may_return = was_lost and not self._is_overdue(link)
         return may_return and not (is_informed or link.has_peer_finished)
 
     def begin_step(self, step: int) -> None:
@@ -470,8 +461,6 @@ class Neighbors(Exchange):
             )
             self.process.warn(f"warning: {problem}")
             session.refuse(problem)
-        elif self._is_overdue(link) and self.stops_together:
-            raise ConnectionError(self._explain_loss(link))
         elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
             link.drop()
             self._note(
@@ -479,20 +468,6 @@ class Neighbors(Exchange):
                 "since it last completed a step. "
                 f"Continuing without it from step {max(0, self._next.step) + 1}."
             )
-
-    def _explain_loss(self, link: Link) -> str:
-        """Returns the error that ends a run with --coordinator when a neighbour is overdue."""
-        if link.bytes_received:
-            return (
-                f"{link.name} has disconnected, and a run with --coordinator requires all sites. "
-                f"Restart {_RESTART_ADVICE}. With --sites, training can survive a lost site."
-            )
-        return (
-            f"No connection to {link.name} was made within {self.patience_seconds:g} seconds "
-            "(--patience). If it has stopped, see its error message. Otherwise allow all TCP ports "
-            "between the sites, because --coordinator uses random ports, or use --sites, which needs "
-            "only one."
-        )
 
     def _readmit(self, link: Link, step: int) -> None:
         """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
@@ -519,16 +494,6 @@ class Neighbors(Exchange):
             raise Stopped(signal)
         if self.process.failure is not None:
             raise self.process.failure
-        for name, signal in list(self.process.farewells.items()) if self.stops_together else ():
-            if signal:
-                raise Stopped(signal)
-            for link in self.links.values():
-                if link.failure is not None:
-                    self.process.depart(link.failure)
-            raise ConnectionError(
-                f"{name} has stopped; see its error message for the cause. Then restart "
-                f"{_RESTART_ADVICE}."
-            )
 
     def _record_absence(self, neighbor: int) -> None:
         self.record.miss(neighbor, max(0, self._next.step) + 1)

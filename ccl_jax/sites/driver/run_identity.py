@@ -9,6 +9,7 @@ a digest of its examples and labels twice:
     compute it again if it rejoins with an empty directory.
 """
 
+import dataclasses
 import hmac
 import secrets
 from collections.abc import Callable, Mapping, Sequence
@@ -191,6 +192,16 @@ class OwnData:
         ]
         if changes:
             raise changed_data(roster, f": {'; '.join(changes)}")
+
+
+def with_saved_agents(connection: Connection, directory: RunDirectory) -> Connection:
+    """Uses the other sites' numbers of agents in a stored run, which need not be this site's."""
+    record = _read_record(directory, lambda facts: "agents" in facts)
+    if record is None or len(record.roster) != len(connection.entries):
+        return connection
+    agents = [entry["facts"]["agents"] for entry in record.roster]
+    agents[connection.site] = connection.agents[connection.site]
+    return dataclasses.replace(connection, agents=agents)
 
 
 def check_agents(roster: Entries, connection: Connection) -> None:

@@ -230,7 +230,7 @@ class Driver:
         rejoining = Rejoining(
             task.steps, catch_up_steps, lambda: replicas.to_arrays(position.state)
         )
-        self._may_rejoin = may_continue and not neighbors.stops_together
+        self._may_rejoin = may_continue
         neighbors.start(task.shared, rejoining if self._may_rejoin else None)
         if is_restored:
             neighbors.announce_checkpoint(step)

@@ -4,21 +4,18 @@ import contextlib
 import dataclasses
 import hashlib
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from ccl_jax import algorithms, privacy
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation import Run, provenance
 from ccl_jax.settings import AUTO
-from ccl_jax.sites._transport import authority, frames
-from ccl_jax.sites._transport.rendezvous import Rendezvous
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import recovery, run_identity
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
@@ -87,9 +84,7 @@ class LocalSite:
     def build(self, entries: Entries) -> Run:
         """Builds the run for the sites with these entries of the roster."""
         connection, config = self._connection, self._config
-        names = [entry.name for entry in connection.entries]
-        if not connection.is_temporary:
-            names = [f"site {number} ({name})" for number, name in enumerate(names)]
+        names = [f"site {number} ({entry.name})" for number, entry in enumerate(connection.entries)]
         facts = [entry["facts"] for entry in entries]
         known = description.from_facts(config, names, facts, here=[connection.site])
         known = dataclasses.replace(known, keeps_scores=disclosure.keeps_scores(config))
@@ -174,29 +169,6 @@ def make_site(
         is_valid_facts=description.is_valid_facts,
         has_common_state=recovery.has_common_state(method, config.local_steps),
     )
-
-
-def from_coordinator(
-    config: Config, certificates: authority.Certificates | None
-) -> tuple[Connection, Dataset]:
-    """Finds the other sites through process 0, reads this site's images, and compares the settings."""
-    hosts.check_flags(config.coordinator, config.num_processes, config.process_id)
-    assert config.coordinator and config.num_processes and config.process_id is not None
-    place = (config.coordinator, config.num_processes, config.process_id)
-
-    def is_valid(value: Any) -> bool:
-        return frames.has_fields(value, {"agents": int, "settings": dict}) and value["agents"] > 0
-
-    with Rendezvous(*place, config.join_seconds, certificates) as rendezvous:
-        entries = rendezvous.entries()
-        (dataset,) = description.read(config, [Path(config.data_dir or "")])
-        own = {"agents": config.agents, "settings": _settings(config, dataset, with_epochs=True)}
-        values = rendezvous.exchange(own, is_valid)
-    hosts.check_equal({x.name: v["settings"] for x, v in zip(entries, values, strict=True)})
-    agents = [value["agents"] for value in values]
-    return Connection(
-        entries, agents, config.process_id, rendezvous.key, is_temporary=True
-    ), dataset
 
 
 def _settings(config: Config, dataset: Dataset | None, with_epochs: bool) -> dict[str, Any]:
