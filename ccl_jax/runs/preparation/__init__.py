@@ -15,6 +15,7 @@ from ccl_jax.runs.preparation.building import (
     Run,
     build,
     build_with_objects,
+    check_method,
     check_settings,
     make_model,
     make_plan,

@@ -354,6 +354,12 @@ def check_settings(config: Config) -> None:
         _parts.make_parts(config, Objects())
 
 
+def check_method(config: Config) -> None:
+    """Raises ValueError unless the algorithm supports the other settings, such as the graph."""
+    algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
+    _parts.make_parts(config, Objects())
+
+
 def _check_image_settings(config: Config) -> None:
     run_data.check_data_settings(config)
     check_centring(config)
