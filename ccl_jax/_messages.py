@@ -100,15 +100,6 @@ def warn(text: str) -> None:
     warnings.warn(for_reader(text), stacklevel=level)
 
 
-@contextlib.contextmanager
-def as_warning() -> Iterator[None]:
-    """Turns the ValueError of a check into a warning."""
-    try:
-        yield
-    except ValueError as error:
-        warn(str(error))
-
-
 def _spell(flag: re.Match[str], spellings: Spellings) -> str:
     name, value = flag["name"], flag["value"]
     if name in _ONLY_IN_COMMANDS:

@@ -1,6 +1,5 @@
 """Checks the arguments of `make_train_step`, and builds the `StepParts` that implement it."""
 
-import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
@@ -114,8 +113,7 @@ def make_train_step(
         the model can return any pytree.
       topology: A `Topology`, a mixing matrix or a networkx graph.
       algorithm: The name of a registered algorithm; or an Optax optimizer, which every agent applies
-        locally after gossip; or an `Algorithm`. A graph or network that the algorithm does not support
-        is an error for a name, and a warning for the result of `algorithms.create`. An Optax optimizer
+        locally after gossip; or an `Algorithm`. An Optax optimizer
         may be an `optax.MultiSteps`, or may need the value of the loss, like
         `optax.contrib.reduce_on_plateau`. Line searches are not supported.
       learning_rate: A number or an Optax schedule. It is required, except with an Optax optimizer,
@@ -220,15 +218,10 @@ def make_train_step(
     built_algorithm = _build_algorithm(algorithm, options)
     optimizer = options.get("optimizer", algorithm)
     schedule = _make_schedule(learning_rate, optimizer)
-    checking: Any = contextlib.nullcontext
     if isinstance(algorithm, Created):
-        # Earlier releases did not check objects, and their programs must keep running.
         method = dataclasses.replace(algorithm.method, capabilities=algorithm.capabilities)
-        options, checking = dict(algorithm.hyperparameters), _messages.as_warning
-    graph = None
-    with checking():
-        graph = _topology_for(method, topology)
-    graph = graph or _topology_for(None, topology)
+        options = dict(algorithm.hyperparameters)
+    graph = _topology_for(method, topology)
     ranges.check_range("seed", seed, ranges.SEED)
     ranges.check_range("agents_at_once", agents_at_once, ranges.WHOLE_COUNT)
     loss_checks.check_task(loss_fn, num_classes)
@@ -267,13 +260,11 @@ def make_train_step(
         gossip_steps=gossip_steps,
         speeds=speeds,
         secure_sums=secure_sums,
-        checking=checking,
     )
     if privacy is not None:
         private_step.check_algorithm(built_algorithm)
     if method and method.capabilities and method.capabilities.float64:
-        with checking():
-            capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
+        capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
 
     is_optax = isinstance(algorithm, optax.GradientTransformation)
     choices = known_problems.Choices(

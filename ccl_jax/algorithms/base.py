@@ -354,7 +354,7 @@ def create(name: str, **hyperparameters: Any) -> Algorithm:
 
     Returns:
       The `Algorithm`. Its attribute `capabilities` holds the declared `Capabilities`, and
-      `make_train_step` warns about the settings that it would refuse for the name.
+      `make_train_step` checks it as it checks the name.
 
     Raises:
       ValueError: If the name or a hyperparameter is unknown, or a value is out of range.

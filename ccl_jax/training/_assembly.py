@@ -3,8 +3,7 @@
 The trainer and `make_train_step` both use this function, so they accept and refuse the same settings.
 """
 
-import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from ccl_jax.algorithms import Method, capabilities
@@ -27,7 +26,6 @@ def assemble(
     faults: Faults | None,
     seed: int,
     gossip_batch_stats: bool,
-    checking: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
     **network_options: Any,
 ) -> tuple[Network, Objective]:
     """Returns the network, and the objective on that network.
@@ -41,7 +39,6 @@ def assemble(
       faults: The failures of the network.
       seed: The seed of message noise and of random exchanges.
       gossip_batch_stats: Whether batch statistics are mixed.
-      checking: The context of each check of the algorithm, which may turn its error into a warning.
       **network_options: Further arguments of `Network`.
 
     Raises:
@@ -49,8 +46,7 @@ def assemble(
     """
     if method is not None:
         gossip_steps = network_options.get("gossip_steps", 1)
-        with checking():
-            method.check(topology, **hyperparameters, gossip_steps=gossip_steps)
+        method.check(topology, **hyperparameters, gossip_steps=gossip_steps)
     exchanges_at_random = method and method.capabilities and method.capabilities.by_chance
     network = Network(
         topology,
@@ -74,13 +70,10 @@ def assemble(
     if is_asynchronous and (needs.of_neighbors(objective.needs) or gossip_batch_stats):
         raise ValueError(events.CANNOT_WAIT)
     if method is not None:
-        with checking():
-            capabilities.check_network(method, network, **hyperparameters)
+        capabilities.check_network(method, network, **hyperparameters)
         if gossip_batch_stats:
-            with checking():
-                capabilities.check_mixed_statistics(method)
-        with checking():
-            objective.check_method(method, hyperparameters)
+            capabilities.check_mixed_statistics(method)
+        objective.check_method(method, hyperparameters)
     if isinstance(network.compressor, Codec) and needs.foreign(objective.needs):
         raise ValueError(
             "int4 and int2 do not compress the models that feature losses receive. Remove the feature "

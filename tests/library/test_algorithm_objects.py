@@ -23,7 +23,6 @@ def trace(algorithm, topology=RING, params=None, **options):
     jax.eval_shape(lambda: step(init(params or [jnp.eye(2)], batch[0][0]), batch))
 
 
-@pytest.mark.filterwarnings("ignore:Round.* is exact")
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -35,14 +34,13 @@ def trace(algorithm, topology=RING, params=None, **options):
         ("sgp", {"topology": graphs.make("star", 4)}),
     ],
 )
-def test_an_error_for_the_name_is_a_warning_for_the_object(name, options):
+def test_an_error_for_the_name_is_also_an_error_for_the_object(name, options):
     with pytest.raises(ValueError) as refusal:
         trace(name, **options)
     algorithm = algorithms.create(name)
     assert algorithm._replace().capabilities is algorithms.get(name).capabilities
-    with pytest.warns(UserWarning) as caught:
+    with pytest.raises(ValueError, match=re.escape(str(refusal.value))):
         trace(algorithm, **options)
-    assert [str(warning.message) for warning in caught].count(str(refusal.value)) == 1
 
 
 @pytest.mark.parametrize(
