@@ -231,7 +231,7 @@ def _usable(folder: str, option: str = _FLAG) -> bool:
     if "://" in folder:  # Storage that only JAX knows.
         return True
     try:
-        Path(folder).mkdir(parents=True, exist_ok=True)
+        Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
         os.listdir(folder)
     except OSError as error:
         _warn(folder, error.strerror, option)

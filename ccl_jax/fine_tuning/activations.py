@@ -27,6 +27,7 @@ from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.pretrained import Checkpoint
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
+from ccl_jax.runs.storage import permissions
 
 # The size limit of the cache in bytes. The least recently used files are deleted first.
 MOST_KEPT = 10 << 30
@@ -51,6 +52,7 @@ def compute(
     results, missing = np.empty((len(images), *shape), np.float32), np.ones(len(images), bool)
     if cache := environment.cache(config.compile_cache):
         cache = cache / "activations"
+        permissions.restrict_to_owner(cache)
         for file in sorted(cache.glob(f"{key}-*.npy")):
             if missing.any():
                 _read(file, digests, results, missing)
@@ -209,7 +211,7 @@ def _write(file: Path, digests: np.ndarray, results: np.ndarray, others: Iterato
     rows["checksum"] = list(map(_checksum, digests, results))
     partial = file.with_suffix(f".{os.getpid()}.partial")
     with contextlib.suppress(OSError):
-        file.parent.mkdir(parents=True, exist_ok=True)
+        file.parent.mkdir(mode=permissions.FOLDER_MODE, parents=True, exist_ok=True)
         oldest_first = sorted(others, key=lambda other: other.stat().st_mtime)
         size = rows.nbytes + sum(other.stat().st_size for other in oldest_first)
         for other in oldest_first:

@@ -26,7 +26,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.data import fetch
 from ccl_jax.devices import hosts
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage import formats, permissions
 from ccl_jax.training import TrainState
 from ccl_jax.training.metrics import ACCURACY, Metric
 from ccl_jax.training.progress import Progress, Row
@@ -253,7 +253,8 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         partial, final = self.path / ".partial", self.path / str(progress.step)
         try:
             shutil.rmtree(partial, ignore_errors=True)
-            partial.mkdir(parents=True)
+            self.path.mkdir(mode=permissions.FOLDER_MODE, parents=True, exist_ok=True)
+            partial.mkdir()
             self._write_state(partial, arrays)
             (partial / "progress.json").write_text(json.dumps(progress.to_json()))
             (partial / "checksums.json").write_text(json.dumps(_checksums(partial)))

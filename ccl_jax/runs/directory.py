@@ -3,7 +3,8 @@ summary.json, figures/, checkpoints/.
 
 Files are written whole under another name and then renamed, so that what is there is complete; the
 metrics file grows by whole lines. Numbers that are not finite are written as null, which every JSON
-reader accepts. Of several processes (`ccl_jax.devices.hosts`) the first one writes.
+reader accepts. Of several processes (`ccl_jax.devices.hosts`) the first one writes. Only the owner can
+read the files (`permissions`).
 """
 
 import contextlib
@@ -20,7 +21,7 @@ from typing import Any
 import jax
 
 from ccl_jax.devices import hosts
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage import formats, permissions
 
 # What a lock answers that somebody else holds.
 BUSY = (errno.EWOULDBLOCK, errno.EAGAIN, errno.EACCES)
@@ -39,7 +40,7 @@ class RunDirectory:
     def figures(self) -> Path:
         """Where figures go; made when first asked for."""
         folder = self.path / "figures"
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(mode=permissions.FOLDER_MODE, exist_ok=True)
         return folder
 
     @property
@@ -91,7 +92,7 @@ class RunDirectory:
         name = self.path
         for number in itertools.count(2):
             try:
-                return self.path.mkdir(parents=True)
+                return self.path.mkdir(mode=permissions.FOLDER_MODE, parents=True)
             except FileExistsError:
                 self.path = name.with_name(f"{name.name}-{number}")
 
@@ -106,7 +107,7 @@ class RunDirectory:
             yield
             return
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            permissions.protect(self.path)
             file = (self.path / ".lock").open("w")
         except OSError as error:
             raise ValueError(
@@ -172,14 +173,16 @@ class RunDirectory:
         """Makes the directory and writes config.json, in the first process; see `check_free`."""
         if hosts.is_first():
             self.check_free()
-            self.path.mkdir(parents=True, exist_ok=True)
+            permissions.protect(self.path)
             self.write_json("config.json", config)
             self.replace_metrics(())
 
     def log(self, row: Mapping[str, Any]) -> None:
         """Appends one row to metrics.jsonl and flushes it to the system."""
         if hosts.is_first():
-            with (self.path / "metrics.jsonl").open("a") as file:
+            path = self.path / "metrics.jsonl"
+            path.touch(permissions.FILE_MODE)
+            with path.open("a") as file:
                 file.write(json.dumps(plain(row)) + "\n")
 
     def replace_metrics(self, rows: Iterable[Mapping[str, Any]]) -> None:
@@ -216,6 +219,10 @@ class RunDirectory:
     def _write(self, name: str, text: str) -> None:
         if hosts.is_first():
             partial = self.path / f".{name}.partial"
+            if permissions.belongs_to_run(
+                name
+            ):  # Studies also write their reports with this class.
+                partial.touch(permissions.FILE_MODE)
             write_through(partial, text)
             partial.replace(self.path / name)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.storage import permissions
 
 _FILE = "flags.json"
 
@@ -17,7 +18,7 @@ _NOT_SAVED = ("workdir", "resume", "quiet", "progress", "compile_cache")
 
 def save(workdir: Path, flags: Mapping[str, Any]) -> None:
     """Writes the flags that were passed, by name, and creates the directory if necessary."""
-    workdir.mkdir(parents=True, exist_ok=True)
+    permissions.protect(workdir)
     saved = {name: value for name, value in flags.items() if name not in _NOT_SAVED}
     RunDirectory(workdir).write_json(_FILE, saved)
 

@@ -36,6 +36,7 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
+from ccl_jax.runs.storage import permissions
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.sites.images.description import Sites
 from experiments._support import commands, saved_flags, site_flags, site_models
@@ -145,6 +146,7 @@ def report(
     draws = _default_draws(run.config, images) if draws is None else draws
     repetitions = _repeat(images, range(config.seed, config.seed + config.seeds), draws)
     _tell_inputs(run, images, workdir.path)
+    _protect(workdir.path)
     saved_flags.save(workdir.path, settings | {"cross_validate": cross_validate, "draws": draws})
     with signals.resumable(console.resume_command(workdir.path)), jax.enable_x64(False):
         try:
@@ -154,6 +156,16 @@ def report(
             raise Stopped(signal.SIGINT) from None
     copies = _leakage.find_copies(repetitions, subsets.frozen_features)
     _write_report(run, repetitions, predictions, copies, workdir.path)
+
+
+def _protect(workdir: Path) -> None:
+    """Lets only the owner read the models and the tables, which name images and patients."""
+    subfolders = ["models", final_models.FOLDER]
+    tables = ["sites.csv", "classes.csv", "privacy.csv", "predictions.csv"]
+    others = ["predictions_all_draws.csv", "report.txt", "report.png", final_models.FOLD_0_RUN]
+    permissions.protect(workdir, [*subfolders, *tables, *others])
+    for name in subfolders:
+        (workdir / name).mkdir(mode=permissions.FOLDER_MODE, exist_ok=True)
 
 
 def _draws_to_resume(saved: dict[str, Any], requested: int | None) -> int | None:
@@ -304,6 +316,7 @@ def _write_report(
     if config.figures:
         with plots.attempt(workdir / "report.png"):
             draw(method, workdir / "report.png")
+    _protect(workdir)
     _tell_files(workdir, config, images.site_names)
 
 

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ccl_jax.runs.directory import BUSY
+from ccl_jax.runs.storage import permissions
 
 _NAME = ".claim-"
 _FREE = "free"
@@ -36,7 +37,7 @@ _heart: threading.Thread | None = None
 @contextlib.contextmanager
 def take(folder: Path) -> Iterator[bool]:
     """Claims a run for this process, unless another is at work on it; yields whether it is ours."""
-    folder.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(mode=permissions.FOLDER_MODE, parents=True, exist_ok=True)
     newest = _newest(folder)
     file = folder / f"{_NAME}{newest + 1}"
     if _is_held(folder, newest):

@@ -16,6 +16,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.devices import hosts
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.storage import permissions
 
 PyTree = Any
 
@@ -29,6 +30,7 @@ def write(directory: RunDirectory, step: int, own: PyTree, personal: PyTree) -> 
     before, after = (_by_name(trees.to_plain(params)) for params in (own, personal))
     changed = {name: x for name, x in after.items() if not np.array_equal(x, before[name])}
     partial = directory.path / f".{NAME}.partial"
+    partial.touch(permissions.FILE_MODE)
     with partial.open("wb") as file:
         np.savez(file, step=step, allow_pickle=False, **changed)
         file.flush()

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ccl_jax.runs.storage import permissions
 from ccl_jax.runs.trackers.base import Tracker, numbers, register
 from ccl_jax.training.progress import Row
 
@@ -44,7 +45,7 @@ class EventFile:
         from tensorboardX.summary import scalar
 
         self._event, self._scalar = Event, scalar
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=permissions.FOLDER_MODE, parents=True, exist_ok=True)
         # TensorBoard reads files in the order of their names; several may be of one second.
         number = len(list(folder.iterdir()))
         name = f"events.out.tfevents.{int(time.time())}.{socket.gethostname()}.{number:04}"

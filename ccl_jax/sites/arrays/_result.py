@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import trees
+from ccl_jax.runs.storage import permissions
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training.step import TrainState
@@ -138,6 +139,7 @@ def save_model(
     notes = {_OMITTED: omitted, _VALIDATION: validation}
     arrays |= {name: json.dumps(value) for name, value in notes.items() if value}
     partial = path.with_name(f".partial.{path.name}")
+    partial.touch(permissions.FILE_MODE)
     with partial.open("wb") as file:
         np.savez(file, **arrays)
         file.flush()

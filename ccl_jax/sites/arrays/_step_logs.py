@@ -5,6 +5,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ccl_jax.runs.storage import permissions
+
 
 def drop_rows_after(path: Path, step: int) -> dict[str, Any] | None:
     """Removes the rows of later steps, and a row that a crash has cut off. Returns the last row left."""
@@ -30,5 +32,6 @@ def finite_values(path: Path, name: str) -> list[float]:
 def write_row(path: Path, row: dict[str, Any]) -> None:
     """Appends a row. If its step is repeated, it replaces the rows from that step on."""
     drop_rows_after(path, row["step"] - 1)
+    path.touch(permissions.FILE_MODE)
     with path.open("a") as file:
         file.write(json.dumps(row) + "\n")

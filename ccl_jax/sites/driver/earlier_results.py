@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 from ccl_jax.runs.directory import RunDirectory, writing_to
+from ccl_jax.runs.storage import permissions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.task import Summary
 
@@ -28,6 +29,7 @@ def keep(directory: RunDirectory, summary: Summary, steps: int) -> None:
         return
     shutil.rmtree(partial, ignore_errors=True)
     with writing_to(directory.path):
+        folder.parent.mkdir(mode=permissions.FOLDER_MODE, exist_ok=True)
         shutil.copytree(directory.path / checkpoint, partial / checkpoint, copy_function=_link)
         for file in directory.path.glob("*.json"):
             _link(file, partial / file.name)

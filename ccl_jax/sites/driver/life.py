@@ -10,7 +10,7 @@ import networkx as nx
 from ccl_jax.runs import signals
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.directory import RunDirectory, writing_to
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage import formats, permissions
 from ccl_jax.sites._transport import diagnosis, failures, frames, identity
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.handover import Handover
@@ -120,7 +120,7 @@ class Site:
         """
         self._own = own
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
-        self._directory.path.mkdir(parents=True, exist_ok=True)
+        permissions.protect(self._directory.path)
         self._log_start()
         with self.node, self.neighbors.delivering_failure():
             if self._record is None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from tqdm import tqdm
 
 from ccl_jax import _messages
+from ccl_jax.runs.storage import permissions
 
 LOG_FILE = "site.log"
 
@@ -31,12 +32,11 @@ class SiteLog:
         now = datetime.datetime.now().astimezone().isoformat(timespec="milliseconds")
         lines = "".join(f"{now} {line}\n" for line in text.splitlines())
         # A full disk must not break a connection. The next checkpoint reports it.
-        with (
-            self._lock,
-            contextlib.suppress(OSError),
-            (self._directory / LOG_FILE).open("a", encoding="utf-8", errors="replace") as file,
-        ):
-            file.write(lines)
+        with self._lock, contextlib.suppress(OSError):
+            path = self._directory / LOG_FILE
+            path.touch(permissions.FILE_MODE)
+            with path.open("a", encoding="utf-8", errors="replace") as file:
+                file.write(lines)
 
     def note(self, text: str) -> None:
         """Shows a text to the user, and writes it to the file."""
