@@ -1,11 +1,14 @@
 """Represents numbers as 64-bit words whose sum modulo 2^64 is exact, and chooses their scale.
 
-A float32 is one word, trunc(x 2^e). A float64 has a second word for the remainder. An integer is a word
-as it is. Arrays form groups that share the exponent e.
+A float32 is one word, about x 2^e. A float64 has a second word for the remainder. An integer is a word
+as it is. Arrays form groups, and each group has one further word, which counts the sites whose values do
+not fit. The exponent e is lowered until all values of the group fit.
 
-All sums begin with the same exponent, and a group is summed again with another one if that was too fine
-or too coarse. The result therefore depends only on the values, and not on any earlier sum. Each group
-has one further word, whose sum tells all sites how to continue.
+The lowest bits of a number's last word hold 1 if it was rounded, and otherwise 0. A total is therefore
+0 only if the exact sum is 0. Entries whose total is small, but not 0, are summed again with a higher
+exponent. Their words may then wrap around, because the total is known to fit.
+
+The result depends only on the values, and not on any earlier sum.
 """
 
 import dataclasses
@@ -15,11 +18,13 @@ from collections.abc import Sequence
 
 import numpy as np
 
-# With four sites, this holds values up to 1e6, in units of 1e-12.
-_FIRST_EXPONENT, _EXPONENT_STEP = 40, 24
+from ccl_jax.sites.driver.step.masks import PIECE_WORDS
 
-# The largest entry of a total must have this many bits in its first word, by the size of its type.
-_SIGNIFICANT_BITS = {4: 28, 8: 1}
+FIRST_EXPONENT = 40
+"""With four sites, this holds values up to 1e6."""
+
+GRADIENT_EXPONENT = 46
+"""With four sites, this holds values up to 1.6e4. Ordinary gradients have entries down to 1e-12."""
 
 _COUNTER_BITS = 16
 
@@ -30,7 +35,6 @@ class Flag(enum.IntEnum):
     PRESENT = 0
     NOT_FINITE = 1
     TOO_LARGE = 2
-    NOT_ZERO = 3
 
 
 def count(word: int, flag: Flag) -> int:
@@ -50,41 +54,67 @@ class Scale:
     Attributes:
       sites: The number of sites of the run, for whose sum the words leave room.
       exponent: e.
+      wraps: Whether the totals are known to fit, so that the values need not.
     """
 
     sites: int
-    exponent: int = _FIRST_EXPONENT
+    exponent: int = FIRST_EXPONENT
+    wraps: bool = False
+
+    @property
+    def _site_bits(self) -> int:
+        """The number of bits that can count all sites."""
+        return self.sites.bit_length()
 
     @property
     def _bits(self) -> int:
-        """The magnitude of a site's words is below 2 to this power."""
-        return 63 - self.sites.bit_length()
+        """The magnitude of a site's words is at most 2 to this power, unless they wrap."""
+        return 63 - self._site_bits
+
+    @property
+    def _error_bits(self) -> int:
+        """The rounding error of a total's last word is below 2 to this power."""
+        return 2 * self._site_bits
+
+    @property
+    def _step(self) -> int:
+        """The largest increase of the exponent after which an imprecise total still fits."""
+        return 62 - _mantissa_bits(np.dtype(np.float32)) - self._error_bits
+
+    def coarser(self) -> "Scale":
+        """Returns the next scale for a group whose values are too large."""
+        return Scale(self.sites, self.exponent - self._step)
+
+    def finer(self) -> "Scale":
+        """Returns the next scale for the entries that are `imprecise`."""
+        return Scale(self.sites, self.exponent + self._step, wraps=True)
 
     def flags(self, arrays: Sequence[np.ndarray]) -> int:
         """Returns the further word of one site's arrays."""
         largest = np.max([0.0, *(_largest(x) for x in arrays if x.dtype.kind == "f")])
+        is_large = largest > 0 and math.frexp(largest)[1] + self.exponent > self._bits
         applies = {
             Flag.PRESENT: True,
             Flag.NOT_FINITE: not np.isfinite(largest),
-            Flag.TOO_LARGE: largest > 0 and math.frexp(largest)[1] + self.exponent > self._bits,
-            # An ordinary sum must not reveal how many sites have contributed to it.
-            Flag.NOT_ZERO: largest > 0 and self.exponent > _FIRST_EXPONENT,
+            Flag.TOO_LARGE: is_large and not self.wraps,
         }
         return sum(1 << (_COUNTER_BITS * flag) for flag in Flag if applies[flag])
 
+    def accepts(self, flags: int) -> bool:
+        """Whether all values that have these flags fit, so that their sum is valid."""
+        return not count(flags, Flag.NOT_FINITE) and not count(flags, Flag.TOO_LARGE)
+
     def encode(self, values: np.ndarray) -> np.ndarray:
-        """Returns the words of `[n]` values that fit the scale."""
-        words = np.empty(len(values) * words_per_entry(values.dtype), np.int64)
+        """Returns the words of `[n]` values that the scale accepts."""
+        if values.dtype.kind != "f":
+            return values.astype(np.int64).view(np.uint64)
         if values.dtype == np.float32:
-            # The product is exact in both types. float32 is faster, but may not hold the factor.
-            dtype = np.float32 if self.exponent < np.finfo(np.float32).maxexp else np.float64
-            np.multiply(values, 2.0**self.exponent, out=words, dtype=dtype, casting="unsafe")
-        elif values.dtype == np.float64:
-            remainder, words[0::2] = np.modf(np.ldexp(values, self.exponent))
-            words[1::2] = np.ldexp(remainder, self._bits)
-        else:
-            words[:] = values
-        return words.view(np.uint64)
+            return self._rounded(self._scaled(values, self.exponent - self._site_bits))
+        remainder, whole = np.modf(self._scaled(values, self.exponent))
+        words = np.empty(2 * len(values), np.uint64)
+        words[0::2] = self._as_words(whole)
+        words[1::2] = self._rounded(remainder * 2.0 ** (self._bits - self._site_bits))
+        return words
 
     def decode(self, words: np.ndarray, out: np.ndarray) -> None:
         """Writes the values of a sum of words into `out [n]`."""
@@ -93,35 +123,76 @@ class Scale:
             if out.dtype == np.float32:
                 np.multiply(signed, 2.0**-self.exponent, out=out, casting="unsafe")
             elif out.dtype == np.float64:
-                scaled = signed[0::2] + signed[1::2] * 2.0**-self._bits
-                np.ldexp(scaled, -self.exponent, out=out)
+                # The two words can nearly cancel, which is exact only among integers.
+                carry = (signed[1::2] + (1 << (self._bits - 1))) >> self._bits
+                whole, remainder = signed[0::2] + carry, signed[1::2] - (carry << self._bits)
+                np.ldexp(whole + remainder * 2.0**-self._bits, -self.exponent, out=out)
             else:
                 out[:] = signed
 
-    def accepts(self, flags: int) -> bool:
-        """Whether all values that have these flags fit, so that their sum is valid."""
-        return not count(flags, Flag.NOT_FINITE) and not count(flags, Flag.TOO_LARGE)
+    def imprecise(self, total: np.ndarray) -> np.ndarray:
+        """Returns the flat indices of the entries that may have less precision than their type."""
+        if total.dtype.kind != "f":
+            return np.zeros(0, np.intp)
+        return np.flatnonzero(_is_below(total, self._precise_from(total.dtype)))
 
-    def next(self, flags: int, totals: Sequence[np.ndarray]) -> "Scale | None":
-        """Returns the scale with which to repeat a sum that has these flags and totals, if any.
+    def suffices(self, totals: Sequence[np.ndarray]) -> bool:
+        """Whether the first totals of a group can be used although some entries are `imprecise`.
 
-        The exponent never changes its direction. If large values cancel, a finer scale overflows, and
-        the earlier totals are as precise as those of a plain sum.
+        Nearly every gradient in float32 has such entries, so refining them would slow down every step.
+        They are accepted if the largest total is precise, and no entry is lost in the rounding error.
         """
-        is_refined, is_coarsened = self.exponent > _FIRST_EXPONENT, self.exponent < _FIRST_EXPONENT
-        if count(flags, Flag.NOT_FINITE):
-            return None
-        if count(flags, Flag.TOO_LARGE):
-            return None if is_refined else Scale(self.sites, self.exponent - _EXPONENT_STEP)
-        is_zero = is_refined and not count(flags, Flag.NOT_ZERO)
-        floats = [x for x in totals if x.dtype.kind == "f"]
-        if is_coarsened or is_zero or not floats or any(map(self._is_precise, floats)):
-            return None
-        return Scale(self.sites, self.exponent + _EXPONENT_STEP)
+        if any(x.dtype != np.float32 for x in totals):
+            return False
+        error = 2.0 ** (self._error_bits - self.exponent)
+        precise_from = self._precise_from(np.dtype(np.float32))
+        pieces = [
+            x.reshape(-1)[start : start + PIECE_WORDS]
+            for x in totals
+            for start in range(0, x.size, PIECE_WORDS)
+        ]
+        is_precise = any(_largest(x) >= precise_from for x in pieces)
+        return is_precise and not any(_is_below(x, error).any() for x in pieces)
 
-    def _is_precise(self, total: np.ndarray) -> bool:
-        largest, needed = _largest(total), _SIGNIFICANT_BITS[total.dtype.itemsize]
-        return largest > 0 and math.frexp(largest)[1] + self.exponent > needed
+    def _precise_from(self, dtype: np.dtype) -> float:
+        """Returns the magnitude from which the rounding error is below that of the type."""
+        exponent = self.exponent + self._bits * (words_per_entry(dtype) - 1)
+        with np.errstate(over="ignore"):
+            return np.ldexp(dtype.type(1), _mantissa_bits(dtype) + self._error_bits - exponent)
+
+    def _scaled(self, values: np.ndarray, exponent: int) -> np.ndarray:
+        """Returns values times 2^exponent. Only 0 and multiples of 2^64 can become 0."""
+        if exponent >= 0 and not self.wraps:
+            return values * 2.0**exponent
+        with np.errstate(over="ignore"):
+            scaled = np.ldexp(values.astype(np.float64), exponent)
+        scaled[(scaled == 0) & (values != 0)] = np.finfo(np.float64).tiny
+        scaled[np.isinf(scaled)] = 0
+        return scaled
+
+    def _rounded(self, scaled: np.ndarray) -> np.ndarray:
+        """Returns the nearest integers, followed by bits that count the sites that have rounded."""
+        whole = np.rint(scaled)
+        words = self._as_words(whole)
+        words <<= np.uint64(self._site_bits)
+        words[np.flatnonzero(whole != scaled)] += np.uint64(1)
+        return words
+
+    def _as_words(self, whole: np.ndarray) -> np.ndarray:
+        """Converts whole floating-point numbers to integers modulo 2^64."""
+        if not self.wraps:
+            return whole.astype(np.int64).view(np.uint64)
+        magnitudes = np.fmod(np.abs(whole), 2.0**64).astype(np.uint64)
+        return np.where(whole < 0, -magnitudes, magnitudes)
+
+
+def _mantissa_bits(dtype: np.dtype) -> int:
+    return np.finfo(dtype).nmant + 1
+
+
+def _is_below(x: np.ndarray, limit: float) -> np.ndarray:
+    """Marks the entries that are not 0, and whose magnitude is below a limit."""
+    return (np.abs(x) < limit) & (x != 0)
 
 
 def _largest(x: np.ndarray) -> float:

@@ -9,7 +9,7 @@ A simulation omits the masks, which do not change the result.
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -31,8 +31,43 @@ def total_of_all_sites(exchange: Exchange, name: str, values: ArraysBySite) -> l
     if not exchange.is_secure:
         return exchange.total(name, values)
     exchange.require_all_sites()
-    groups = [[position] for position in range(len(values[exchange.here[0]]))]
-    return SecureSums(exchange).total(name, values, groups)
+    # In float64, every entry of a total has its full precision.
+    wide = {site: list(map(_widened, arrays)) for site, arrays in values.items()}
+    dtypes = [np.asarray(x).dtype for x in values[exchange.here[0]]]
+    groups = [Group([position]) for position in range(len(dtypes))]
+    totals = SecureSums(exchange).total(name, wide, groups)
+    with np.errstate(over="ignore"):  # A total can exceed its type, as in a plain sum.
+        return [x.astype(dtype, copy=False) for x, dtype in zip(totals, dtypes, strict=True)]
+
+
+def _widened(values: np.ndarray) -> np.ndarray:
+    return values if np.asarray(values).dtype.kind in "biu" else np.asarray(values, np.float64)
+
+
+class Group(NamedTuple):
+    """The positions of the arrays that share a scale, and the exponent with which their sum begins."""
+
+    positions: Sequence[int]
+    exponent: int = fixed_point.FIRST_EXPONENT
+
+
+class _Pending(NamedTuple):
+    """What remains to be summed of a group.
+
+    Attributes:
+      entries: By the position of an array, the flat indices of its entries, or None for all of them.
+      scale: Their scale.
+    """
+
+    entries: Mapping[int, np.ndarray | None]
+    scale: Scale
+
+    def of(self, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+        """Returns the entries of one site's arrays."""
+        return [
+            np.asarray(arrays[k]) if indices is None else np.take(arrays[k], indices)
+            for k, indices in self.entries.items()
+        ]
 
 
 class _Summand(NamedTuple):
@@ -54,7 +89,7 @@ class SecureSums:
         self,
         name: str,
         values: ArraysBySite,
-        groups: Sequence[Sequence[int]],
+        groups: Sequence[Group],
         attached: Sequence[np.ndarray] = (),
     ) -> list[np.ndarray]:
         """Returns the totals. All those of a group are NaN if one of its values is not finite.
@@ -62,45 +97,52 @@ class SecureSums:
         Args:
           name: The name of the messages.
           values: The arrays of each site in this process, of float32, float64 or integers.
-          groups: The positions of the arrays that share a scale, for each scale.
+          groups: Each array belongs to one of them.
           attached: Further integer arrays, whose totals follow the others.
         """
+        sites, count = len(self._exchange.graph), len(values[self._exchange.here[0]])
+        pending = [
+            _Pending(dict.fromkeys(positions), Scale(sites, exponent))
+            for positions, exponent in groups
+            if positions
+        ]
         totals: dict[int, np.ndarray] = {}
-        pending = [(group, Scale(len(self._exchange.graph))) for group in groups if group]
-        count = len(values[self._exchange.here[0]])
+        is_first = True
         while pending:
             sums, flags, of_attached = self._attempt(name, values, pending, attached)
             totals |= dict(enumerate(of_attached, count))
-            attempted, pending, attached = pending, [], ()
-            for (group, scale), word in zip(attempted, flags, strict=True):
-                of_group = [sums[position] for position in group]
-                if scale.accepts(word):
-                    totals |= zip(group, of_group, strict=True)
-                elif fixed_point.count(word, Flag.NOT_FINITE):
-                    totals |= {k: np.full_like(sums[k], np.nan) for k in group}
-                if (next_scale := scale.next(word, of_group)) is not None:
-                    pending.append((group, next_scale))
+            attempted, pending = pending, []
+            for group, word in zip(attempted, flags, strict=True):
+                entries, scale = group
+                if fixed_point.count(word, Flag.NOT_FINITE):
+                    totals |= {k: np.full_like(sums[k], np.nan) for k in entries}
+                elif fixed_point.count(word, Flag.TOO_LARGE):
+                    pending.append(_Pending(entries, scale.coarser()))
+                else:
+                    totals |= _updated(totals, group, sums)
+                    if not (is_first and scale.suffices([sums[k] for k in entries])):
+                        pending += _refinements(group, sums)
+            is_first, attached = False, ()
         return [totals[position] for position in sorted(totals)]
 
     def _attempt(
         self,
         name: str,
         values: ArraysBySite,
-        groups: Sequence[tuple[Sequence[int], Scale]],
+        groups: Sequence[_Pending],
         attached: Sequence[np.ndarray],
     ) -> tuple[dict[int, np.ndarray], list[int], list[np.ndarray]]:
         """Sums some groups once. Returns their totals by position, their flags, and `attached`."""
-        summands = {}
+        summands: dict[int, list[_Summand]] = {site: [] for site in values}
         for site, arrays in values.items():
-            flags = [scale.flags([np.asarray(arrays[k]) for k in group]) for group, scale in groups]
-            summands[site] = [
+            flags = []
+            for group in groups:
+                own, scale = group.of(arrays), group.scale
+                flags.append(scale.flags(own))
                 # Zeros instead of random words would reveal the sum of all other sites.
-                _Summand(np.asarray(arrays[k]), scale, scale.accepts(word))
-                for (group, scale), word in zip(groups, flags, strict=True)
-                for k in group
-            ]
+                summands[site] += [_Summand(x, scale, scale.accepts(flags[-1])) for x in own]
             integers = (*attached, np.array(flags, np.uint64))
-            summands[site] += [_Summand(x, groups[0][1]) for x in integers]
+            summands[site] += [_Summand(x, groups[0].scale) for x in integers]
         *totals, total_flags = self._sum(f"masked {name}", summands, len(attached) + 1)
         words = total_flags.tolist()
         if any(fixed_point.count(x, Flag.PRESENT) != len(self._exchange.members) for x in words):
@@ -108,7 +150,7 @@ class SecureSums:
                 "The masks of a secure sum do not cancel, so a site has sent an invalid message. Check "
                 "that all sites run the same program, and restart them."
             )
-        positions = [k for group, _ in groups for k in group]
+        positions = [k for group in groups for k in group.entries]
         return dict(zip(positions, totals, strict=False)), words, totals[len(positions) :]
 
     def _sum(
@@ -171,6 +213,29 @@ class SecureSums:
             yield
             for message in receive(dict.fromkeys(tree.up(at(depth + 1)), plain)).values():
                 sum_parts.copy(message, results)
+
+
+def _updated(
+    totals: Mapping[int, np.ndarray], group: _Pending, sums: Mapping[int, np.ndarray]
+) -> dict[int, np.ndarray]:
+    """Returns the totals of a group's arrays, with the entries that have just been summed."""
+    updated = {}
+    for k, indices in group.entries.items():
+        if indices is None:
+            updated[k] = sums[k]
+        else:
+            updated[k] = totals[k].copy()  # The earlier totals are messages that may still be sent.
+            np.put(updated[k], indices, sums[k])
+    return updated
+
+
+def _refinements(group: _Pending, sums: Mapping[int, np.ndarray]) -> list[_Pending]:
+    """Returns the entries of a group that need a finer scale, if there are any."""
+    entries = {}
+    for k, indices in group.entries.items():
+        if len(imprecise := group.scale.imprecise(sums[k])):
+            entries[k] = imprecise if indices is None else indices[imprecise]
+    return [_Pending(entries, group.scale.finer())] if entries else []
 
 
 def _without_masks(part: int) -> AddMasks:

@@ -24,7 +24,8 @@ from ccl_jax.sites.driver.step.exchange import (
     mean_over_agents,
     sum_over_agents,
 )
-from ccl_jax.sites.driver.step.secure_sums import SecureSums
+from ccl_jax.sites.driver.step.fixed_point import GRADIENT_EXPONENT
+from ccl_jax.sites.driver.step.secure_sums import Group, SecureSums
 
 
 class Attachment(NamedTuple):
@@ -73,7 +74,7 @@ class Sums:
         attachment, self.attachment = self.attachment, None
         attached = [attachment.value] if attachment else []
         count = len(sums[self._exchange.here[0]])
-        groups = [range(gradients), range(gradients, count)]
+        groups = [Group(range(gradients), GRADIENT_EXPONENT), Group(range(gradients, count))]
         totals = self._secure.total(name, sums, groups, attached)
         if attachment:
             attachment.on_total(totals.pop())
