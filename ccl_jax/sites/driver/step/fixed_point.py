@@ -91,7 +91,7 @@ class Scale:
 
     def flags(self, arrays: Sequence[np.ndarray]) -> int:
         """Returns the further word of one site's arrays."""
-        largest = np.max([0.0, *(_largest(x) for x in arrays if x.dtype.kind == "f")])
+        largest = np.max([0.0, *(_largest(x) for x in _pieces(arrays) if x.dtype.kind == "f")])
         is_large = largest > 0 and math.frexp(largest)[1] + self.exponent > self._bits
         applies = {
             Flag.PRESENT: True,
@@ -146,11 +146,7 @@ class Scale:
             return False
         error = 2.0 ** (self._error_bits - self.exponent)
         precise_from = self._precise_from(np.dtype(np.float32))
-        pieces = [
-            x.reshape(-1)[start : start + PIECE_WORDS]
-            for x in totals
-            for start in range(0, x.size, PIECE_WORDS)
-        ]
+        pieces = _pieces(totals)
         is_precise = any(_largest(x) >= precise_from for x in pieces)
         return is_precise and not any(_is_below(x, error).any() for x in pieces)
 
@@ -175,7 +171,7 @@ class Scale:
         whole = np.rint(scaled)
         words = self._as_words(whole)
         words <<= np.uint64(self._site_bits)
-        words[np.flatnonzero(whole != scaled)] += np.uint64(1)
+        words[(whole != scaled).nonzero()] += np.uint64(1)
         return words
 
     def _as_words(self, whole: np.ndarray) -> np.ndarray:
@@ -188,6 +184,12 @@ class Scale:
 
 def _mantissa_bits(dtype: np.dtype) -> int:
     return np.finfo(dtype).nmant + 1
+
+
+def _pieces(arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Cuts arrays into flat pieces that stay in the processor's cache."""
+    flat = (x.reshape(-1) for x in arrays)
+    return [x[start : start + PIECE_WORDS] for x in flat for start in range(0, x.size, PIECE_WORDS)]
 
 
 def _is_below(x: np.ndarray, limit: float) -> np.ndarray:
