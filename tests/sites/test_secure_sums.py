@@ -303,7 +303,7 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
         return verify(connection, number, entry | {"key": other} if number == 2 else entry)
 
     monkeypatch.setattr(key_agreement, "_is_signed_by", replace)
-    with pytest.raises(ConnectionError, match="key for secure sums of c has no valid signature"):
+    with pytest.raises(ValueError, match="key for secure sums of c has no valid signature"):
         at_sites(
             tmp_path, lambda **x: ccl_jax.sum_over_sites(1, topology=RING, secure_sums=True, **x)
         )

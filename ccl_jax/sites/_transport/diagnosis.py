@@ -133,6 +133,11 @@ def _handshake_problem(own: Entry, key: bytes, other: Entry, proxy: Proxy | None
     with _connect(other.address or "", proxy) as connection:
         try:
             stream = context.wrap_socket(connection)
+        except TimeoutError:
+            return (
+                f"{other.name} does not answer at {other.address}, although that port is open. Check "
+                "whether its process or machine is frozen, and that the address is correct."
+            )
         except OSError as error:
             return (
                 f"The program at {other.address} is not a site ({_reason(error)}). Check the address "

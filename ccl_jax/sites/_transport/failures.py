@@ -1,8 +1,10 @@
 """The reason why a site leaves a run or a sum, which is passed on to every site that must leave too.
 
-The texts never contain the message of an exception, which could quote the site's data.
+Only a `Refusal` is quoted. The message of any other exception could contain the site's data.
 """
 
+import contextlib
+from collections.abc import Iterator
 from typing import NamedTuple
 
 NON_FINITE = "a non-finite value"
@@ -13,6 +15,22 @@ _DIVERGENCE_ADVICE = (
 )
 
 
+class Refusal(ValueError):
+    """Ends a run or sum at all sites, which all raise a ValueError with this reason.
+
+    The message is sent to the other sites, so it must contain only settings and facts of the roster.
+    """
+
+
+@contextlib.contextmanager
+def refusing() -> Iterator[None]:
+    """Turns the ValueError of a check that reads only settings and the roster into a `Refusal`."""
+    try:
+        yield
+    except ValueError as error:
+        raise Refusal(str(error)) from None
+
+
 class Failure(NamedTuple):
     """The fields of a FAILED frame.
 
@@ -20,11 +38,19 @@ class Failure(NamedTuple):
       site: The name of the site at which the failure has occurred.
       message: The error message for the other sites.
       is_final: Whether a restart of that site cannot help, so nobody should wait for it.
+      is_refusal: Whether all sites stop at once, even if they could continue without that site.
     """
 
     site: str
     message: str
     is_final: bool
+    is_refusal: bool = False
+
+
+def of_refusal(site: str, refusal: Refusal) -> Failure:
+    """Returns the failure of a site that refuses to continue. Other options can make it continue."""
+    message = f"{site} has refused to continue: {refusal}"
+    return Failure(site, message, is_final=False, is_refusal=True)
 
 
 def of_exception(site: str, error: BaseException) -> Failure:

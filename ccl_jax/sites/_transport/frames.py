@@ -77,7 +77,7 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.FINISHED: {"step": int, "slot": int, "has_heard": bool},
     Kind.LIMIT: {"size": int},
     Kind.STOP: {"attempt": int, "step": int},
-    Kind.FAILED: {"site": str, "message": str, "is_final": bool},
+    Kind.FAILED: {"site": str, "message": str, "is_final": bool, "is_refusal": bool},
     Kind.NOTED: {},
     Kind.ALIVE: {"size": int},
     Kind.SUM: {"text": str, "is_last": bool},

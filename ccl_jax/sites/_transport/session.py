@@ -15,7 +15,7 @@ PING      is answered with PONG, to measure the link.
 TIMES     reports the time that a step takes at a site, and is forwarded.
 STOP      asks all sites to end the run at a step, and is forwarded.
 FAILED    announces that the sender leaves, or that the receiver must, and why; see `failures`.
-NOTED     answers it.
+NOTED     answers it. The sender waits for this proof that all its earlier frames have arrived.
 FINISHED  announces that the sender has saved its result.
 REFUSE    ends the connection, with a reason.
 BYE       ends it because the sender is interrupted or has failed.
@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ccl_jax.sites._transport import comparison, frames, handover, timing
-from ccl_jax.sites._transport.failures import Failure
+from ccl_jax.sites._transport.failures import Failure, Refusal
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover, Stage
 from ccl_jax.sites._transport.link import Link
@@ -44,6 +44,9 @@ BEAT_SECONDS = 2.0
 # A dead connection is noticed within 30 seconds. gRPC's pings cannot do this: their answers queue behind
 # the data in the buffers of a tunnel or proxy, and would time out on a link that is only slow.
 _SILENT_BEATS = 12
+
+# A silence of this length is reported, because a living neighbour sends a frame with every beat.
+_SUSPICIOUS_BEATS = 3
 
 # Only whole frames are seen to arrive, so a chunk is at most as large as the most that the link has
 # delivered between two beats. The first chunks arrive in time at 1 kB per second.
@@ -179,6 +182,11 @@ class Session:
     def process(self) -> Process:
         """The process that answers on this connection."""
         return self._process
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether nothing has arrived for several beats."""
+        return self._silent_beats >= _SUSPICIOUS_BEATS
 
     def send(self, kind: Kind, **fields: Any) -> None:
         """Queues a control frame."""
@@ -335,7 +343,7 @@ class Session:
                 if is_check:
                     self.end()
                 return
-            if is_check:
+            if is_check or self._is_after_refusal():
                 self.end()
                 return
             if difference:
@@ -353,6 +361,13 @@ class Session:
             return
         self.send(Kind.ROSTER, **process.roster.to_fields())
         self.send_ready()
+
+    def _is_after_refusal(self) -> bool:
+        """Whether the neighbour knows of the refusal. It may be back with the remedy, and must stay."""
+        departure, link = self._process.departure, self._link
+        if departure is None or not departure.is_refusal:
+            return False
+        return link.knows_failure or (link.failure is not None and link.failure.is_refusal)
 
     def _meet(self, peer: Stage) -> bool:
         """Returns whether both sites are at the same stage, and otherwise deals with the connection."""
@@ -437,12 +452,16 @@ class Session:
     def _on_alive(self, size: int) -> None:
         self._chunk_bytes = min(max(self._chunk_bytes, size), frames.CHUNK_BYTES)
 
-    def _on_failed(self, site: str, message: str, is_final: bool) -> None:
+    def _on_failed(self, site: str, message: str, is_final: bool, is_refusal: bool) -> None:
         process, link = self._process, self._link
-        failure = Failure(frames.printable(site, 200), frames.printable(message), is_final)
-        link.failure = failure
+        site, message = frames.printable(site, 200), frames.printable(message, 4000)
+        link.failure = failure = Failure(site, message, is_final, is_refusal)
         self.send(Kind.NOTED)
-        if is_final and site == process.name:
+        if is_refusal and not process.handover.has_result:
+            # This thread forwards it, because the training thread may compute for a long time.
+            process.depart(failure)
+            process.failure = Refusal(message)
+        elif is_final and site == process.name:
             process.depart(failure)
             process.failure = ConnectionError(failure.message)
         elif process.departure is None:

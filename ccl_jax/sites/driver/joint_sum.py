@@ -21,7 +21,7 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.runs.directory import RunDirectory
-from ccl_jax.sites._transport import comparison, diagnosis, frames
+from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites._transport.session import Process
@@ -34,7 +34,7 @@ from ccl_jax.sites.driver import (
     stored_sums,
 )
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
-from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.neighbors import Neighbors, describe_connection
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
@@ -160,7 +160,8 @@ class JointSum:
         # An error below may close the node before the thread that received the roster forwards it.
         process.announce_roster()
         roster = process.roster.agreed
-        _check_facts(roster, self._names)
+        with failures.refusing():
+            _check_facts(roster, self._names)
         self._check_joined(roster, "the other sites are computing")
         join(roster)
 
@@ -281,7 +282,7 @@ class _AllSites(Neighbors):
         if not self.is_time_for_note():
             return
         link = self.links[neighbor]
-        reason = "It is connected, but is sending or waiting itself."
+        reason = describe_connection(link)
         if link.connection is None:
             reason = diagnosis.explain(self._node, neighbor)
         self._note(f"Waiting for {link.name} in a sum. {reason}")

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.step import masks
 from ccl_jax.sites.driver.step.exchange import Exchange
@@ -42,7 +43,7 @@ def _agree(exchange: Exchange, connection: Connection, key: X25519PrivateKey) ->
     keys = {}
     for site in exchange.members:
         if site not in signed or not _is_signed_by(connection, site, signed[site]):
-            raise ConnectionError(
+            raise Refusal(
                 f"The key for secure sums of {connection.entries[site].name} has no valid signature. "
                 "Use the same site file at all sites. If they do, a site has altered that key."
             )

@@ -137,7 +137,8 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         self._check_batch_size(task)
-        self._check_protection(task)
+        with failures.refusing():
+            self._check_protection(task)
         if (failure := stored_failure.read(self._directory)) is not None:
             self.neighbors.recall(failure)
         recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
@@ -209,14 +210,15 @@ class Site:
         process = self.node.process
         try:
             yield
-        except (Stopped, KeyboardInterrupt):
+        except (Stopped, KeyboardInterrupt, failures.Refusal):
             raise
         except Diverged:
             process.depart(failures.of_divergence(process.name))
             raise
         except BaseException as error:
             # A site that was refused, for example for its settings, must not stop the others.
-            if error is not process.failure:
+            if error is not process.failure and process.departure is None:
+                self.neighbors.send_remaining_messages()
                 process.depart(failures.of_exception(process.name, error))
             raise
         finally:
@@ -255,7 +257,8 @@ class Site:
         while True:
             entries = start.wait_for_entries()
             own.check_joined(entries)
-            task = prepare(entries)
+            with self._announcing_errors():
+                task = prepare(entries)
             if start.wait_until_ready(entries, task.shared):
                 break
             note("A site has returned with other data. Preparing the run again.")

@@ -10,7 +10,8 @@ two cases:
   * Any other method waits, unless all sites hold the same state; see `group`.
 
 A neighbour that has announced a failure needs its operator. A site that would have to wait for it saves,
-passes the failure on and exits: after the patience, or at once if a restart cannot help.
+passes the failure on and exits: after the patience, or at once if a restart cannot help. A `Refusal`
+ends the run at all sites at once.
 
 If a neighbour has already finished the run, the site repeats its missing steps with the logged messages
 if it can, and otherwise fetches the result.
@@ -18,6 +19,7 @@ if it can, and otherwise fetches the result.
 
 import contextlib
 import dataclasses
+import enum
 import functools
 import math
 import time
@@ -29,7 +31,7 @@ import numpy as np
 
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.sites._transport import diagnosis, failures
-from ccl_jax.sites._transport.failures import Failure
+from ccl_jax.sites._transport.failures import Failure, Refusal
 from ccl_jax.sites._transport.formats import Arrays, Format, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.link import REJOIN, RESULT, Link
@@ -48,13 +50,14 @@ _STATE_MESSAGES = (_MODEL, "state", "consensus model", "final merge", "result mo
 # The messages that are not finite after a gradient that an optimizer has skipped.
 _GRADIENT_MESSAGES = ("gradients", "mean of all agents", "state")
 
-# The longest time for which a failed site stays to deliver its failure and its last messages.
+# The longest time for which a failed site waits for a neighbour to connect, or to read its messages.
 _DELIVERY_SECONDS = 60
+_DELIVERY_NOTE_SECONDS = 3
 
 # The longest time for which a site waits for its neighbours to try a failed run again.
 _RETRY_SECONDS = 60
 
-# A wait is reported after this long, and then again at this interval.
+# A wait is reported after this long, again if a link changes, and otherwise at this interval.
 _FIRST_NOTE_SECONDS, _NOTE_INTERVAL_SECONDS = 15, 600
 
 
@@ -88,6 +91,12 @@ class Rejoining(NamedTuple):
     get_model: Callable[[], list[np.ndarray]]
 
 
+class _LinkState(enum.Enum):
+    CONNECTED = enum.auto()
+    SILENT = enum.auto()
+    DISCONNECTED = enum.auto()
+
+
 class Neighbors(Exchange):
     """Exchanges messages over the links of a node.
 
@@ -118,7 +127,8 @@ class Neighbors(Exchange):
         self._node, self.process, self._note = node, node.process, note
         self.patience_seconds = patience_seconds
         self._next = self._awaited = Key(START, 0)
-        self._next_note = 0.0
+        self._noted_at = 0.0
+        self._noted_states: list[_LinkState] | None = None
         self.links = node.process.links
         self.stop: Callable[[], int] = lambda: 0
         self._rejoining: Rejoining | None = None
@@ -130,13 +140,15 @@ class Neighbors(Exchange):
 
     def begin_waiting(self) -> None:
         """Starts the time after which `is_time_for_note` is true."""
-        self._next_note = time.monotonic() + _FIRST_NOTE_SECONDS
+        self._noted_at, self._noted_states = time.monotonic(), None
 
     def is_time_for_note(self) -> bool:
-        """Whether a wait has lasted long enough to be reported, or to be reported again."""
-        if time.monotonic() < self._next_note:
+        """Whether a wait has lasted long enough to be reported, or its last report is out of date."""
+        states = [_state_of(link) for link in self.links.values()]
+        seconds = _NOTE_INTERVAL_SECONDS if states == self._noted_states else _FIRST_NOTE_SECONDS
+        if time.monotonic() < self._noted_at + seconds:
             return False
-        self._next_note = time.monotonic() + _NOTE_INTERVAL_SECONDS
+        self._noted_at, self._noted_states = time.monotonic(), states
         return True
 
     def check_before_start(self) -> None:
@@ -206,29 +218,47 @@ class Neighbors(Exchange):
         self.process.depart(failure)
         raise ConnectionError(failure.message) from None
 
+    def send_remaining_messages(self) -> None:
+        """Waits until the log is sent, so that the neighbours can complete and save the same step."""
+        deadline = time.monotonic() + _DELIVERY_SECONDS
+        while any(link.has_unsent for link in self.links.values()) and time.monotonic() < deadline:
+            time.sleep(0.01)
+
     @contextlib.contextmanager
     def delivering_failure(self) -> Iterator[None]:
-        """After a failure has ended the context, waits until the neighbours know its cause."""
+        """Announces a `Refusal`, and after any failure waits until the neighbours know its cause."""
         try:
             yield
+        except Refusal as refusal:
+            self.process.depart(failures.of_refusal(self.process.name, refusal))
+            raise ValueError(str(refusal)) from None
         finally:
-            deadline = time.monotonic() + _DELIVERY_SECONDS
-            while any(map(self._needs_delivery, self.links.values())):
-                if self.stop() or time.monotonic() > deadline:
-                    break
-                time.sleep(0.01)
+            self._wait_for_delivery()
 
-    def _needs_delivery(self, link: Link) -> bool:
-        if (departure := self.process.departure) is None:
+    def _wait_for_delivery(self) -> None:
+        began = time.monotonic()
+        while not self.stop():
+            seconds = time.monotonic() - began
+            names = [x.name for x in self.links.values() if self._needs_delivery(x, seconds)]
+            if not names:
+                return
+            if seconds > _DELIVERY_NOTE_SECONDS and self.process.departure is not None:
+                self.process.warn(
+                    f"{self.process.departure.message} Waiting to tell {', '.join(names)}; Ctrl-C "
+                    "ends the wait."
+                )
+            time.sleep(0.01)
+
+    def _needs_delivery(self, link: Link, waited_seconds: float) -> bool:
+        if (departure := self.process.departure) is None or link.knows_failure:
             return False
-        is_informed = link.knows_failure or link.failure is not None
-        if link.connection is not None:
-            # With this site's last messages, the neighbour can complete and save the same step.
-            may_resume = departure.site == self.process.name and not departure.is_final
-            return not is_informed or (may_resume and link.has_unsent)
-        was_lost = link.outages.instance is not None and link.name not in self.process.farewells
-        may_return = was_lost and not self._is_overdue(link)
-        return may_return and not (is_informed or link.has_peer_finished)
+        if link.connection is not None:  # However slow it is. A dead connection ends by itself.
+            return True
+        has_left = link.failure is not None or link.name in self.process.farewells
+        # A resumed site can refuse before it has met its neighbours.
+        is_expected = link.outages.instance is not None or departure.is_refusal
+        is_late = self._is_overdue(link) or waited_seconds > _DELIVERY_SECONDS
+        return is_expected and not (has_left or link.has_peer_finished or is_late)
 
     def begin_step(self, step: int) -> None:
         """Starts a training step; `step` is the number of steps done."""
@@ -429,9 +459,7 @@ class Neighbors(Exchange):
         link, step = self.links[neighbor], self._next.step
         where = f"at step {step + 1}" if step >= 0 else "before the next step"
         if link.connection is not None:
-            self._note(
-                f"Waiting for {link.name} {where}. It is connected, but is computing or waiting itself."
-            )
+            self._note(f"Waiting for {link.name} {where}. {describe_connection(link)}")
         elif (failure := link.failure) is not None:
             self._note(f"Waiting for {link.name} {where}. {failure.message}")
         else:
@@ -497,6 +525,19 @@ class Neighbors(Exchange):
 
     def _record_absence(self, neighbor: int) -> None:
         self.record.miss(neighbor, max(0, self._next.step) + 1)
+
+
+def describe_connection(link: Link) -> str:
+    """Returns the likely reason why a message has not arrived on an open connection."""
+    if _state_of(link) is _LinkState.CONNECTED:
+        return "It is connected, but is computing, sending or waiting itself."
+    return "It has stopped responding, so its process or its network may be frozen."
+
+
+def _state_of(link: Link) -> _LinkState:
+    if (connection := link.connection) is None:
+        return _LinkState.DISCONNECTED
+    return _LinkState.SILENT if connection.is_silent else _LinkState.CONNECTED
 
 
 def make_message(key: Key, name: str, format: Format, value: Any) -> Message:

@@ -143,7 +143,12 @@ class Start:
         return True
 
     def _wait(self, present: Mapping[int, Status]) -> None:
-        self._neighbors.check_before_start()
+        try:
+            self._neighbors.check_before_start()
+        except failures.Refusal:
+            # This site may find the same problem in the roster. Otherwise, its first step raises this.
+            if not self._roster.agreed:
+                raise
         if not self._roster.agreed:  # A run that has begun may continue without a site.
             self._neighbors.check_for_failures()
             self._check_absent_sites(present)

@@ -15,7 +15,7 @@ from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation import Run, provenance
 from ccl_jax.settings import AUTO
-from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport import failures, frames
 from ccl_jax.sites.driver import recovery, run_identity
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
@@ -86,7 +86,8 @@ class LocalSite:
         connection, config = self._connection, self._config
         names = [f"site {number} ({entry.name})" for number, entry in enumerate(connection.entries)]
         facts = [entry["facts"] for entry in entries]
-        known = description.from_facts(config, names, facts, here=[connection.site])
+        with failures.refusing():
+            known = description.from_facts(config, names, facts, here=[connection.site])
         known = dataclasses.replace(known, keeps_scores=disclosure.keeps_scores(config))
         if (size := connection.site_batch_size) is not None:
             known = dataclasses.replace(known, batch_sizes={connection.site: size})

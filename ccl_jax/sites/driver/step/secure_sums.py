@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.sites._transport import payloads
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step import fixed_point, sum_parts
 from ccl_jax.sites.driver.step.exchange import ArraysBySite, Exchange, InMemory
@@ -146,7 +147,7 @@ class SecureSums:
         *totals, total_flags = self._sum(f"masked {name}", summands, len(attached) + 1)
         words = total_flags.tolist()
         if any(fixed_point.count(x, Flag.PRESENT) != len(self._exchange.members) for x in words):
-            raise ConnectionError(
+            raise Refusal(
                 "The masks of a secure sum do not cancel, so a site has sent an invalid message. Check "
                 "that all sites run the same program, and restart them."
             )
