@@ -76,7 +76,12 @@ def check_range(name: str, value: Any, allowed: Range) -> None:
     Raises:
       ValueError: It has not; the message says what is allowed.
     """
-    if value is not None and not allowed.holds(value):
+    try:
+        is_allowed = value is None or bool(allowed.holds(value))
+    except (TypeError, ValueError):
+        kind = "a function" if callable(value) else f"of the type {type(value).__name__}"
+        raise ValueError(f"{name} is {kind}; it must be {allowed.allowed}") from None
+    if not is_allowed:
         raise ValueError(f"{name} is {value}; it must be {allowed.allowed}")
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from ccl_jax import graphs, trees
 from ccl_jax.graphs.topology import Stochastic, Topology
-from ccl_jax.network.device_blocks import AXIS
+from ccl_jax.network.device_blocks import AXIS, HOLDS_BLOCKS
 
 PyTree = Any
 Outputs = tuple[jax.Array, jax.Array]
@@ -24,6 +24,17 @@ def count_shards() -> int:
         return jax.lax.axis_size(AXIS)
     except NameError:
         return 1
+
+
+def check_not_mapped(function: str) -> None:
+    """Raises a ValueError inside a user's own pmap or shard_map, whose layout of agents is unknown."""
+    is_mapped = jax.sharding.get_abstract_mesh().manual_axes or count_shards() > 1
+    if is_mapped and not HOLDS_BLOCKS.get():
+        raise ValueError(
+            f"{function} needs all agents, but inside your own jax.pmap or jax.shard_map it cannot "
+            "tell which agents a device holds. Divide the agents with ccl_jax.shard_step(step, "
+            f'spmd="pmap"), or call {function} outside of the mapped function.'
+        )
 
 
 def check_not_a_name(topology: Any) -> None:
@@ -71,6 +82,8 @@ def check_leading_axes(name: str, tree: PyTree, shape: tuple[int, ...], fix: str
 def check_stacked(params: PyTree, agents: int) -> None:
     """Raises a ValueError unless every leaf has one row for each agent on this device."""
     fix = f"The graph has {agents} agents; stack the parameters with ccl_jax.replicate."
+    if jax.sharding.get_abstract_mesh().manual_axes and not HOLDS_BLOCKS.get():
+        fix += " To divide them among devices, use ccl_jax.shard_step instead of your own pmap."
     check_leading_axes("params", params, (agents // count_shards(),), fix)
 
 

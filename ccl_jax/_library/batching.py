@@ -13,7 +13,7 @@ from ccl_jax import _messages, ranges
 from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
 from ccl_jax.data import feeds, site_batches
-from ccl_jax.data.missing_values import MissingValues, warn_about_masks
+from ccl_jax.data.missing_values import MissingValues, refuse_masked
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
 from ccl_jax.randomness import check_seed
@@ -141,7 +141,8 @@ def batches(
       An iterator of `Batch` with NumPy arrays. An epoch has `ceil(largest shard / batch_size)` steps.
 
     Raises:
-      ValueError: If the arrays differ in length or do not match the partition.
+      ValueError: If the arrays differ in length or do not match the partition, if an entry with a
+        weight above 0 is masked, or if the labels are the integers -1 and 1.
 
     Example:
       >>> inputs, labels = np.arange(12.0).reshape(6, 2), np.array([0, 0, 1, 1, 1, 1])
@@ -150,7 +151,7 @@ def batches(
       (2, 2, 2) [[True, False], [True, True]]
       (2, 2, 2) [[True, False], [True, True]]
     """
-    warn_about_masks("The dataset", (inputs, labels))
+    refuse_masked("The dataset", (inputs, labels), weights)
     inputs, labels, samples = as_arrays(inputs, labels)
     shards = _as_partition(partition, samples)
     ranges.check_range("epochs", epochs, ranges.at_least(0))
@@ -160,6 +161,7 @@ def batches(
     shuffler = feeds.Shuffler(shards, batch_size, seed)
     if weights is not None:
         weights = as_weights(weights, samples)
+    _refuse_signs(labels, weights)
     sizes = _as_batch_sizes(site_batch_sizes, shards.agents, batch_size)
 
     if min(sizes) < batch_size:
@@ -242,8 +244,9 @@ def private_batches(
             "A seed would reveal the noise of a secret mechanism. Remove the seed, or calibrate with "
             "secret=False for a simulation that is not private."
         )
-    warn_about_masks("The dataset", (inputs, labels))
+    refuse_masked("The dataset", (inputs, labels, groups))
     inputs, labels, samples = as_arrays(inputs, labels)
+    _refuse_signs(labels, None)
     shards = _as_partition(partition, samples)
     check_seed(seed or 0)
     if groups is not None:
@@ -273,13 +276,19 @@ def as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
     fix = "Pass arrays, not lists, with one row per label."
     check_leading_axes("labels", labels, shape, fix)
     check_leading_axes("inputs", inputs, shape, fix)
-    is_signed = isinstance(labels, np.ndarray) and labels.ndim == 1 and labels.dtype.kind == "i"
-    if is_signed and np.unique(labels).tolist() == [-1, 1]:
-        _messages.warn(
+    return inputs, labels, shape[0]
+
+
+def _refuse_signs(labels: PyTree, weights: np.ndarray | None) -> None:
+    """The built-in loss would ignore the class -1, and a compiled step cannot detect that."""
+    if not (isinstance(labels, np.ndarray) and labels.ndim == 1 and labels.dtype.kind == "i"):
+        return
+    counted = labels if weights is None else labels[weights.reshape(len(labels), -1).any(axis=1)]
+    if np.unique(counted).tolist() == [-1, 1]:
+        raise ValueError(
             "The labels are -1 and 1, but the built-in loss ignores samples with a negative label. Use "
             "the labels 0 and 1, or convert them to floats for a loss_fn of your own."
         )
-    return inputs, labels, shape[0]
 
 
 def warn_about_ignored_labels(labels: PyTree, weights: np.ndarray | None) -> None:
@@ -310,6 +319,7 @@ def _as_groups(groups: Any, shards: Partition, samples: int) -> np.ndarray:
 
 def as_weights(weights: Any, samples: int) -> np.ndarray:
     """Returns the checked weights of the losses."""
+    refuse_masked("weights", weights)
     weights = np.asarray(weights)
     check_leading_axes("weights", weights, (samples,), "Pass one row of weights per label.")
     if weights.dtype.kind in "OSU" or not 0 <= weights.min() <= weights.max() < np.inf:

@@ -44,18 +44,19 @@ def evaluate(
         random-access source of such tuples. Weights are per example or per token.
       batch_size: The number of examples that are evaluated at once.
       metrics: Any of "balanced_accuracy", "macro_f1" and "auc". Each is a mean over the classes for
-        which it is defined. The AUC compares each class with the rest, and keeps all logits in memory.
-        It is exact, so the entry "auc_error", which bounds its error at real sites, is 0. The model must
-        return logits, not probabilities; one logit per label means two classes. Metrics that are
-        registered with `training.metrics.register` are also accepted; they omit rows of weight 0, and
-        ignore other weights. A `Metric` with a function sees all outputs and targets at once.
+        which it is defined, and NaN unless two classes occur. The AUC compares each class with the rest,
+        and keeps all logits in memory. It is exact, so "auc_error", its bound at real sites, is 0. The
+        model must return logits, not probabilities; one logit per label means two classes. Metrics
+        that are registered with `training.metrics.register` are also accepted; they omit rows of weight
+        0, and ignore other weights. A `Metric` with a function sees all outputs and targets at once.
       model_state: The other variables of the model, if `state` holds only parameters.
 
     Returns:
-      The "loss" and the metrics, by name. If an example's loss is not finite, a warning names its row.
+      The "loss" and the metrics, by name. If the loss is NaN, so are its metrics. If an example's loss
+      is not finite, a warning names its row.
 
     Raises:
-      ValueError: If the shapes of the data do not fit the model, or if a metric is unknown.
+      ValueError: If the data do not fit the model or have masked values, or if a metric is unknown.
 
     Example:
       >>> def apply_fn(w, x):
@@ -79,6 +80,7 @@ def evaluate(
     held_out = examples.held_out("data", data)
     requested = [metrics] if isinstance(metrics, str | Metric) else list(metrics)
     scoring = Scoring(parts, variables, held_out, requested, batch_size)
+    scoring.check_labels("data", held_out)
     values = scoring.compute(scoring.scorer.totals(variables, held_out))
     if "auc" in scoring.names:
         values["auc_error"] = 0.0
@@ -106,7 +108,7 @@ class Scoring:
 
     def __init__(
         self,
-        parts: step_parts.StepParts,
+        parts: scorer.Task,
         variables: scorer.Variables,
         data: scorer.Examples,
         metrics: Sequence[str | Metric],
@@ -131,6 +133,17 @@ class Scoring:
             )
         if taken := [x.name for x in self.functions if x.name in self.scorer.names]:
             raise ValueError(f"There is already a metric named {taken[0]}. Rename yours.")
+        self._classes = None
+        if parts.objective.loss_fn is None:
+            inputs = jax.eval_shape(lambda x: jax.tree.map(lambda leaf: leaf[0], x), batch[0])
+            self._classes = jax.eval_shape(parts.outputs, variables, inputs)[1].shape[-1]
+        elif self.names:
+            self._classes = self.scorer.shapes.rows[0].shape[1]
+
+    def check_labels(self, name: str, data: scorer.Examples) -> None:
+        """Raises ValueError if the loss or a metric would ignore a class because its label is -1."""
+        if self._classes is not None:
+            examples.check_labels(name, data, self._classes)
 
     def compute(
         self, totals: scores.Totals, apply: Callable[[Metric, scores.Totals], float] = scores.apply

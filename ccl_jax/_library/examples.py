@@ -7,13 +7,16 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import _messages, trees
+from ccl_jax import trees
 from ccl_jax._library import batching, grain_sources
+from ccl_jax.data.missing_values import refuse_masked
+from ccl_jax.training import custom_loss, scorer
 
 PyTree = Any
 
 # The size of the pieces in which a lazy array is read for its checksum.
 _BLOCK_BYTES = 4 << 20
+_LABELS_AT_ONCE = 32
 
 
 class Examples(abc.ABC):
@@ -67,17 +70,43 @@ class NoExamplesError(ValueError):
 def held_out(name: str, data: Any) -> Examples:
     """Like `of`, for data of which one epoch is evaluated."""
     if grain_sources.has_partial_mix(data):
-        _messages.warn(
+        raise ValueError(
             f"{name} is a mix whose first epoch of {len(data):,} examples omits some of its data. To "
             "evaluate all examples, use grain.MapDataset.concatenate."
         )
     return of(name, data)
 
 
+def check_labels(name: str, data: scorer.Examples, classes: int | None = None) -> None:
+    """Raises ValueError if the label -1, which marks an example to ignore, is evidently a class.
+
+    That is the case for the labels -1 and 1, and if the `classes` are numbered from -1.
+    """
+    numberings = [{-1, 1}] + ([set(range(-1, classes - 1))] if classes else [])
+    seen: set[Any] = set()
+    for start in range(0, data.size, _LABELS_AT_ONCE):
+        _, targets, mask = data.batch(
+            np.arange(start, min(start + _LABELS_AT_ONCE, data.size))[None]
+        )
+        labels = targets if hasattr(targets, "dtype") else custom_loss.entry(targets, "labels")
+        if not isinstance(labels, np.ndarray) or labels.size != mask.size:
+            return
+        seen.update(labels.ravel()[mask.ravel() > 0].tolist())
+        if not any(seen <= numbering for numbering in numberings):
+            return  # Usually, the first examples settle it.
+    if seen in numberings:
+        found = "-1 and 1" if seen == {-1, 1} else f"-1 to {max(seen):g}"
+        raise ValueError(
+            f"The labels of {name} are {found}, but examples with a negative label are ignored. Number "
+            "the classes from 0. If these examples have no class, remove them or give them the weight 0."
+        )
+
+
 def of(name: str, data: Any, weights: Any = None) -> Examples:
     """Checks the argument `name`, and the `weights` that were passed separately."""
     examples: Examples
     if isinstance(data, tuple | list) and len(data) in (2, 3):
+        refuse_masked(name, data[:2], data[2] if len(data) == 3 else weights)
         examples = _Arrays(name, *data)
     elif _has_random_access(data) and not isinstance(
         data, tuple | list | Mapping | np.ndarray | jax.Array
@@ -124,6 +153,7 @@ class _Arrays(Examples):
         self.is_in_memory, self.may_be_random = not lazy and not is_mapped, bool(lazy)
         inputs, targets, self.size = batching.as_arrays(*jax.tree.map(check_as, (inputs, targets)))
         self._pair = jax.tree.map_with_path(lambda path, x: lazy.get(path, x), (inputs, targets))
+        self._name = name
         _check_not_empty(name, self.size)
         self.weights = None if weights is None else batching.as_weights(weights, self.size)
 
@@ -131,9 +161,15 @@ class _Arrays(Examples):
         def read(x: Any) -> np.ndarray:
             if isinstance(x, np.ndarray):
                 return x[rows]
-            return _stack(rows.shape, *(x[row] for row in rows.ravel().tolist()))
+            return _stack(rows.shape, *(self._row(x, row) for row in rows.ravel().tolist()))
 
         return jax.tree.map(read, self._pair)
+
+    def _row(self, lazy: Any, row: int) -> Any:
+        example = lazy[row]  # The variables of netCDF return masked arrays.
+        weights = None if self.weights is None else self.weights[row]
+        _refuse_masked_example(f"Row {row} of {self._name}", example, weights)
+        return example
 
     def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
         for position, tree in enumerate(self._pair):
@@ -178,6 +214,8 @@ class _Source(Examples):
                 "must be (inputs, targets) or (inputs, targets, weights) of one example. With Grain, "
                 "convert the elements with map, and do not filter them."
             )
+        weights = element[2] if len(element) == 3 else None
+        _refuse_masked_example(f"{self._name}[{row}]", element[:2], weights)
         pair = jax.tree.map(np.asarray, tuple(element[:2]), is_leaf=_is_list_of_numbers)
         if len(element) == 2:
             return pair
@@ -192,6 +230,11 @@ class _Source(Examples):
                 "shapes and dtypes."
             )
         return example
+
+
+def _refuse_masked_example(name: str, example: PyTree, weights: Any) -> None:
+    if weights is None or np.any(weights):
+        refuse_masked(name, example, weights)
 
 
 def _has_random_access(x: Any) -> bool:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import networkx as nx
 import numpy as np
 
-from ccl_jax import _messages, losses, ranges, trees
+from ccl_jax import losses, ranges, trees
 from ccl_jax._library import arguments
 from ccl_jax._library.arguments import ApplyFn, Outputs, TopologyLike, is_float
 from ccl_jax._library.speed import with_fast_convolutions
@@ -85,6 +85,7 @@ def gossip(
       >>> print(ccl_jax.gossip(jnp.array([0.0, 4.0]), matrix, gossip_rate=0.5))
       [0.5 3.5]
     """
+    arguments.check_not_mapped("gossip")
     is_number = isinstance(gossip_rate, (int, float))
     if is_number:
         ranges.check_range("gossip_rate", gossip_rate, ranges.UP_TO_1)
@@ -126,6 +127,7 @@ def consensus(params: PyTree) -> PyTree:
       >>> print(ccl_jax.consensus(params)["w"])
       [2. 4.]
     """
+    arguments.check_not_mapped("consensus")
     if not jax.tree.leaves(params):  # Such as the state of a model without batch statistics.
         return params
     leaves, structure = _flatten(params)
@@ -158,6 +160,7 @@ def consensus_distance(params: PyTree) -> jax.Array:
       >>> print(ccl_jax.consensus_distance(jnp.array([[3.0, 4.0], [-3.0, -4.0]])))
       5.0
     """
+    arguments.check_not_mapped("consensus_distance")
     floats = [x for x in _flatten(params)[0] if is_float(x)]
     dtype = trees.sum_type(floats)
     squares = [
@@ -251,6 +254,7 @@ def compute_cross_features(
       >>> cross.neighbor_features.shape, cross.class_sums.shape
       ((4, 2, 8, 16), (4, 3, 16))
     """
+    arguments.check_not_mapped("compute_cross_features")
     topology = arguments.as_topology(topology)
     arguments.check_stacked(params, topology.agents)
     batch = losses.Batch(*arguments.stacked_batch(inputs, labels, mask, topology.agents))
@@ -385,9 +389,9 @@ def _matrix_mixer(matrix: jax.Array) -> Callable[[PyTree], PyTree]:
 
 
 def _unweighted(mask: jax.Array) -> jax.Array:
-    if jnp.issubdtype(mask.dtype, jnp.floating):
-        _messages.warn(
-            "CCL's losses weight all samples equally, so the weights in mask only select the samples. "
-            "Pass `mask > 0`."
+    if mask.dtype != bool:
+        raise ValueError(
+            f"mask has dtype {mask.dtype}, but CCL's losses weight all samples equally. Pass the "
+            "booleans `mask > 0`."
         )
-    return mask.astype(bool)
+    return mask

@@ -20,7 +20,8 @@ def shard_step(step: Step, devices: int | None = None, *, spmd: str = "shard_map
 
     Every device runs `step` on an equal block of agents, under the axis name "agents". There, the
     steps of `make_train_step`, as well as `gossip`, `compute_cross_features` and `consensus`,
-    communicate between the devices. The results equal those on one device up to rounding.
+    communicate between the devices. The results equal those on one device up to rounding. Inside
+    your own `jax.pmap` or `jax.shard_map`, these three functions raise an error.
 
     On a CPU, create virtual devices before the first JAX operation, ideally one per core:
     `jax.config.update("jax_num_cpu_devices", 4)`.

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 
+from ccl_jax.data.missing_values import refuse_masked
 from ccl_jax.randomness import Stream, generator
 
 IMAGE, PATIENT = "image", "patient"
@@ -126,6 +127,7 @@ class Dataset:
 
     def __post_init__(self) -> None:
         train, test = self.train_images, self.test_images
+        refuse_masked(self.name, (train, test, self.train_labels, self.test_labels, self.users))
         for split, images in (("train", train), ("test", test)):
             check_images(f"{self.name}: {split} images are", images)
             labels = getattr(self, f"{split}_labels")

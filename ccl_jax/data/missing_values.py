@@ -1,4 +1,4 @@
-"""Warns about missing values in a user's arrays, which would otherwise look like a divergence."""
+"""Finds missing values in a user's arrays, which would be misread or look like a divergence."""
 
 from typing import Any
 
@@ -8,14 +8,39 @@ import numpy as np
 from ccl_jax import _messages
 
 
-def warn_about_masks(name: str, tree: Any) -> None:
-    """Reports masked entries, which become ordinary numbers when the data are converted to arrays."""
+def refuse_masked(name: str, tree: Any, weights: Any = None) -> None:
+    """Raises ValueError for a masked entry, unless `weights` give its example or token the weight 0.
+
+    The conversion to an array would turn the entry into the number under the mask.
+    """
+    for leaf in filter(np.ma.is_masked, jax.tree.leaves(tree)):
+        is_masked = np.atleast_1d(np.ma.getmaskarray(leaf)).copy()
+        if np.shape(weights)[:1] == is_masked.shape[:1]:
+            is_ignored = np.asarray(weights) == 0
+            if is_ignored.shape != is_masked.shape[: is_ignored.ndim]:
+                is_ignored = is_ignored.reshape(len(is_masked), -1).all(axis=1)
+            is_masked[is_ignored] = False
+        if is_masked.any():
+            position = np.argwhere(is_masked)[0].tolist()
+            raise ValueError(
+                f"{name} has a masked value at the position {position}. Replace such values with "
+                "array.filled(value), or remove their examples."
+            )
+
+
+def refuse_missing(name: str, tree: Any) -> None:
+    """Raises ValueError for an entry that is masked, missing or infinite. Tracers are not checked."""
+    refuse_masked(name, tree)
     for leaf in jax.tree.leaves(tree):
-        if np.ma.is_masked(leaf):
-            row = np.argwhere(np.ma.getmaskarray(leaf))[0][0]
-            _messages.warn(
-                f"{name} has masked values, first in row {row}, but the mask is ignored and the values "
-                "under it are used. Replace them with array.filled(value), or remove these examples."
+        if isinstance(leaf, jax.core.Tracer):
+            continue
+        array = np.asarray(leaf.to_numpy(float, na_value=np.nan) if hasattr(leaf, "iloc") else leaf)
+        is_missing = ~np.isfinite(array.astype(float) if array.dtype == object else array)
+        if is_missing.any():
+            position = np.argwhere(is_missing)[0].tolist()
+            raise ValueError(
+                f"{name} has {array[*position]} at the position {position}. Replace missing and "
+                "infinite values, or remove their examples."
             )
 
 

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ccl_jax import _messages
+from ccl_jax.data.missing_values import refuse_masked
 from ccl_jax.names import look_up
 from ccl_jax.randomness import Stream, check_seed, generator
 
@@ -361,6 +362,7 @@ def make(
       >>> ccl_jax.data.partition.make("dirichlet", labels, 4, alpha=0.1, seed=0).sizes.tolist()
       [25, 25, 25, 25]
     """
+    refuse_masked("labels or users", (labels, users))
     if alpha is None and name in ("dirichlet", "dirichlet-clean"):
         raise ValueError(
             f"The partition {name!r} requires alpha. Pass alpha=0.1 for heterogeneous data, or "

@@ -23,6 +23,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from ccl_jax import trees
 from ccl_jax.devices import hosts
+from ccl_jax.network import device_blocks
 from ccl_jax.network.device_blocks import AXIS
 
 PyTree = Any
@@ -206,6 +207,7 @@ class Plan:
         """
         if self.devices == 1:
             return step
+        step = device_blocks.on_blocks(step)
         # Several processes cannot call jax.pmap inside of a jitted step. It is made of shard_map, too.
         if self.form == "shard_map" or self.processes > 1:
             return self._shard_map(step)

@@ -8,6 +8,8 @@ places on (ppermute). Both are computed from the graph, and the one that moves f
 With one block that holds everybody, nothing moves.
 """
 
+import contextvars
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +22,23 @@ from ccl_jax.graphs.topology import Topology
 PyTree = Any
 
 AXIS = "agents"
+
+HOLDS_BLOCKS = contextvars.ContextVar("holds_blocks", default=False)
+"""Whether each device is known to hold a block of agents. A user's own pmap may map anything."""
+
+
+def on_blocks(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a step that sets `HOLDS_BLOCKS` while it is traced."""
+
+    @functools.wraps(step)
+    def marked_step(*arguments: Any) -> Any:
+        token = HOLDS_BLOCKS.set(True)
+        try:
+            return step(*arguments)
+        finally:
+            HOLDS_BLOCKS.reset(token)
+
+    return marked_step
 
 
 class Shift(NamedTuple):

@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import shlex
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from tqdm import tqdm
 from ccl_jax import launcher
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
+from ccl_jax.data.missing_values import refuse_missing
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.privacy import Guarantee
@@ -28,6 +28,9 @@ from ccl_jax.training import evaluation
 from ccl_jax.training.progress import Row
 
 PyTree = Any
+
+# Resizing can move a pixel beyond its range by this fraction.
+_ROUNDING = 1e-3
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -116,6 +119,7 @@ class LoadedRun:
         self, images: jax.typing.ArrayLike, agent: int | None = None
     ) -> tuple[jax.Array, jax.Array]:
         """What `predict` makes probabilities of: `[n, F]` and `[n, classes]` float32."""
+        refuse_missing("The input", images)
         images = self._checked(jnp.asarray(images))
         variables = self.variables(agent)
         with jax.enable_x64(False), preparation.precision(self.config):  # As in training.
@@ -133,6 +137,7 @@ class LoadedRun:
         Returns:
           The consensus model's logits `[n, classes]` and the agents' `[agents, n, classes]`, float32.
         """
+        refuse_missing("The input", images)
         images = self._checked(np.asarray(images))
         every_model = [self.consensus, *map(self.variables, range(self.config.agents))]
         logits = np.zeros((len(every_model), len(images), self.dataset.num_classes), np.float32)
@@ -227,24 +232,25 @@ class LoadedRun:
         Args:
           images: `[n, H, W, C]` pixels as the dataset has them, uint8 or float, 0 to
             `dataset.scale`; they are normalised here. H and W are those of `dataset.image_shape`, or
-            both `dataset.side`, of which the middle is seen. A warning tells of pixels in another
-            range, as a model would answer all the same. For a run on arrays, pass inputs of the
+            both `dataset.side`, of which the middle is seen. For a run on arrays, pass inputs of the
             same form as in training.
           agent: Whose model; None for the consensus model.
 
         Raises:
-          ValueError: Images of another shape, or an agent that there is not.
+          ValueError: If the images have another shape or range, if a value is missing, or if the
+            agent does not exist.
         """
-        images, scale = jnp.asarray(images), self.dataset.scale
         logits = self.logits(images, agent)  # First, as it checks the shape.
+        images, scale = jnp.asarray(images), self.dataset.scale
         are_pixels = not in_memory.has_float_inputs(self.config, self.dataset)
         if are_pixels and images.size and not isinstance(images, jax.core.Tracer):
-            low, high = float(images.min()), float(images.max())
-            if low < 0 or high > scale or 0 < high <= 1 < scale:
-                warnings.warn(
+            pixels = np.asarray(images)
+            low, high = float(pixels.min()), float(pixels.max())
+            are_fractions = 0 < high <= 1 + _ROUNDING < scale and pixels.dtype.kind not in "iu"
+            if low < -_ROUNDING * scale or high > (1 + _ROUNDING) * scale or are_fractions:
+                raise ValueError(
                     f"The pixels range from {low:g} to {high:g}, but {self._name} expects 0 to "
-                    f"{scale:g}. Rescale them, or the predictions will be unreliable.",
-                    stacklevel=2,
+                    f"{scale:g}. Rescale or clip them to that range."
                 )
         return jax.nn.softmax(logits)
 

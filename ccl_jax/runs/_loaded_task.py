@@ -12,6 +12,7 @@ from flax import linen as nn
 
 from ccl_jax import tasks
 from ccl_jax._library.functions import consensus
+from ccl_jax.data.missing_values import refuse_missing
 from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
 from ccl_jax.runs._loaded_run import LoadedRun
@@ -73,8 +74,12 @@ class LoadedTask(LoadedRun):
         Args:
           images: The inputs, as the task provides them, with leaves `[examples, ...]`.
           agent: The agent whose model is used; None for the consensus model.
+
+        Raises:
+          ValueError: If an input is missing or infinite, which training also refuses.
         """
         tasks.columns.check(tasks.columns.of_inputs(images), self.columns, self._name)
+        refuse_missing("The input", images)
         variables = split_variables(self.task, self.variables(agent))
         with jax.enable_x64(False), preparation.precision(self.config):  # As in training.
             return self._forward(variables, jax.tree.map(_as_array, images))

@@ -12,6 +12,7 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax._library import examples as example_readers
 from ccl_jax.data.dataset import TEST_PART, TEST_SEED
+from ccl_jax.data.missing_values import refuse_masked
 from ccl_jax.tasks import _columns, _missing_values
 from ccl_jax.tasks._definition import TaskData
 from ccl_jax.tasks._split import Split, as_32_bits
@@ -39,6 +40,7 @@ class TaskDataset:
       validation: The task's own validation examples, if it has any.
       given: The training examples as the task has returned them, with the names of any columns.
       sums: The results of the task's calls of `sum_over_sites`.
+      is_one_site: Whether these are the examples of one real site.
     """
 
     name: str
@@ -50,6 +52,7 @@ class TaskDataset:
     validation: Split | None = None
     given: Any = None
     sums: tuple[PyTree, ...] = ()
+    is_one_site: bool = False
 
     @property
     def columns(self) -> dict[str, list[str]]:
@@ -197,11 +200,6 @@ def _as_arrays(name: str, examples: Any, is_classifier: bool) -> Any:
     inputs, targets, *weights = jax.tree.map(convert, tuple(examples))
     if is_classifier and getattr(targets, "dtype", None) == np.dtype(bool):
         targets = np.asarray(targets, np.int32)
-    if is_classifier and np.ndim(targets) == 1 and set(np.asarray(targets).tolist()) == {-1, 1}:
-        raise ValueError(
-            "The labels are -1 and 1, but the cross-entropy ignores the label -1. Use the labels 0 and "
-            "1, or pass a loss_fn to tasks.register."
-        )
     sizes = [np.shape(x)[0] for x in (inputs, targets) if getattr(x, "shape", ())]
     if len(set(sizes)) > 1:
         raise ValueError(
@@ -212,6 +210,7 @@ def _as_arrays(name: str, examples: Any, is_classifier: bool) -> Any:
 
 def _as_clients(name: str, clients: Any, size: int, kind: str = "client") -> np.ndarray:
     """Returns `[size]` integers or strings."""
+    refuse_masked(name, clients)
     values = np.asarray(clients)
     if values.shape != (size,):
         raise ValueError(

@@ -36,15 +36,12 @@ from ccl_jax.tasks._definition import Task
 from ccl_jax.tasks._groups import GroupScorer, stack_of_one
 from ccl_jax.tasks._split import Split
 from ccl_jax.training import scores
-from ccl_jax.training.metrics import Metric
+from ccl_jax.training.metrics import UNDEFINED, Metric
 from ccl_jax.training.scorer import Variables
 from ccl_jax.training.scores import Totals
 
 PyTree = Any
 Scores = dict[str, float]
-
-# Libraries raise these errors if a metric is undefined, for example on one class or one example.
-_UNDEFINED = (ValueError, ArithmeticError)
 
 # With so few agents, testing all models costs a bounded multiple of testing one.
 _FEW_AGENTS = 32
@@ -96,6 +93,7 @@ class Evaluator:
       agent_of_client: The agent that holds the training examples of each client, if it has one.
       agents: The number of agents.
       local_agents: The agents whose models are tested on all test examples.
+      is_one_site: Whether the test examples are those of one real site.
 
     Attributes:
       local_agents: The argument.
@@ -111,6 +109,7 @@ class Evaluator:
         agent_of_client: Mapping[int, int],
         agents: int,
         local_agents: Sequence[int],
+        is_one_site: bool = False,
     ) -> None:
         self._metrics, self.local_agents = task.metrics, local_agents
         self._scoring = Scoring(parts, variables, test, task.metrics, task.eval_batch_size)
@@ -126,8 +125,10 @@ class Evaluator:
         self._warned: set[str] = set()
 
         totals, initial = self._groups.calibrate(variables), stack_of_one(variables)
-        # An error in the function of a metric is raised here, before training.
-        self.untrained = self._scoring.compute(totals("all", initial, 0)[0])
+        # An error in the function of a metric is raised here, unless the examples may be its cause.
+        has_one_class = test.labels is not None and len(np.unique(test.labels)) == 1
+        apply = self._apply_or_warn if is_one_site or has_one_class else scores.apply
+        self.untrained = self._scoring.compute(totals("all", initial, 0)[0], apply)
         self._untrained_by_client = self._of_clients(self._clients, totals("clients", initial, 0))
         # With everything compiled now, the first evaluation predicts the time of the later ones.
         shapes = jax.tree.map(
@@ -215,7 +216,7 @@ class Evaluator:
         """A model can leave the domain of a metric during training, which must not lose the run."""
         try:
             return scores.apply(metric, totals)
-        except _UNDEFINED as error:
+        except UNDEFINED as error:
             if metric.name not in self._warned:
                 self._warned.add(metric.name)
                 hosts.note(f"warning: The metric {metric.name} is recorded as undefined: {error}")
@@ -254,7 +255,7 @@ def _apply_if_defined(metric: Metric, totals: Totals) -> float:
         warnings.simplefilter("ignore")
         try:
             return scores.apply(metric, totals)
-        except _UNDEFINED:
+        except UNDEFINED:
             return math.nan
 
 

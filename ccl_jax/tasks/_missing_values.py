@@ -42,7 +42,7 @@ def in_arrays(examples: tuple[Any, ...]) -> Missing | None:
     has_weights = len(examples) == len(PARTS)
     for name, values in _leaves(examples):
         if np.ma.isMaskedArray(values):
-            is_searched = not has_weights  # Weights may already exclude the masked entries.
+            is_searched = not has_weights  # Otherwise, the reader checks that their weight is 0.
         elif isinstance(values, np.ndarray):
             # NaN in the inputs and the targets is found later, when they are read in pieces.
             is_searched = values.dtype.kind == "O" or name == "weights"

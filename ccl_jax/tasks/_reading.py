@@ -62,7 +62,7 @@ def load(
         dataset = checked(task.name, data, task.loss_fn is None, site.number)
     except ValueError as error:
         raise ValueError(f"task {task.name}: {error}") from error
-    return dataclasses.replace(dataset, sums=tuple(sums))
+    return dataclasses.replace(dataset, sums=tuple(sums), is_one_site=site.name is not None)
 
 
 def _as_64_bits(x: Any) -> Any:

@@ -1,6 +1,7 @@
 """Balanced accuracy, macro F1 and AUC, from counts that can be summed over batches and sites.
 
-The definitions are those of scikit-learn, with the weights of the examples as `sample_weight`. The AUC
+The definitions are those of scikit-learn, with the weights of the examples as `sample_weight`. However,
+all three are NaN unless two classes occur, because a constant model would otherwise be perfect. The AUC
 from counts is approximate, so only real sites use it; `exact_auc` needs all predictions in one place.
 """
 
@@ -100,7 +101,10 @@ def compute(counts: Mapping[str, np.ndarray], names: Collection[str]) -> dict[st
         metrics["balanced_accuracy"] = balanced_accuracy(accuracy_by_class(counts))
     if "macro_f1" in names:
         correct, actual, predicted = counts["classes"]
-        metrics["macro_f1"] = _mean_ratio(2 * correct, actual + predicted)
+        is_defined = (actual > 0).sum() > 1
+        metrics["macro_f1"] = (
+            _mean_ratio(2 * correct, actual + predicted) if is_defined else math.nan
+        )
     if "auc" in names:
         negative, positive = counts["scores"].swapaxes(0, 1)
         pairs = negative.sum(axis=1) * positive.sum(axis=1)
@@ -154,8 +158,8 @@ def accuracy_by_class(counts: Mapping[str, np.ndarray]) -> np.ndarray:
 
 
 def balanced_accuracy(by_class: np.ndarray) -> float:
-    """Returns the mean of `accuracy_by_class` over the classes that have examples."""
-    return math.nan if np.isnan(by_class).all() else float(np.nanmean(by_class))
+    """Returns the mean of `accuracy_by_class` over the classes with examples, if there are two."""
+    return float(np.nanmean(by_class)) if np.isfinite(by_class).sum() > 1 else math.nan
 
 
 def _are_valid(logits: np.ndarray, labels: np.ndarray) -> bool:

@@ -349,6 +349,8 @@ def table_row(totals: Totals, registered: Collection[str]) -> list[float]:
 
 
 def _as_totals(counts: np.ndarray, loss: float, predictions: list[Any]) -> Totals:
+    if math.isnan(loss):  # The argmax of NaN is an ordinary class.
+        counts = np.full_like(counts, math.nan)
     correct, images, _ = counts.sum(axis=1)
     sums = {"loss": scores.as_sums(loss, images), "accuracy": scores.as_sums(correct, images)}
     return Totals(sums, {"classes": counts}, predictions, [])

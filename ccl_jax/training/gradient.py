@@ -14,7 +14,7 @@ from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.training import batch_statistics, custom_loss, example_weights, logit_adjustment
 from ccl_jax.training._model import FunctionalModel, as_functional
-from ccl_jax.training.objective import Objective
+from ccl_jax.training.objective import LAMBDAS, Objective
 
 PyTree = Any
 
@@ -55,18 +55,18 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
       `loss_fn(params, model_state, batch, received, rise, key) -> (loss, Seen)` with one agent's
       `Batch`, what it has received (`needs.collect`), `Objective.rise`, and a key for dropout.
     """
-    train = as_functional(model).train
+    functions = as_functional(model)
     distance = losses.DISTANCES[objective.distance]
 
-    def loss_fn(params, model_state, batch, received, rise=1.0, key=None):
-        outputs, model_state = train(params, model_state, batch.images, key)
+    def task_loss(outputs, batch, received):
         if objective.loss_fn is None:
-            shift = received.get(logit_adjustment.SHIFT)
-            total, own, aux = _classification(objective, outputs, batch, shift)
-        else:
-            total, own, aux = _custom_task(objective, outputs, batch)
+            return _classification(objective, outputs, batch, received.get(logit_adjustment.SHIFT))
+        return _custom_task(objective, outputs, batch)
+
+    def feature_losses(names, own, received):
+        """Returns the values of these losses, and their new memories."""
         parts, memories = {}, {}
-        for name in objective.reported:
+        for name in names:
             entry = losses.get(name)
             needed = {need: received[need] for need in objective.needs_of(name)}
             if entry.memory is not None:
@@ -79,15 +79,33 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
                 parts[name] *= received[needs.NEIGHBOR_SCALE].astype(parts[name].dtype)
             if entry.memory is not None:
                 memories[name] = memory
+        return parts, memories
+
+    def loss_fn(params, model_state, batch, received, rise=1.0, key=None):
+        outputs, new_state = functions.train(params, model_state, batch.images, key)
+        total, own, aux = task_loss(outputs, batch, received)
+        parts, memories = feature_losses(objective.reported, own, received)
         # A loss of weight 0 stays out of the sum: 0 * inf would be NaN.
         for name, weight in objective.weights.items():
             total += jnp.asarray(rise * weight, total.dtype) * parts[name].astype(total.dtype)
         kept = needs.keep(objective.needs, own, objective.num_classes)
         if memories:
             kept["memory"] = memories
-        return total, aux._replace(losses=parts, model_state=model_state, kept=kept)
+        if objective.measure and _has_training_mode(functions, params, model_state, batch.images):
+            variables = jax.lax.stop_gradient((params, model_state))
+            # Cross-features come from evaluation mode, so dropout would look like heterogeneity.
+            _, evaluated, _ = task_loss(functions.forward(variables, batch.images), batch, received)
+            parts |= feature_losses(LAMBDAS, evaluated, received)[0]
+        return total, aux._replace(losses=parts, model_state=new_state, kept=kept)
 
     return loss_fn
+
+
+def _has_training_mode(model: FunctionalModel, *arguments: PyTree) -> bool:
+    """Whether a model draws random numbers or updates statistics in training."""
+    program = jax.make_jaxpr(model.train)(*jax.eval_shape(lambda: arguments), jax.random.key(0))
+    is_random = any(x.primitive.name == "random_bits" for x in jaxprs.walk(program))
+    return is_random or any(batch_statistics.updated_leaves(model, *arguments))
 
 
 def _classification(

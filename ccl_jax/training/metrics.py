@@ -22,6 +22,9 @@ from ccl_jax.names import check_free
 MetricFn = Callable[[np.ndarray, np.ndarray], float]
 """Logits `[n, classes]` float32 of one model on all test images, and labels `[n]`, to a number."""
 
+UNDEFINED = (ValueError, ArithmeticError)
+"""Libraries raise these errors if a metric is undefined, for example on one class or one example."""
+
 
 @dataclasses.dataclass(frozen=True)
 class Metric:
@@ -228,7 +231,7 @@ def measure(
 ) -> np.ndarray:
     """Returns `[metrics]` float64, the named metrics of one model, or by default all registered ones.
 
-    They are NaN for a model that has diverged, of which many a function would raise an error.
+    They are NaN for a model that has diverged, and if a function rejects labels of a single class.
 
     Raises:
       ValueError: One returns something else than a number.
@@ -236,7 +239,16 @@ def measure(
     names = REGISTRY if names is None else names
     if not np.isfinite(logits).all():
         return np.full(len(names), np.nan)
-    return np.array([as_number(name, REGISTRY[name](logits, labels)) for name in names], np.float64)
+
+    def result_of(name: str) -> Any:
+        try:
+            return REGISTRY[name](logits, labels)
+        except UNDEFINED:
+            if len(np.unique(labels)) > 1:
+                raise
+            return math.nan
+
+    return np.array([as_number(name, result_of(name)) for name in names], np.float64)
 
 
 def summary(local: np.ndarray, consensus: np.ndarray) -> dict[str, float]:

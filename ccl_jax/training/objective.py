@@ -57,6 +57,12 @@ class LossSettings:
     )
 
 
+def _as_python(value: Any) -> Any:
+    """The step branches on its settings, and jit would trace the comparison of a JAX scalar."""
+    is_concrete = isinstance(value, jax.Array) and not isinstance(value, jax.core.Tracer)
+    return value.item() if is_concrete and value.ndim == 0 else value
+
+
 @dataclasses.dataclass(frozen=True)
 class _Classes:
     num_classes: int
@@ -70,8 +76,8 @@ class Objective(LossSettings, _Classes):
     Weight 0 leaves a loss out.
 
     Attributes:
-      measure: Report L_mv and L_dv even where their weight is 0. Costs the forward passes, changes
-        no result and is not counted as traffic.
+      measure: Report L_mv and L_dv even where their weight is 0. They are then measured in evaluation
+        mode. This costs forward passes, changes no result and is not counted as traffic.
       lambda_warmup_steps: Steps at the start over which all weights rise linearly from 0.
       feature_losses: (name, weight) of others, names of `losses.REGISTRY`.
       loss_options: By name, options of losses, such as a temperature; default: each loss's own.
@@ -98,6 +104,10 @@ class Objective(LossSettings, _Classes):
     microbatch_size: int | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        for field in dataclasses.fields(self):
+            object.__setattr__(self, field.name, _as_python(getattr(self, field.name)))
+        weighted = tuple((name, _as_python(weight)) for name, weight in self.feature_losses)
+        object.__setattr__(self, "feature_losses", weighted)
         check(self)
         ranges.check_range("lambda_warmup_steps", self.lambda_warmup_steps, ranges.at_least(0))
         ranges.check_range("local_steps", self.local_steps, ranges.COUNT)

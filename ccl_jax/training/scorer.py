@@ -197,9 +197,10 @@ def _misfits(name: str, whole: BatchResult, halves: Sequence[BatchResult]) -> np
     errors = np.where(np.isfinite(errors), errors, 1.0)
     if errors.min() > _MAX_MISFIT:
         _messages.warn(
-            f"The scalar metric {name} of loss_fn is not a mean over the examples or the mask, so its "
-            "average depends on the batch size. Return one value per example or per token."
+            f"The scalar metric {name} of loss_fn is not a mean over the examples or the mask, so it "
+            "is reported as NaN. Return one value per example or per token."
         )
+        return np.full(2, scores.NOT_A_MEAN)
     return errors
 
 
@@ -226,6 +227,9 @@ def _evaluate_batch(
         name = trees.name_of(path) or "aux"
         if name == "loss":
             continue
+        values = jnp.asarray(values)
+        # Comparisons and argmax turn NaN into ordinary numbers, such as an accuracy.
+        values = jnp.where(jnp.isnan(loss), jnp.nan, values.astype(trees.sum_type(values)))
         if jnp.ndim(values) == 0:
             scalars[name] = (values, weightings)
         else:

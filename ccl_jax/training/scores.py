@@ -29,6 +29,9 @@ batch from its halves. For any other metric, the two rows are equal.
 # A smaller difference between two misfits can be due to rounding in float32.
 _EQUAL_MISFITS = 1e-5
 
+NOT_A_MEAN = 1e4
+"""The misfit of a scalar that fits neither weighting. It is finite, so that sites can sum it."""
+
 
 class Totals(NamedTuple):
     """The results of one model on some examples.
@@ -122,18 +125,22 @@ def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:
 
 
 def mean_of(sums: np.ndarray) -> float:
-    """Returns a metric from its entry of `Sums`; NaN without any example."""
+    """Returns a metric from its entry of `Sums`; NaN without any example, or if it is not a mean."""
+    if sums[:, 2].min() >= NOT_A_MEAN:
+        return math.nan
     means = [float(total / weight) if weight else math.nan for total, weight, _ in sums.tolist()]
     if not is_undecided(sums):
         return means[sums[:, 2].argmin()]
     if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):
         _messages.warn(
-            "The batches do not show whether a scalar metric of loss_fn uses the weights, so its "
-            "average may be wrong. Return one value per example or per token."
+            "The batches do not show whether a scalar metric of loss_fn uses the weights, so it "
+            "is reported as NaN. Return one value per example or per token."
         )
+        return math.nan
     return means[0]
 
 
 def is_undecided(sums: np.ndarray) -> bool:
     """Whether both weightings of an entry of `Sums` fit equally well."""
-    return bool(abs(sums[0, 2] - sums[1, 2]) <= _EQUAL_MISFITS)
+    misfits = sums[:, 2]
+    return bool(abs(misfits[0] - misfits[1]) <= _EQUAL_MISFITS and misfits[0] < NOT_A_MEAN)

@@ -176,5 +176,5 @@ def scores(images: Images, predictions: np.ndarray) -> Scores:
             precision=_mean(correct[predicted == label]),
         )
         classes.append(row)
-    balanced = float(np.mean([row.recall for row in classes]))
+    balanced = float(np.mean([row.recall for row in classes])) if len(classes) > 1 else math.nan
     return Scores(_mean(correct[:, images.tested]), interval(images.tested), balanced, classes)

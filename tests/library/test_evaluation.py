@@ -134,10 +134,10 @@ def test_the_auc_is_exact_for_close_and_tied_scores(scale):
 X = np.arange(10, dtype=np.float32)
 
 
-def test_a_scalar_that_is_not_a_mean_causes_a_warning():
+def test_a_scalar_that_is_not_a_mean_is_nan():
     step = make_step(loss_fn=lambda out, y: (out[1], {"worst": out[1].max()}))
-    with pytest.warns(UserWarning, match="scalar metric worst .* depends on the batch size"):
-        ccl_jax.evaluate(step, ONE, (X, X), batch_size=4)
+    with pytest.warns(UserWarning, match="scalar metric worst .* is reported as NaN"):
+        assert np.isnan(ccl_jax.evaluate(step, ONE, (X, X), batch_size=4)["worst"])
 
 
 def test_a_later_batch_can_show_that_a_scalar_ignores_the_weights():
@@ -145,7 +145,7 @@ def test_a_later_batch_can_show_that_a_scalar_ignores_the_weights():
     data = (X, X, np.where(X < 6, 1, 9))
     assert ccl_jax.evaluate(step, ONE, data, batch_size=4)["mean"] == 4.5
     with pytest.warns(UserWarning, match="do not show whether a scalar metric"):
-        ccl_jax.evaluate(step, ONE, data, batch_size=3)
+        assert np.isnan(ccl_jax.evaluate(step, ONE, data, batch_size=3)["mean"])
 
 
 def test_a_loss_with_a_fixed_batch_size_gets_padding():
@@ -153,9 +153,9 @@ def test_a_loss_with_a_fixed_batch_size_gets_padding():
     assert ccl_jax.evaluate(step, ONE, (X, X), batch_size=4) == {"loss": 4.5}
 
 
-def test_a_mix_that_omits_examples_causes_a_warning():
+def test_a_mix_that_omits_examples_is_refused():
     mix = grain.MapDataset.mix([grain.MapDataset.range(2), grain.MapDataset.range(2, 10)])
-    with pytest.warns(UserWarning, match="first epoch of 4 examples omits"):
+    with pytest.raises(ValueError, match="first epoch of 4 examples omits"):
         ccl_jax.evaluate(
             make_step(loss_fn=lambda out, y: out[1]), ONE, mix.map(lambda i: (X[i], 0))
         )

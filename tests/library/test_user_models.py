@@ -276,7 +276,7 @@ def test_a_negative_label_is_ignored_like_padding():
     expected, _ = train(apply_fn, PARAMS, batch=(X, Y, is_known), **ccl)
     jax.tree.map(np.testing.assert_allclose, found.params, expected.params)
     assert metrics.samples.tolist() == [5] * AGENTS
-    with pytest.warns(UserWarning, match="labels are -1 and 1"):
+    with pytest.raises(ValueError, match="labels are -1 and 1"):
         ccl_jax.batches(X[0], np.tile([-1, 1], 4), [np.arange(8)], 4)
 
 

@@ -183,5 +183,5 @@ def test_batches_name_the_first_missing_value_once(is_private):
 
 def test_batches_warn_that_a_mask_is_ignored():
     inputs = np.ma.masked_equal([[1.0], [2.0], [-9999.0], [4.0]], -9999)
-    with pytest.warns(UserWarning, match="has masked values, first in row 2"):
+    with pytest.raises(ValueError, match=r"masked value at the position \[2, 0\]"):
         ccl_jax.batches(inputs, np.zeros(4, int), [[0, 1], [2, 3]], 2)

@@ -122,7 +122,7 @@ def test_a_table_is_reported_by_the_name_of_its_column(folder, offline):
 
 def test_an_ignored_mask_is_reported(folder, offline):
     masked = np.ma.masked_equal(changed(X, (6, 0), -999), -999)
-    with pytest.warns(UserWarning, match="masked values, first in row 6"), pytest.raises(Connects):
+    with pytest.raises(ValueError, match=r"masked value at the position \[6, 0\]"):
         train(folder, (masked, Y))
 
 

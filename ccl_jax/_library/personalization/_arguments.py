@@ -8,11 +8,13 @@ import numpy as np
 
 from ccl_jax._library.examples import Examples
 from ccl_jax._library.step_parts import StepParts
+from ccl_jax.data.missing_values import refuse_masked
 from ccl_jax.training import scorer
 
 
 def checked_groups(groups: Any, size: int) -> np.ndarray:
     """Returns the groups of `size` examples as an array that can be sorted."""
+    refuse_masked("groups", groups)
     if np.shape(groups) != (size,):
         raise ValueError(
             f"groups has shape {list(np.shape(groups))}. Pass one group for each of the {size:,} "

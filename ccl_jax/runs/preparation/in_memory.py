@@ -110,7 +110,7 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
     parts: Sequence[Any] = data
     if len(data) == 2 and all(isinstance(part, tuple) and len(part) == 2 for part in data):
         parts = (*data[0], *data[1])  # The form of Keras.
-    missing_values.warn_about_masks("data", parts)
+    missing_values.refuse_masked("data", parts)
     _check_columns(parts[0], parts[-2])
     inputs = [np.asarray(x) for x in parts[::2]]
     labels = [np.asarray(y) for y in parts[1::2]]

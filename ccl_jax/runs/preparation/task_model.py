@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from ccl_jax import algorithms, tasks, trees
-from ccl_jax._library import arguments, loss_checks, step_parts
+from ccl_jax._library import arguments, examples, loss_checks, step_parts
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.network import Network
@@ -23,7 +23,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import _choices, run_data, task_data
 from ccl_jax.runs.storage import stored_rules
 from ccl_jax.tasks import Evaluator, Task, TaskDataset
-from ccl_jax.training import FunctionalModel, Objective, scorer
+from ccl_jax.training import FunctionalModel, Objective, class_metrics, scorer
 from ccl_jax.training.scorer import Variables
 
 PyTree = Any
@@ -78,6 +78,10 @@ def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
     num_classes = task.num_classes
     if task.loss_fn is None:
         num_classes = _count_logits(task, dataset, outputs)
+    if task.loss_fn is None or any(
+        x.name in class_metrics.NAMES and not x.function for x in task.metrics
+    ):
+        examples.check_labels(f"the task {task.name}", dataset.train, num_classes)
     if num_classes is None or dataset.train.labels is None:
         return InitialModel(model, variables, inputs, None)
     for split in (dataset.train, dataset.test):
@@ -192,13 +196,20 @@ def _checked_evaluator(
     parts: StepParts,
     variables: Variables,
 ) -> Evaluator:
-    """Returns the evaluator, unless the untrained model has no loss or no deciding metric."""
+    """Returns the evaluator, unless the untrained model has no finite loss."""
     task, local_agents = tasks.get(dataset.name), _local_agents(config, dataset, data)
     kind = "validation" if config.validation else "test"
     with _blaming(f"The task {task.name} cannot be evaluated on its {kind} examples"):
         owners = task_data.agent_of_client(config, dataset, data.partition)
         evaluator = Evaluator(
-            task, parts, variables, dataset.test, owners, config.agents, local_agents
+            task,
+            parts,
+            variables,
+            dataset.test,
+            owners,
+            config.agents,
+            local_agents,
+            dataset.is_one_site,
         )
     untrained = evaluator.untrained
     if not math.isfinite(untrained["loss"]):
@@ -206,12 +217,6 @@ def _checked_evaluator(
             f"The loss of the untrained model is {untrained['loss']} on the {dataset.test.size:,} "
             f"held-out examples of the task {task.name}. Check the loss, the scale of the inputs, and "
             "that some weights are above 0."
-        )
-    # The function of a metric may be undefined only because the untrained model's outputs are constant.
-    if task.metrics[0].function is None and math.isnan(untrained[task.metrics[0].name]):
-        raise ValueError(
-            f"The {task.metrics[0].name} is undefined on the {dataset.test.size:,} held-out examples of "
-            f"the task {task.name}. A metric of classes needs integer labels, of two classes or more."
         )
     return evaluator
 

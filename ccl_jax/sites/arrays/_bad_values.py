@@ -15,6 +15,7 @@ import numpy as np
 from jax.experimental import checkify
 
 from ccl_jax import losses, trees
+from ccl_jax._library import examples
 from ccl_jax._library.batching import Batch
 from ccl_jax.sites.arrays import _suspects
 from ccl_jax.sites.arrays._data import HeldOutData, SiteData
@@ -39,6 +40,7 @@ def check_labels(program: UserProgram, name: str, data: SiteData | HeldOutData) 
             f"The {name} contain the label {largest}{row}, but the model has only {classes} logits. "
             "Number the classes from 0, in the same way at all sites."
         )
+    examples.check_labels(f"the {name}", data.examples)
 
 
 def check_class_indices(name: str, data: SiteData | HeldOutData) -> None:

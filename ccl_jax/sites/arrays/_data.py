@@ -12,7 +12,7 @@ import numpy as np
 
 from ccl_jax import _messages
 from ccl_jax._library import batching, examples, grain_sources
-from ccl_jax.data import feeds, missing_values, site_batches
+from ccl_jax.data import feeds, site_batches
 from ccl_jax.privacy import Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
@@ -249,7 +249,6 @@ def _check_marked_gaps(name: str, data: Any) -> None:
     """Reports missing values that would not become NaN when the data are converted to arrays."""
     if not isinstance(data, tuple | list):
         return
-    missing_values.warn_about_masks(name, data)
     for leaf in jax.tree.leaves(data):
         if hasattr(leaf, "iloc") and np.asarray(leaf).dtype == object:
             for row, *column in np.argwhere(np.asarray(leaf.isna()))[:1]:

@@ -144,7 +144,9 @@ def evaluate_scores(scores: Mapping[int, Scores]) -> LocalEvaluation:
     agents = np.concatenate(list(by_site.values()))
     registered = agents[:, _REGISTERED]
     recorded = metrics.summary(registered, np.full_like(registered, np.nan))
-    recorded["local_balanced_accuracy_mean"] = float(agents[:, _BALANCED].mean())
+    # A site whose test images have one class is omitted, but a model that has diverged is not.
+    balanced = agents[np.isnan(agents[:, _BALANCED]) == np.isnan(agents[:, _LOSS]), _BALANCED]
+    recorded["local_balanced_accuracy_mean"] = float(balanced.mean() if len(balanced) else np.nan)
     for name, column in (("local", _ACCURACY), ("local_balanced", _BALANCED)):
         for site, rows in by_site.items():
             recorded[f"{name}_accuracy_site_{site}"] = float(rows[:, column].mean())
