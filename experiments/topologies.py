@@ -43,7 +43,7 @@ def define_flags() -> flags.FlagValues:
     text = f"number of agents; default: {AGENTS}, or the fixed size of the graph"
     flags.DEFINE_integer("agents", None, text, lower_bound=1, **here)
     flags.DEFINE_multi_string("topology", None, "graph to show; repeatable; default: all", **here)
-    flags.DEFINE_enum("weights", "uniform", list(graphs.WEIGHTS), "mixing weights", **here)
+    flags.DEFINE_enum("weights", "auto", ["auto", *graphs.WEIGHTS], "mixing weights", **here)
     text = "whether the rows (averaging) or columns (push-sum) of the mixing matrix sum to 1"
     flags.DEFINE_enum("stochastic", "row", ["row", "column"], text, **here)
     flags.DEFINE_integer("seed", 0, "seed of random graphs", **here)

@@ -1,6 +1,5 @@
-"""The warnings of `make_train_step`: the trainer's known problems, and those of a user's own loop."""
+"""The warnings of `make_train_step`, for its arguments and for the model."""
 
-from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -25,7 +24,6 @@ def of_arguments(
         *known_problems.of_graph(choices, algorithm, topology),
         *known_problems.of_settings(choices),
         *known_problems.of_objective(objective),
-        *_loop_problems(choices, topology),
         *model_checks.mode_problems(model),
     ):
         _messages.warn(problem)
@@ -77,20 +75,4 @@ def of_mask(choices: Choices) -> None:
         _messages.warn(
             "all-reduce weights all agents equally, so it differs from training on pooled data if their "
             'batches differ in size or weight. To weight all samples equally, use "tree-all-reduce".'
-        )
-
-
-def _loop_problems(choices: Choices, topology: Topology) -> Iterator[str]:
-    """Yields the problems that the trainer avoids by itself."""
-    steps = choices.settings.get("schedule_steps")
-    if steps is not None and "schedule_steps" not in choices.hyperparameters:
-        yield (
-            f"{choices.algorithm} has schedules of its own, which assume a run of {steps:,} steps. "
-            'Pass the length of your run as hyperparameters={"schedule_steps": STEPS}.'
-        )
-    is_push_sum_graph = topology.stochastic == "column" and not topology.doubly_stochastic
-    if choices.algorithm == "optax" and is_push_sum_graph:
-        yield (
-            f"The rows of the mixing matrix of {topology.name} do not sum to 1, so gossip rescales the "
-            'models. Use a row-stochastic matrix, or the algorithm "sgp".'
         )

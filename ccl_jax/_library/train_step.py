@@ -17,7 +17,7 @@ from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology, from_sparse
 from ccl_jax.network import Faults, Speeds
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import FunctionalModel, assemble, known_problems, private_step
+from ccl_jax.training import FunctionalModel, assemble, default_rate, known_problems, private_step
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState
@@ -118,7 +118,8 @@ def make_train_step(
         `optax.contrib.reduce_on_plateau`. Line searches are not supported.
       learning_rate: A number or an Optax schedule. It is required, except with an Optax optimizer,
         which has its own.
-      gossip_rate: γ in (0, 1], or a schedule. The default is the algorithm's, usually 1.
+      gossip_rate: γ in (0, 1], or a schedule. The default is the algorithm's, usually 1, or less if
+        that would diverge with the compression, or on a graph whose weights you have not named.
       hyperparameters: Hyperparameters of a registered algorithm, such as `{"momentum": 0.9}`. For
         "tree-all-reduce", `{"optimizer": ...}` is a name such as "muon", or an Optax optimizer.
       lambda_m: The weight of CCL's model-variant loss. A loss with weight 0 is not computed.
@@ -142,9 +143,8 @@ def make_train_step(
         gradient; other algorithms clip each agent's gradient.
       sam_rho: The radius of sharpness-aware minimization; 0 disables it.
       sam_adaptive: Whether to use its adaptive form, ASAM.
-      compression: "sign", "int8", "top-k:FRACTION" or the name of a registered compressor. Strong
-        compression needs a small `gossip_rate`. "tree-all-reduce" and "diloco" accept "int8", "int4"
-        and "int2".
+      compression: "sign", "int8", "top-k:FRACTION" or the name of a registered compressor.
+        "tree-all-reduce" and "diloco" accept "int8", "int4" and "int2".
       faults: Dropped messages, offline agents and stragglers. `Faults` has its own seed.
       message_noise: The standard deviation of Gaussian noise on messages.
       local_steps: The number of steps per exchange.
@@ -218,10 +218,19 @@ def make_train_step(
     built_algorithm = _build_algorithm(algorithm, options)
     optimizer = options.get("optimizer", algorithm)
     schedule = _make_schedule(learning_rate, optimizer)
+    is_optax = isinstance(algorithm, optax.GradientTransformation)
     if isinstance(algorithm, Created):
         method = dataclasses.replace(algorithm.method, capabilities=algorithm.capabilities)
         options = dict(algorithm.hyperparameters)
-    graph = _topology_for(method, topology)
+    name = method.name if method else "optax" if is_optax else None
+    graph = _topology_for(algorithms.get("optax") if is_optax else method, topology)
+    compression, has_own_rate = compression or "none", "gossip_rate" in options
+    is_built = isinstance(algorithm, Algorithm)
+    if name and not is_built:
+        rate = default_rate.choose(name, options, compression, graph, gossip_steps)
+        if rate is not None:
+            options["gossip_rate"] = rate
+            built_algorithm = _build_algorithm(algorithm, options)
     ranges.check_range("seed", seed, ranges.SEED)
     ranges.check_range("agents_at_once", agents_at_once, ranges.WHOLE_COUNT)
     loss_checks.check_task(loss_fn, num_classes)
@@ -251,7 +260,7 @@ def make_train_step(
             loss_fn=loss_fn,
             microbatch_size=microbatch_size,
         ),
-        compression=compression or "none",
+        compression=compression,
         faults=faults,
         seed=seed,
         gossip_batch_stats=gossip_batch_stats,
@@ -266,12 +275,11 @@ def make_train_step(
     if method and method.capabilities and method.capabilities.float64:
         capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
 
-    is_optax = isinstance(algorithm, optax.GradientTransformation)
     choices = known_problems.Choices(
-        algorithm=method.name if method else "optax" if is_optax else None,
+        algorithm=name,
         hyperparameters=options,
         learning_rate=learning_rate if isinstance(learning_rate, (int, float)) else None,
-        compression=compression or "none",
+        compression=compression,
         faults=network.faults,
         gossip_steps=gossip_steps,
         lambda_m=lambda_m,
@@ -282,6 +290,13 @@ def make_train_step(
         sam_rho=sam_rho,
         logit_adjustment=logit_adjustment,
     ).following(built_algorithm)
+    if "schedule_steps" in choices.settings.keys() - choices.hyperparameters.keys():
+        raise ValueError(
+            f"{choices.algorithm} has schedules of its own, which need the length of the run. Pass "
+            'hyperparameters={"schedule_steps": STEPS}.'
+        )
+    if not has_own_rate:
+        known_problems.refuse_unstable_defaults(choices, built_algorithm, graph)
     step_warnings.of_arguments(choices, built_algorithm, graph, model, objective)
 
     parts = StepParts(

@@ -245,7 +245,7 @@ def make(
     name: str,
     agents: int,
     *,
-    weights: str = "uniform",
+    weights: str = "auto",
     stochastic: Stochastic = "row",
     seed: int = 0,
     **options: Any,
@@ -257,7 +257,8 @@ def make(
         "one-peer-exponential". `python -m experiments.topologies --help` lists all names.
       agents: The number of agents, at least 1.
       weights: "uniform" (1 / (degree + 1)), "metropolis", "lazy" ((I + W) / 2) or "lazy-metropolis".
-        A graph that defines its own weights accepts only "uniform", which keeps them, and "lazy".
+        "auto" is "metropolis" on an undirected graph with unequal degrees, so that all agents count
+        equally, and otherwise "uniform". A graph with its own weights keeps them, or makes them "lazy".
       stochastic: "row" for averaging, or "column" for push-sum, where uniform weights are
         1 / (out-degree + 1) of the sender.
       seed: The seed of a random graph.
@@ -279,7 +280,7 @@ def make(
     built = _build(name, agents, seed, **options)
     if not GRAPHS[name.partition(":")[0]].weighs:
         return _topology(name, built, weights, stochastic)
-    if weights not in ("uniform", "lazy"):
+    if weights not in ("auto", "uniform", "lazy"):
         raise ValueError(
             f"topology {name} has weights of its own, but weights is {weights!r}. Remove --weights, "
             "or use --weights=lazy."
@@ -288,14 +289,14 @@ def make(
         built = ((matrix + np.eye(agents)) / 2 for matrix in built)
     graph = topology.from_rounds(name, built, stochastic)
     _check_connected(name, graph.sparse.adjacency)
-    return graph
+    return topology.record_weights(graph, weights, "uniform")
 
 
 def from_networkx(
     graph: nx.Graph,
     name: str = "networkx",
     *,
-    weights: str = "uniform",
+    weights: str = "auto",
     stochastic: Stochastic = "row",
 ) -> Topology:
     """Builds a topology from a networkx graph, whose nodes in sorted order are the agents.
@@ -461,9 +462,20 @@ def _topology(
         raise ValueError(f"stochastic is {stochastic!r}; it must be 'row' or 'column'")
     counts = SparseRounds.from_matrices(built)
     _check_connected(name, counts)
-    weigh = look_up("weights", weights, WEIGHTS)
+    used = _default_weights(counts, stochastic) if weights == "auto" else weights
+    weigh = look_up("weights", used, WEIGHTS)
     matrices = SparseRounds.from_matrices(weigh(count[None], stochastic)[0] for count in counts)
-    return topology.from_counts(name, counts, matrices, stochastic)
+    graph = topology.from_counts(name, counts, matrices, stochastic)
+    return topology.record_weights(graph, weights, used)
+
+
+def _default_weights(counts: SparseRounds, stochastic: Stochastic) -> str:
+    """Uniform weights favour agents with many neighbours, unless push-sum corrects for it."""
+    if stochastic == "column" or not counts.equals(counts.transposed):
+        return "uniform"
+    degrees, (rounds, receivers, senders) = counts.sum(axis=2), counts.coordinates
+    is_regular = np.array_equal(degrees[rounds, receivers], degrees[rounds, senders])
+    return "uniform" if is_regular else "metropolis"
 
 
 def _check_connected(name: str, counts: SparseRounds) -> None:

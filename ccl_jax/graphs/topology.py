@@ -59,6 +59,8 @@ class Topology:
       incoming: Padded tables of the edges over which each agent receives.
       outgoing: The same edges, listed by sender.
       stochastic: "row" if the rows of the matrices sum to 1, or "column" for push-sum.
+      has_named_weights: Whether the user has selected the weights by name, such as "uniform".
+      default_weights: The name of the weights that "auto" has selected, or None.
 
     Raises:
       ValueError: If a matrix is not square, has a negative or non-finite entry, or is not stochastic.
@@ -74,6 +76,8 @@ class Topology:
     incoming: Edges = dataclasses.field(repr=False)
     outgoing: Edges = dataclasses.field(repr=False)
     stochastic: Stochastic = "row"
+    has_named_weights: bool = dataclasses.field(default=False, repr=False)
+    default_weights: str | None = dataclasses.field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         _check_shape(self.name, self.weights.shape)
@@ -166,6 +170,13 @@ def from_sparse(name: str, sparse: SparseForm, stochastic: Stochastic) -> Topolo
     _check_weights(name, sparse.weights, stochastic)
     topology = object.__new__(Topology)
     vars(topology).update(name=name, sparse=sparse, stochastic=stochastic)
+    return topology
+
+
+def record_weights(topology: Topology, requested: str, used: str) -> Topology:
+    """Records in a new topology whether its weights were named by the user or chosen by default."""
+    is_named = requested != "auto"
+    vars(topology).update(has_named_weights=is_named, default_weights=None if is_named else used)
     return topology
 
 

@@ -5,7 +5,7 @@ import dataclasses
 from ccl_jax import graphs, ranges
 from ccl_jax.network import compression as compressions
 from ccl_jax.network.speeds import Speeds
-from ccl_jax.settings import NETWORK, in_group, listed
+from ccl_jax.settings import AUTO, NETWORK, in_group, listed
 
 setting = in_group(NETWORK)
 
@@ -24,12 +24,14 @@ class NetworkSettings:
     topology: str = setting(
         "ring", "communication graph; `python -m experiments.topologies` lists all"
     )
-    weights: str = setting("uniform", f"mixing weights: {listed(graphs.WEIGHTS)}")
+    weights: str = setting(
+        AUTO,
+        f"mixing weights: {listed(graphs.WEIGHTS)}; auto: uniform, or metropolis on an undirected "
+        "graph with unequal degrees",
+    )
     compression: str = setting(
         "none",
-        f"message compression: {listed(compressions.NAMES)}:FRACTION, or a registered compressor; "
-        "top-k needs a small --gossip_rate: start at the fraction, or at 3 times it with "
-        "choco-sgd and dsgd",
+        f"message compression: {listed(compressions.NAMES)}:FRACTION, or a registered compressor",
     )
     drop: float = setting(0.0, "probability that a link drops its messages in a step")
     drop_burst: float | None = setting(

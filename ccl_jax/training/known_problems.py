@@ -1,10 +1,10 @@
 """Choices with which training is known to diverge or lose accuracy: see docs/method.md.
 
-The trainer prints these problems as notes, and `make_train_step` issues them as warnings.
+Defaults avoid these problems, or `refuse_unstable_defaults` raises an error. For explicit choices, the
+trainer prints notes, and `make_train_step` issues warnings.
 """
 
 import dataclasses
-import functools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -18,6 +18,7 @@ from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
 from ccl_jax.network import Faults, Network, Round
+from ccl_jax.training import default_rate
 from ccl_jax.training.objective import Objective
 
 # From here on the model-variant loss, as squared error, has run away where nothing is normalised, on a
@@ -31,23 +32,10 @@ UNSTABLE_LAMBDA_M = {"lenet5": 0.1, "digits-cnn": 1.0}
 # and behind those that neighbours send.
 UNSTABLE_RELAYED_LAMBDA = 0.01
 
-# What top-k leaves out comes back through the correction of D2 and its kin. On quadratics (ring of 16)
-# they diverge with top-k:0.1 at all gossip rates, and EDM does with top-k:0.3 at rates above 0.5.
-CORRECTED = ("d2", "ed", "edm", "exact-diffusion", "nids")
-CORRECTED_FRACTION, CORRECTED_RATE = 0.3, 0.5
-
-# On digits, gossip stays at chance level at its default rate with fractions up to _STRONG_TOP_K. A rate
-# that equals the fraction trains, or for these methods a multiple of it (docs/network.md).
-_TOP_K_RATES = {"choco-sgd": 3, "dsgd": 3}
-# A smaller gossip rate has not helped these methods.
-_WITHOUT_TOP_K = ("gut", "qg-gutm", "proxskip")
-_STRONG_TOP_K = 0.1
-
 # Methods whose momentum also has what gossip moves.
-MOVED_BY_GOSSIP = ("qg-dsgdm", "qg-dsgdm-n", "gut", "qg-gutm", "decentlam")
+MOVED_BY_GOSSIP = (*default_rate.QUASI_GLOBAL, "gut", "qg-gutm", "decentlam")
 
-# So many times as much as the average agent one may count in the common model without a word: on a chain
-# it is at most 1.5.
+# The multiple of the average weight from which one agent counts too much in the common model.
 LARGE_SHARE = 2.0
 
 FROZEN_FEATURES = "all agents have the same features, so CCL has no effect."
@@ -112,13 +100,35 @@ class Choices:
         return choices.following(algorithm.inner)
 
 
+def refuse_unstable_defaults(choices: Choices, algorithm: Algorithm, topology: Topology) -> None:
+    """Raises ValueError for a known wrong result. Call it unless the user has set the gossip rate."""
+    if (name := choices.algorithm) is None:
+        return
+    has_rate = "gossip_rate" in algorithms.get(name).hyperparameters
+    for problem in _strong_top_k(choices) if has_rate else ():
+        raise ValueError(f"{problem} To train anyway, pass --gossip_rate.")
+    # An algorithm that is already built cannot be given the default rate.
+    if rate := default_rate.choose(name, choices.hyperparameters, choices.compression, None, 1):
+        raise ValueError(
+            f"With {choices.compression}, {name} diverges at its own gossip rate. Build it with "
+            f"gossip_rate={rate:g}."
+        )
+    if topology.default_weights:
+        for problem in _unequal_shares(choices, topology):
+            raise ValueError(f"{problem} To train anyway, pass --weights=uniform.")
+    is_open = topology.default_weights or (has_rate and not topology.has_named_weights)
+    if is_open and name in MOVED_BY_GOSSIP:
+        explicit = "--weights=uniform" if topology.default_weights else "--gossip_rate=1"
+        for problem in _drifting_momentum(choices, algorithm, topology):
+            raise ValueError(f"{problem} To train anyway, pass {explicit}.")
+
+
 def of_settings(choices: Choices) -> list[str]:
     """Returns the warnings that do not depend on the graph, one line each."""
     checks = (
         _idle_faults,
         _large_decay,
-        _corrected_top_k,
-        _top_k_gossip_rate,
+        _strong_top_k,
         _runaway_losses,
         _adjusted_exact_averages,
     )
@@ -204,43 +214,13 @@ def _large_decay(choices: Choices) -> Iterator[str]:
         )
 
 
-def _top_k_fraction(choices: Choices) -> float | None:
-    kind, _, fraction = choices.compression.partition(":")
-    return float(fraction) if kind == "top-k" else None
-
-
-def _corrected_top_k(choices: Choices) -> Iterator[str]:
-    name, fraction = choices.algorithm, _top_k_fraction(choices)
-    if fraction is None or name is None or name not in CORRECTED:
-        return
-    method = algorithms.get(name)
-    rate = choices.settings.get("gossip_rate", 0)
-    most = CORRECTED_RATE / CORRECTED_FRACTION
-    if fraction >= CORRECTED_FRACTION and not callable(rate) and rate <= most * fraction:
-        return
-    stable = f"top-k:{CORRECTED_FRACTION:g} or more"
-    if "gossip_rate" in method.hyperparameters:
-        stable += f" and a gossip rate of at most {most:.2g} times the fraction"
-    yield (
-        f"{name} corrects the full gossip bias, and has diverged with strong top-k compression. Use "
-        f"{stable}, or --algorithm=led or beer."
-    )
-
-
-def _top_k_gossip_rate(choices: Choices) -> Iterator[str]:
-    name, fraction = choices.algorithm or "", _top_k_fraction(choices)
-    gossips = name and name not in CORRECTED and choices.capabilities.how == "gossip"
-    if fraction is None or fraction > _STRONG_TOP_K or not gossips:
-        return
-    if "gossip_rate" not in choices.settings or name in _WITHOUT_TOP_K:
+def _strong_top_k(choices: Choices) -> Iterator[str]:
+    name = choices.algorithm
+    gossips = choices.capabilities.how == "gossip"
+    if name and gossips and default_rate.fails_at_any_rate(name, choices.compression):
         yield (
             f"With {choices.compression}, {name} is likely to diverge. Use --compression=int8, or "
-            "--algorithm=choco-sgd."
-        )
-    elif "gossip_rate" not in choices.hyperparameters:
-        yield (
-            f"With {choices.compression}, {name} is likely to diverge at its default gossip rate. Start "
-            f"with --gossip_rate={_TOP_K_RATES.get(name, 1) * fraction:g}."
+            "--algorithm=choco-sgd, led or beer."
         )
 
 
@@ -267,24 +247,26 @@ def _unequal_shares(choices: Choices, topology: Topology) -> Iterator[str]:
     """Warns if agents with many neighbours have more weight than others in the common model."""
     gossips = choices.capabilities.how == "gossip"
     averages = topology.doubly_stochastic or topology.stochastic == "column"
-    if not gossips or averages or topology.directed:
+    if not gossips or averages or topology.rounds > 1:
         return
     # After many exchanges all agents have the same mean, in which each counts by its share.
-    period = functools.reduce(np.matmul, reversed(topology.sparse.weights))
-    shares = np.linalg.matrix_power(period, 2**20)[0]
-    if (most := topology.agents * shares.max()) >= LARGE_SHARE:
+    (matrix,) = default_rate.sparse_matrices(topology)
+    shares = np.ones(topology.agents)
+    for _ in range(default_rate.TRIAL_STEPS):
+        shares = (shares + shares @ matrix) / 2
+    if shares.max() >= LARGE_SHARE:
+        fix = "--algorithm=sgp" if topology.directed else "--weights=metropolis"
         yield (
-            f"On {topology.name} with its present weights, one agent's data count {most:.1f} times as "
-            "much as the average. Use --weights=metropolis to weight all agents equally."
+            f"On {topology.name} with its present weights, one agent's data count {shares.max():.1f} "
+            f"times as much as the average. Use {fix} to weight all agents equally."
         )
 
 
 def _drifting_momentum(choices: Choices, algorithm: Algorithm, topology: Topology) -> Iterator[str]:
-    least_own_weight = topology.sparse.weights.diagonals.min()
-    # All eigenvalues of one matrix are then at least -1/3, where these methods keep agents together at
-    # a gossip rate of 1; by their published recursion, GUT and QG-GUTm mix more at a smaller one.
-    is_steady = topology.rounds == 1 and least_own_weight >= 1 / 3 - 1e-6
-    if is_steady and choices.hyperparameters.get("gossip_rate", 1) == 1:
+    # By their published recursion, GUT and QG-GUTm mix more at a smaller gossip rate.
+    rate = choices.hyperparameters.get("gossip_rate", 1)
+    is_usual = choices.algorithm in default_rate.QUASI_GLOBAL or rate == 1
+    if is_usual and default_rate.is_steady(topology):
         return
     if not _may_drift(choices):
         return
@@ -293,10 +275,11 @@ def _drifting_momentum(choices: Choices, algorithm: Algorithm, topology: Topolog
     except Exception:  # A user's algorithm may work only with the parameters of their model.
         return
     if drifts:
-        lazy = "" if least_own_weight >= 0.5 else "--weights=lazy or "
+        is_lazy = topology.directed or topology.sparse.weights.diagonals.min() >= 0.5
+        lazy = "" if is_lazy else "--weights=lazy or "
         yield (
             f"On {topology.name}, {choices.algorithm or 'this algorithm'} drives agents apart at any "
-            f"learning rate. Use {lazy}another algorithm."
+            f"learning rate. Use {lazy}another algorithm, such as dsgdm-n."
         )
 
 
@@ -318,9 +301,10 @@ def _drives_apart(algorithm: Algorithm, network: Network) -> bool:
     @jax.jit
     def distances(x: jax.Array) -> jax.Array:
         start = x, algorithm.init(x, Round(network, 0))
-        return jax.lax.scan(step, start, jnp.arange(500))[1]
+        return jax.lax.scan(step, start, jnp.arange(default_rate.TRIAL_STEPS))[1]
 
     initial = np.random.default_rng(0).normal(size=(network.topology.agents, 1))
     found = distances(initial)
     # Inside a JAX transformation, the result may not be known.
-    return not isinstance(found, jax.core.Tracer) and not found.max() < 10 * float(np.ptp(initial))
+    limit = default_rate.TRIAL_GROWTH * float(np.ptp(initial))
+    return not isinstance(found, jax.core.Tracer) and not found.max() < limit

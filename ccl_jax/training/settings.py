@@ -35,7 +35,8 @@ class TrainingSettings:
     )
     gossip_rate: str | float | None = of_method(
         None,
-        "gossip rate gamma in (0, 1], or ars:START:GROWTH; default: the method's own",
+        "gossip rate gamma in (0, 1], or ars:START:GROWTH; default: the method's own, or less if "
+        "that would diverge on the graph or with the compression",
         ranges.RATE,
     )
     hparam: tuple[str, ...] = of_method(

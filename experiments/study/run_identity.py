@@ -4,15 +4,19 @@ Records are stored under this identity, so that studies can share runs. A change
 existing settings would make their stored records unusable.
 """
 
+import contextlib
 import dataclasses
+import functools
 import hashlib
 import json
 from pathlib import Path
 from typing import Any
 
+from ccl_jax.graphs.topology import Topology
+from ccl_jax.runs import preparation
 from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
-from ccl_jax.settings import literal
+from ccl_jax.settings import AUTO, literal
 from experiments.study import _paths
 
 Settings = dict[str, Any]
@@ -22,7 +26,7 @@ NO_EFFECT = MAY_DIFFER - {"labels", "label_column", "on_divergence", "personaliz
 
 # Only settings that differ from these values are hashed. If a default of Config changes, add its
 # original value here.
-_DEFAULTS_OF_IDENTITY = vars(Config()) | {"eval_every": 1, "model": "lenet5"}
+_DEFAULTS_OF_IDENTITY = vars(Config()) | {"eval_every": 1, "model": "lenet5", "weights": "uniform"}
 
 
 def default_of(name: str) -> Any:
@@ -51,6 +55,7 @@ def settings_of(config: Config) -> Settings:
 
     Adding a setting to `Config` therefore changes no existing identity.
     """
+    config = _with_gossip_defaults(config)
     return (
         {
             field.name: _paths.as_written(plain(getattr(config, field.name)))
@@ -61,6 +66,27 @@ def settings_of(config: Config) -> Settings:
         | label_settings(vars(config))
         | _lists_by_agent(config)
     )
+
+
+def _with_gossip_defaults(config: Config) -> Config:
+    """Returns the settings with the weights and the gossip rate that the run will choose."""
+    # Invalid settings are reported when the plan is checked.
+    with contextlib.suppress(ValueError):
+        is_open = config.weights == AUTO
+        if is_open and (config.topology == "ring" or not preparation.uses_weights(config)):
+            config = config.replace(weights="uniform")
+        # The identity must not depend on a file, which a report may lack.
+        if config.weights != AUTO or "file:" in config.topology:
+            return preparation.with_gossip_defaults(config, None)
+        graph = _graph(config.topology, config.agents, config.algorithm, config.seed)
+        return preparation.with_gossip_defaults(config, graph)
+    return config
+
+
+@functools.lru_cache(maxsize=64)
+def _graph(topology: str, agents: int, algorithm: str, seed: int) -> Topology:
+    config = Config(topology=topology, agents=agents, algorithm=algorithm, seed=seed)
+    return preparation.make_topology(config)
 
 
 def _lists_by_agent(config: Config) -> Settings:

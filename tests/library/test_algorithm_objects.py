@@ -31,7 +31,9 @@ def trace(algorithm, topology=RING, params=None, **options):
         ("tree-all-reduce", {"local_steps": 2}),
         ("dsgt", {"message_noise": 0.1}),
         ("relaysgd", {}),
-        ("sgp", {"topology": graphs.make("star", 4)}),
+        ("sgp", {"topology": graphs.make("star", 4, weights="uniform")}),
+        ("dpa", {}),
+        ("gut", {"topology": graphs.make("torus", 16)}),
     ],
 )
 def test_an_error_for_the_name_is_also_an_error_for_the_object(name, options):
@@ -46,10 +48,8 @@ def test_an_error_for_the_name_is_also_an_error_for_the_object(name, options):
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("dpa", {}, "schedule_steps"),
-        ("adam", {"compression": "top-k:0.1"}, "gossip_rate=0.1"),
         ("decentlam", {"compression": "top-k:0.1"}, 'compression="int8"'),
-        ("ed", {"compression": "top-k:0.1"}, "corrects the full gossip bias"),
+        ("ed", {"compression": "top-k:0.1"}, "likely to diverge"),
         ("tree-all-reduce", {"params": [np.eye(2), np.ones(1)]}, "weight decay shrinks"),
         ("tree-all-reduce", {"sam_rho": 0.1}, "With SAM"),
     ],
@@ -61,6 +61,12 @@ def test_warnings_follow_objects_and_other_names(name, options, message, registr
     for algorithm in (name, algorithms.create(name), "mine"):
         with pytest.warns(UserWarning, match=re.escape(message)):
             trace(algorithm, **options)
+
+
+def test_an_object_cannot_take_the_default_rate_and_is_refused():
+    with pytest.raises(ValueError, match=r"Build it with gossip_rate=0\.1"):
+        trace(algorithms.create("adam"), compression="top-k:0.1")
+    trace(algorithms.create("adam", gossip_rate=1.0), compression="top-k:0.1")
 
 
 def test_algorithms_without_a_registry_entry_are_judged_by_their_behaviour():

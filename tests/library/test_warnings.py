@@ -28,27 +28,33 @@ PROBLEMS = {
         {"weight_decay": 10.0},
         {"hyperparameters": {"weight_decay": 10.0}},
     ),
-    "_corrected_top_k": ("strong top-k", *[{"algorithm": "ed", "compression": "top-k:0.1"}] * 2),
-    "_top_k_gossip_rate": ("default gossip rate", *[{"compression": "top-k:0.1"}] * 2),
+    "_strong_top_k": ("likely to diverge", *[{"algorithm": "ed", "compression": "top-k:0.1"}] * 2),
     "_runaway_losses": ("no normalisation", *[{"norm": "none", "lambda_m": 1.0}] * 2),
     "_adjusted_exact_averages": (
         "can suppress a class",
         *[{"algorithm": "tree-all-reduce", "logit_adjustment": 0.5}] * 2,
     ),
-    "_unequal_shares": ("times as much", *[{"algorithm": "dsgd", "topology": "star"}] * 2),
+    "_unequal_shares": (
+        "times as much",
+        *[{"algorithm": "dsgd", "topology": "star", "weights": "uniform"}] * 2,
+    ),
     "_before_the_average": ("With SAM", *[{"algorithm": "all-reduce", "sam_rho": 0.1}] * 2),
-    "_drifting_momentum": ("drives agents apart", *[{"topology": "torus"}] * 2),
+    "_drifting_momentum": (
+        "drives agents apart",
+        *[{"topology": "torus", "weights": "uniform"}] * 2,
+    ),
     "of_objective": ("has no effect", *[{"cross_neighbors": 1}] * 2),
 }
 
 
-def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", **options):
+def library_warnings(topology="ring", norm=None, algorithm="qg-dsgdm-n", weights="auto", **options):
     model = models.make("digits-cnn", 10, norm=norm)
     if not isinstance(algorithm, optax.GradientTransformation):
         options["learning_rate"] = 0.1
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        ccl_jax.make_train_step(model.apply, graphs.make(topology, 16), algorithm, **options)
+        graph = graphs.make(topology, 16, weights=weights)
+        ccl_jax.make_train_step(model.apply, graph, algorithm, **options)
     return [str(warning.message) for warning in caught]
 
 
@@ -73,16 +79,16 @@ def test_the_defaults_cause_no_warning():
 
 @pytest.mark.slow
 def test_both_check_the_graph_of_an_optax_optimizer(capsys):
-    (warning,) = library_warnings("star", algorithm=optax.sgd(0.1))
+    (warning,) = library_warnings("star", algorithm=optax.sgd(0.1), weights="uniform")
     assert 'graphs.make(..., weights="metropolis")' in warning
-    config = ccl_jax.Config(agents=16, topology="star", epochs=1, quiet=True)
+    config = ccl_jax.Config(agents=16, topology="star", weights="uniform", epochs=1, quiet=True)
     ccl_jax.train(config, optimizer=optax.MultiSteps(optax.sgd(0.1), 2))
     assert 'as much as the average. Use weights="metropolis"' in capsys.readouterr().err
 
 
 def test_a_built_algorithm_is_checked_for_drift():
-    (warning,) = library_warnings("torus", algorithm=ccl_jax.algorithms.create("qg-dsgdm-n"))
-    assert "drives agents apart" in warning
+    with pytest.raises(ValueError, match="drives agents apart"):
+        library_warnings("torus", algorithm=ccl_jax.algorithms.create("qg-dsgdm-n"))
 
 
 def test_ccl_on_frozen_features_is_reported():
@@ -98,15 +104,15 @@ def test_ccl_on_frozen_features_is_reported():
 
 
 def test_dpa_asks_for_the_length_of_the_run():
-    (warning,) = library_warnings(algorithm="dpa")
-    assert "11,800 steps" in warning and "schedule_steps" in warning
+    with pytest.raises(ValueError, match="schedule_steps"):
+        library_warnings(algorithm="dpa")
     assert library_warnings(algorithm="dpa", hyperparameters={"schedule_steps": 100}) == []
 
 
 def test_the_checks_run_inside_jit():
     @jax.jit
     def count(x):
-        return x + len(library_warnings("torus"))
+        return x + len(library_warnings("torus", weights="uniform"))
 
     assert count(0) <= 1
 

@@ -32,7 +32,6 @@ def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
     "chosen, said",
     [
         ({"algorithm": "edm", "compression": "top-k:0.1", "gossip_rate": 0.1}, True),
-        ({"algorithm": "edm", "compression": "top-k:0.3"}, True),
         ({"algorithm": "edm", "compression": "top-k:0.3", "gossip_rate": 0.5}, False),
         ({"algorithm": "ed", "compression": "top-k:0.3"}, False),
         ({"algorithm": "ed", "compression": "top-k:0.1"}, True),
@@ -45,22 +44,7 @@ def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
 )
 def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, said):
     notes = known_problems.of(Config(**{"model": "digits-cnn"} | chosen))
-    assert len(notes) == said and all("or --algorithm=led or beer" in note for note in notes)
-
-
-@pytest.mark.parametrize(
-    "chosen, rates",
-    [
-        ({"compression": "top-k:0.05"}, ["0.05."]),
-        ({"compression": "top-k:0.1", "algorithm": "choco-sgd"}, ["0.3."]),
-        ({"compression": "top-k:0.05", "gossip_rate": 0.05}, []),
-        ({"compression": "top-k:0.5"}, []),
-        ({"compression": "int8"}, []),
-    ],
-)
-def test_strong_top_k_at_the_default_gossip_rate_suggests_a_rate(chosen, rates):
-    notes = known_problems.of(Config(model="digits-cnn", **chosen))
-    assert [note.partition("--gossip_rate=")[2] for note in notes] == rates
+    assert len(notes) == said and all("led or beer" in note for note in notes)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +109,7 @@ def test_settings_of_failing_links_without_failures_are_said(chosen, said):
     ],
 )
 def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
-    config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16} | chosen)
+    config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16, "weights": "uniform"} | chosen)
     algorithm = algorithms.create(config.algorithm, **config.hyperparameters())
     notes = known_problems.of_graph(config, algorithm, make_topology(config))
     assert len(notes) == said and all("another algorithm" in note for note in notes)
@@ -137,8 +121,8 @@ def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     "chosen, said",
     [
         # The hub has 16 of 16 + 15 * 2 voices: 0.35, and the average is 1/16.
-        ({"topology": "star"}, "5.6 times"),
-        ({"topology": "star", "weights": "metropolis"}, None),
+        ({"topology": "star", "weights": "uniform"}, "5.6 times"),
+        ({"topology": "star"}, None),
         ({"topology": "chain"}, None),
         ({"topology": "star", "algorithm": "fedavg"}, None),
     ],

@@ -5,14 +5,14 @@ from fractions import Fraction
 
 import optax
 
-from ccl_jax import algorithms, graphs, settings, tasks, training
+from ccl_jax import algorithms, settings, tasks, training
 from ccl_jax.data.class_weights import class_weights
 from ccl_jax.devices import parallel
-from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Network
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import _speeds, run_data
+from ccl_jax.runs.preparation._defaults import make_topology
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage.stored_rules import compresses_pieces, resolves_fast_agents
 from ccl_jax.training import assemble, schedules
@@ -97,14 +97,3 @@ def first_exact_step(config: Config, steps: int | Fraction) -> int:
     """Returns the step, counted from 0, with which the epoch `merge_at` begins."""
     assert config.merge_at is not None
     return int(steps * (config.merge_at - 1))
-
-
-def make_topology(config: Config) -> Topology:
-    """Who talks to whom in a run."""
-    return graphs.make(
-        config.topology,
-        config.agents,
-        weights=config.weights,
-        stochastic=algorithms.get(config.algorithm).stochastic,
-        seed=config.seed,
-    )

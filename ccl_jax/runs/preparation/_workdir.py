@@ -12,7 +12,12 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation.model_kinds import kind_of
 
 # Settings that are chosen when a run begins, each with the value that requests this.
-_CHOSEN = {"eval_every": settings.AUTO, "batch_size": 0}
+_CHOSEN = {
+    "eval_every": settings.AUTO,
+    "batch_size": 0,
+    "weights": settings.AUTO,
+    "gossip_rate": None,
+}
 
 
 def new_workdir(config: Config) -> str:

@@ -19,6 +19,7 @@ from ccl_jax.runs import trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import (
+    _defaults,
     _parts,
     _small_agents,
     in_memory,
@@ -139,6 +140,7 @@ def build_with_objects(
         python_objects.check_logits(model, dataset.image_shape, dataset.num_classes)
     in_memory.check_range(model, config, dataset)
     capabilities.check_platform(method, plan.platform)
+    config = _defaults.complete(config, directory, objects)
     network, objective, schedule = _parts.make_parts_for(config, data, steps, plan, objects)
     if config.final_merge:
         make_merge(network.topology, plan, network.speeds)  # Raises where models cannot be merged.
@@ -207,6 +209,7 @@ def _build_task(
     config, steps = config.replace(batch_size=data.batch_size), data.steps_per_epoch
     _check_length(config, steps)
 
+    config = _defaults.complete(config, directory, objects)
     num_classes = initial.num_classes or 0
     network, objective, schedule = _parts.make_parts(
         config, objects, num_classes, steps, plan.blocks, data=data

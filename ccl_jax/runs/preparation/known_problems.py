@@ -22,15 +22,6 @@ from ccl_jax.training import (
     evaluated_weights,
     known_problems,
 )
-from ccl_jax.training.known_problems import (  # noqa: F401 (public names of this module)
-    CORRECTED,
-    CORRECTED_FRACTION,
-    CORRECTED_RATE,
-    LARGE_SHARE,
-    MOVED_BY_GOSSIP,
-    UNSTABLE_LAMBDA_M,
-    UNSTABLE_RELAYED_LAMBDA,
-)
 
 # The label divergence above which data count as skewed. Random shards of digits stay below it.
 _SKEWED = 0.25
@@ -106,7 +97,7 @@ def of_agents(run: Run) -> Iterator[str]:
         flag = " For this model, pass --norm=group." if models.is_built_in(run.model) else ""
         yield from (text + flag for text in known_problems.batch_statistics(choices, config.agents))
     sizes = data.partition.sizes
-    is_unequal = sizes.max() >= LARGE_SHARE * sizes.min() and run.privacy is None
+    is_unequal = sizes.max() >= known_problems.LARGE_SHARE * sizes.min() and run.privacy is None
     if choices.algorithm == "all-reduce" and is_unequal:
         yield (
             f"all-reduce weights all agents equally, although they hold {sizes.min():,} to "

@@ -21,6 +21,8 @@ from ccl_jax.algorithms import optimizers, tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import nnx_models
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation._workdir import as_begun
 from ccl_jax.runs.storage.stored_rules import traces_matrix_axes
 
 PLACEHOLDER = "object"
@@ -109,6 +111,8 @@ def collect(
             )
         config = config.replace(schedule=PLACEHOLDER)
     if topology is not None and "topology" not in names:
+        if config.resume and config.weights == Config.weights:
+            config = as_begun(config, RunDirectory(str(config.workdir)), ["weights"])
         objects["topology"] = graph = _as_topology(config, topology)
         config = config.replace(topology=PLACEHOLDER, agents=graph.agents)
     return config, Objects(**objects)
@@ -206,8 +210,9 @@ def _as_topology(config: Config, topology: Any) -> Topology:
     if isinstance(topology, nx.Graph):
         graph = graphs.from_networkx(topology, weights=config.weights, stochastic=method.stochastic)
     else:
-        _check_unset(config, "topology", ("weights",), "Set the weights in the matrix")
         graph = _topology_for(method, topology)
+        if config.weights != (graph.default_weights or "uniform"):  # As a stored run records them.
+            _check_unset(config, "topology", ("weights",), "Set the weights in the matrix")
     if config.agents not in (Config.agents, graph.agents):
         raise ValueError(
             f"agents is {config.agents}, but the graph has {graph.agents} nodes. Remove agents from "

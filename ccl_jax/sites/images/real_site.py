@@ -156,6 +156,7 @@ def make_site(
     """Returns the driver's site; `with_epochs` tells whether the number of epochs is already known."""
     site_of_agent = np.repeat(np.arange(len(connection.entries)), connection.agents)
     topology = preparation.make_topology(config.replace(agents=len(site_of_agent)))
+    config = preparation.with_gossip_defaults(config, topology)  # A resumed site has stored them.
     method = algorithms.get(config.algorithm)
     return Site(
         dataclasses.replace(connection, secure_sums=config.secure_sums),
