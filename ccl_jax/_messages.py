@@ -22,6 +22,7 @@ LIBRARY_SPELLINGS: Spellings = {
     "hparam": ("hyperparameters", 'hyperparameters={{"{key}": {entry}}}'),
     "feature_loss": ("feature_losses", "feature_losses={value}"),
     "weights": ("weights", "graphs.make(..., weights={value})"),
+    "trust_peers": ("trust_peers=True", "trust_peers={value}"),
     "drop_one_way": ("Faults.one_way", "Faults(one_way={value})"),
     **{
         name: (f'hyperparameters["{name}"]', f'hyperparameters={{{{"{name}": {{value}}}}}}')
@@ -40,7 +41,12 @@ _COMMAND_OR_FLAG = re.compile(
     r"(?P<command>\b(?:python3? -m|pip install|git|ccl_jax) [^`\n]*?(?=[.,;]\s|`|\n|$))"
     r"|(?<![^\s(`])--(?P<name>[a-z][a-z_0-9]*)(?:=(?P<value>'[^'\n]*'|[^\s`]*[^\s`.,;:)]))?"
 )
-_NEGATED = {"nodownload": "download", "nofigures": "figures", "noprogress": "progress"}
+_NEGATED = {
+    "nodownload": "download",
+    "nofigures": "figures",
+    "noprogress": "progress",
+    "nosecure_sums": "secure_sums",
+}
 _ONLY_IN_COMMANDS = ("help", "helpfull", "extension", "preset")
 _LISTS = ("hparam", "feature_loss", "feature_shift", "domain", "track")
 

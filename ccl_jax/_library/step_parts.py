@@ -26,7 +26,13 @@ from ccl_jax.algorithms import Algorithm, Method, has_server_model, is_asynchron
 from ccl_jax.losses import needs
 from ccl_jax.network import Network, OutlineNetwork, device_blocks, events
 from ccl_jax.privacy import PrivateBatch
-from ccl_jax.training import FunctionalModel, custom_loss, example_weights, gradient_noise
+from ccl_jax.training import (
+    FunctionalModel,
+    custom_loss,
+    example_weights,
+    gradient_noise,
+    secure_sums,
+)
 from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import StepMetrics, TrainState, _start_state, make_step
@@ -53,6 +59,7 @@ class StepParts:
       gossip_batch_stats: Whether the model state is mixed.
       seed: The seed of dropout, unless `init` gets a key.
       agents_at_once: The argument of the same name.
+      wants_masks: The argument `secure_sums`, which real sites resolve if it is None.
     """
 
     model: FunctionalModel
@@ -69,6 +76,7 @@ class StepParts:
     gossip_batch_stats: bool
     seed: int
     agents_at_once: int | None
+    wants_masks: bool | None = None
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _subset_forms: dict[tuple[str, ...], str] = dataclasses.field(default_factory=dict)
 
@@ -115,6 +123,18 @@ class StepParts:
             events.check_network(network)
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
+
+    def obstacles_to_masks(self) -> list[secure_sums.Obstacle]:
+        """Returns the arguments with which real sites cannot use secure sums."""
+        return secure_sums.obstacles_of_step(
+            self.method, self.network, self.objective, self.gossip_batch_stats
+        )
+
+    def with_masks(self, is_masked: bool) -> "StepParts":
+        """Returns the parts with secure sums, or with plain ones."""
+        network = copy.copy(self.network)
+        vars(network).update(secure_sums=is_masked)  # The field is frozen.
+        return dataclasses.replace(self, network=network)
 
     def for_fingerprint(self) -> "StepParts":
         """Returns the parts without the arithmetic of compression, and without their learning rate.

@@ -76,7 +76,7 @@ def make_train_step(
     microbatch_size: int | None = None,
     agents_at_once: int | None = None,
     speeds: Speeds | None = None,
-    secure_sums: bool = False,
+    secure_sums: bool | None = None,
 ) -> tuple[InitFn, StepFn]:
     """Builds the pure functions `init` and `step` that train a model on a graph of agents.
 
@@ -180,9 +180,9 @@ def make_train_step(
       speeds: The `Speeds` of the agents and links. A `Clock` can then model the time from the step's
         metrics, and an asynchronous algorithm follows them. Real sites do not use them.
       secure_sums: Whether real sites mask their gradients and validation scores, so that the others
-        learn only the totals. It requires "tree-all-reduce" without compression, and at least three
-        sites. A simulation computes plain sums, which are equal up to rounding. See
-        docs/secure_sums.md.
+        learn only the totals. By default, they do so if they can, which requires "tree-all-reduce"
+        without compression, and at least three sites. With False, they need `trust_peers`. A simulation
+        computes plain sums, and with True counts the bytes of masked ones. See docs/secure_sums.md.
 
     Returns:
       The pair `(init, step)`.
@@ -268,7 +268,7 @@ def make_train_step(
         local_steps=local_steps,
         gossip_steps=gossip_steps,
         speeds=speeds,
-        secure_sums=secure_sums,
+        secure_sums=bool(secure_sums),
     )
     if privacy is not None:
         private_step.check_algorithm(built_algorithm)
@@ -314,6 +314,7 @@ def make_train_step(
         gossip_batch_stats=gossip_batch_stats,
         seed=seed,
         agents_at_once=agents_at_once,
+        wants_masks=None if secure_sums is None else bool(secure_sums),
     )
     return parts.init, parts.step
 

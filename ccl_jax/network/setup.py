@@ -40,7 +40,7 @@ class TalkSettings:
     secure_sums: bool = setting(
         False,
         "mask each site's gradient, so that the other sites learn only the total; requires "
-        "tree-all-reduce or --preset=recommended, and at least three sites",
+        "tree-all-reduce and at least three sites; the commands for sites mask whenever they can",
         keyword_only=True,
     )
 

@@ -59,7 +59,10 @@ def assemble(
     )
     objective = objective.on(network)
     if network.secure_sums:
-        secure_sums.check(method, network, objective, gossip_batch_stats)
+        secure_sums.require(
+            secure_sums.obstacles_of_step(method, network, objective, gossip_batch_stats)
+        )
+        secure_sums.check_sites(topology.agents)
     objective.check_cross_neighbors()
     if network.compressor and network.faults.drop and needs.foreign(objective.needs):
         raise ValueError(

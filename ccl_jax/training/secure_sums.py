@@ -1,6 +1,7 @@
 """The settings that secure sums support. With any other, a site would send values of its own."""
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from ccl_jax.algorithms import Method, tree_all_reduce
 from ccl_jax.network import Network
@@ -10,43 +11,55 @@ FEWEST_SITES = 3
 """With two sites, each could subtract its own values from the total."""
 
 
-def check_sites(count: int) -> None:
-    """Raises ValueError if a total of so few sites would reveal their values."""
-    if count < FEWEST_SITES:
-        raise ValueError(
-            f"--secure_sums requires at least {FEWEST_SITES} sites, but there are {count}. With two, "
-            "each can subtract its own values from the total. Add one, or use differential privacy."
-        )
+class Obstacle(NamedTuple):
+    """A setting that excludes secure sums, as a noun phrase, and its fix, as an instruction."""
+
+    cause: str
+    fix: str
 
 
-def check(
+def obstacles_of_sites(count: int) -> list[Obstacle]:
+    """Returns an obstacle if a total of so few sites would reveal their values."""
+    if count >= FEWEST_SITES:
+        return []
+    return [Obstacle(f"fewer than {FEWEST_SITES} sites", "add a site")]
+
+
+def obstacles_of_step(
     method: Method | None, network: Network, objective: Objective, gossip_batch_stats: bool
-) -> None:
-    """Raises ValueError unless all messages of a step can be secure sums."""
-    if method is None or method.build is not tree_all_reduce.tree_all_reduce:
-        raise ValueError(
-            "--secure_sums requires the algorithm tree-all-reduce, because other algorithms send the "
-            "values of single sites. Use that algorithm, or the recommended preset."
-        )
-    check_sites(network.topology.agents)
-    problems = {
+) -> list[Obstacle]:
+    """Returns the settings with which a step sends messages that cannot be secure sums."""
+    options = {
         "--compression": network.compressor is not None,
         "--local_steps": network.local_steps > 1,
         "--merge_at": network.average_from is not None,
         "--gossip_batch_stats": gossip_batch_stats,
         "--measure_heterogeneity": objective.measure,
-        "CCL or another feature loss": bool(objective.weights),
+        # A restarted site could not recover its class counts.
+        "--logit_adjustment": bool(objective.logit_adjustment),
     }
-    for option in (option for option, is_set in problems.items() if is_set):
+    obstacles = [Obstacle(name, f"remove {name}") for name, is_set in options.items() if is_set]
+    if objective.weights:
+        obstacles.append(Obstacle("CCL or another feature loss", "remove the feature losses"))
+    if method is None or method.build is not tree_all_reduce.tree_all_reduce:
+        cause = "this algorithm" if method is None else f"the algorithm {method.name}"
+        fix = "use the algorithm tree-all-reduce or the recommended preset"
+        obstacles.insert(0, Obstacle(cause, fix))
+    return obstacles
+
+
+def require(obstacles: Sequence[Obstacle]) -> None:
+    """Raises ValueError if secure sums were requested, but there is an obstacle."""
+    for cause, fix in obstacles:
         raise ValueError(
-            f"--secure_sums cannot be combined with {option}, whose messages cannot be masked. "
-            "Remove one of the two."
+            f"--secure_sums is impossible with {cause}, because the other sites would see the values of "
+            f"single sites. Remove --secure_sums, or {fix}."
         )
-    if objective.logit_adjustment:
-        raise ValueError(
-            "--secure_sums cannot be combined with --logit_adjustment, because a restarted site could "
-            "not recover its class counts. Remove --logit_adjustment."
-        )
+
+
+def check_sites(count: int) -> None:
+    """Raises ValueError if a total of so few sites would reveal their values."""
+    require(obstacles_of_sites(count))
 
 
 def check_model_state(unaveraged: Sequence[str]) -> None:
@@ -54,5 +67,6 @@ def check_model_state(unaveraged: Sequence[str]) -> None:
     for name in unaveraged:
         raise ValueError(
             f"The model state {name} depends on the batch, but cannot be averaged, so secure sums do "
-            "not cover it. Give it a floating-point or signed integer type."
+            "not cover it. Give it a floating-point or signed integer type, or pass --nosecure_sums "
+            "and --trust_peers at every site."
         )

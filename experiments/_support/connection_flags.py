@@ -33,7 +33,7 @@ _TEXTS = {
     "site_batch_size": site_batch_flag.HELP,
 }
 _PATHS = ("sites", "key")
-_NAMES = (*_TEXTS, "check", "serve", "patience", "min_sites")
+_NAMES = (*_TEXTS, "check", "serve", "patience", "min_sites", "trust_peers")
 
 
 def define(values: flags.FlagValues) -> None:
@@ -54,6 +54,11 @@ def define(values: flags.FlagValues) -> None:
         "majority; default: wait for all sites"
     )
     flags.DEFINE_integer("min_sites", None, text, flag_values=values)
+    text = (
+        "accept that the other sites could reconstruct this site's examples; every site must pass it "
+        "for gossip, CCL, compression, two sites or very small batches, unless the run is private"
+    )
+    flags.DEFINE_bool("trust_peers", False, text, flag_values=values)
 
 
 def given(values: flags.FlagValues) -> dict[str, Any]:
@@ -88,7 +93,8 @@ def read_site_file(
     """Reads the file of --sites, if there is one, and checks that the other flags fit."""
     if "sites" not in connecting:
         for name in sorted(
-            connecting.keys() & {"name", "key", "listen", "proxy", "check", "serve", "min_sites"}
+            connecting.keys()
+            & {"name", "key", "listen", "proxy", "check", "serve", "min_sites", "trust_peers"}
         ):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
@@ -130,6 +136,7 @@ def connection(
         listen=connecting.get("listen"),
         patience_seconds=patience,
         min_sites=connecting.get("min_sites"),
+        trusts_peers=connecting.get("trust_peers", False),
         proxy=proxy_of(connecting.get("proxy")),
         site_batch_size=site_batch_flag.of_real_site(connecting.get("site_batch_size")),
     )

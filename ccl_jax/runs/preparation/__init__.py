@@ -21,6 +21,7 @@ from ccl_jax.runs.preparation.building import (
     make_model,
     make_plan,
     make_topology,
+    obstacles_to_masks,
     precision,
     prepare,
     prepare_memory,

@@ -38,7 +38,7 @@ from ccl_jax.runs.preparation._workdir import (
 from ccl_jax.runs.preparation.model_kinds import kind_of
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import formats, unsaved
-from ccl_jax.training import private_step
+from ccl_jax.training import private_step, secure_sums
 from ccl_jax.training.merge import make_merge
 
 # A graph of more takes long to build: a mixing matrix of 100,000 agents has 80 GB.
@@ -361,6 +361,13 @@ def check_method(config: Config) -> None:
     """Raises ValueError unless the algorithm supports the other settings, such as the graph."""
     algorithms.check_hyperparameters(config.algorithm, config.hyperparameters())
     _parts.make_parts(config, Objects())
+
+
+def obstacles_to_masks(config: Config) -> list[secure_sums.Obstacle]:
+    """Returns the settings with which real sites cannot use secure sums."""
+    network, objective, _ = _parts.make_parts(config, Objects())
+    method = algorithms.get(config.algorithm)
+    return secure_sums.obstacles_of_step(method, network, objective, config.gossip_batch_stats)
 
 
 def _check_image_settings(config: Config) -> None:

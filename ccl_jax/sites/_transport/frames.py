@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from ccl_jax.sites._transport import failures, payloads
+from ccl_jax.sites._transport.protection import Protection
 
 CHUNK_BYTES = 1 << 20
 """The largest chunk of a message. `Session` uses smaller ones on slow links."""
@@ -116,11 +117,12 @@ class Label(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A complete message to one neighbour."""
+    """A complete message to one neighbour. Its `protection` is checked by the link, and is not sent."""
 
     key: Key
     label: Label
     payload: payloads.Payload
+    protection: Protection = Protection.NONE
 
 
 class Chunk(NamedTuple):

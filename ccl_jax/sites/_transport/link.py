@@ -25,7 +25,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from ccl_jax.sites._transport import frames, payloads
+from ccl_jax.sites._transport import frames, payloads, protection
 from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.formats import Format
 from ccl_jax.sites._transport.frames import Chunk, Key, Kind, Label, Message, Refused
@@ -63,6 +63,7 @@ class Link:
 
     Attributes:
       name: The neighbour's name.
+      is_trusted: Whether the neighbour may receive messages without protection.
       changed: Notified whenever the link changes, except by the arrival of a chunk.
       connection: The current connection, or None.
       outages: The time that was lost since the neighbour last completed a step.
@@ -82,15 +83,14 @@ class Link:
       has_peer_heard: Whether the neighbour knows that this site has finished.
       failure: The reason why the neighbour leaves or has left, if it is known.
       knows_failure: Whether the neighbour knows why this site leaves.
-      result: The messages of the step `RESULT`, once this site has finished.
-      has_sent_result: Whether the neighbour has fetched them.
+      has_sent_result: Whether the neighbour has fetched the messages of the step `RESULT`.
       peer_limit_bytes: The size of the largest log that the neighbour can keep for this site.
       bytes_sent: The bytes of all frames that were sent, including repeated ones.
       bytes_received: The bytes of all frames that were received.
     """
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, is_trusted: bool = False) -> None:
+        self.name, self.is_trusted = name, is_trusted
         lock = threading.RLock()
         self.changed = threading.Condition(lock)
         # A chunk wakes only the training thread, and not the thread that sends.
@@ -112,7 +112,7 @@ class Link:
         self.has_peer_heard = False
         self.failure: Failure | None = None
         self.knows_failure = False
-        self.result: Sequence[Message] = ()
+        self._result: Sequence[Message] = ()
         self.has_sent_result = False
         self.peer_limit_bytes: float = math.inf
         self.bytes_sent = 0
@@ -215,6 +215,7 @@ class Link:
 
     def send(self, message: Message) -> None:
         """Adds a message to the log without waiting for the network."""
+        self._admit(message)
         with self.changed:
             is_new = not self._log or message.key > self._log[-1].key
             if is_new and self.is_used(message.key.step):
@@ -273,6 +274,7 @@ class Link:
 
     def rejoin(self, message: Message) -> None:
         """Uses the link again from the step of `message`, whose slot is `REJOIN`."""
+        self._admit(message)
         with self.changed:
             self.is_dropped = False
             # A restarted neighbour no longer knows that it has offered a later step.
@@ -282,6 +284,12 @@ class Link:
             if self.next_to_send is not None:
                 self.next_to_send = max(self.next_to_send, message.key)
             self.changed.notify_all()
+
+    def offer_result(self, messages: Sequence[Message]) -> None:
+        """Sets the messages of the step `RESULT`, once this site has finished."""
+        for message in messages:
+            self._admit(message)
+        self._result = messages
 
     def ask_for_result(self) -> None:
         """Abandons the messages of training, and asks a neighbour that has finished for the result."""
@@ -424,6 +432,9 @@ class Link:
             self.last_step_received = max(self.last_step_received, chunk.key.step)
             self._has_arrived.notify_all()
 
+    def _admit(self, message: Message) -> None:
+        protection.check(message.protection, self.name, self.is_trusted)
+
     def _follow_request(self) -> None:
         """Sends from the position that the neighbour has named, if that is valid in this view."""
         key = self._peer_part[0]
@@ -437,7 +448,7 @@ class Link:
         if self.next_to_send is None or self.has_gap:
             return None
         is_result = self.next_to_send.step == RESULT
-        messages = self.result if is_result else self._log
+        messages = self._result if is_result else self._log
         position = bisect.bisect_left(messages, (self.next_to_send,))
         if position == len(messages):
             return None

@@ -155,7 +155,19 @@ class SiteData:
     def has_constant_batch(self, sizes: Sequence[int], site: int) -> bool:
         """Whether every batch holds all examples, unless the run is private."""
         _, mask = self._order(sizes, site, 0)
-        return bool((mask.sum(axis=1) == self._size).all())
+        return bool((mask.sum(axis=1) >= self._size).all())
+
+    def fewest_per_step(
+        self, sizes: Sequence[int], site: int, counted: np.ndarray, first_epoch: int, steps: int
+    ) -> int:
+        """Returns the smallest number of `counted` examples in the batches of a run's steps."""
+        length, fewest = self.epoch_steps(sizes), min(self.site_batch_size, self._size)
+        # If all examples count, every epoch has batches of the same lengths.
+        for done in range(0, 1 if counted.all() else steps, length):
+            rows, mask = self._order(sizes, site, first_epoch + done // length)
+            per_step = (mask & counted[rows]).sum(axis=1)
+            fewest = min(fewest, int(per_step[: steps - done].min()))
+        return fewest
 
     def epoch_steps(self, sizes: Sequence[int]) -> int:
         """Returns the number of steps of an epoch."""
@@ -243,6 +255,17 @@ class HeldOutData:
                 _columns.of_data(data),
             )
         self.digest = self.scan.digest
+
+
+def counted_rows(data: examples.Examples, has_own_loss: bool) -> np.ndarray:
+    """Returns whether each example enters the loss, as far as weights and labels in memory tell."""
+    counted = np.ones(data.size, bool)
+    if data.weights is not None:
+        counted &= data.weights.reshape(data.size, -1).any(axis=1)
+    if data.is_in_memory and not has_own_loss:
+        labels = np.concatenate([block for block, is_target in data.blocks() if is_target])
+        counted &= (labels >= 0).reshape(data.size, -1).any(axis=1)
+    return counted
 
 
 def _check_marked_gaps(name: str, data: Any) -> None:

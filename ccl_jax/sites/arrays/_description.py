@@ -132,6 +132,13 @@ def read(directory: RunDirectory) -> Description | None:
     return stored
 
 
+def wants_masks(parts: StepParts, stored: Description | None) -> bool | None:
+    """Returns the option `secure_sums`. Unless it is set, a stored run keeps its kind of sums."""
+    if parts.wants_masks is not None or stored is None:
+        return parts.wants_masks
+    return None if stored["settings"].get("secure_sums") else False
+
+
 def with_stored_rules(parts: StepParts, stored: Description | None) -> StepParts:
     """Returns the step with the preset and the compression with which a stored run has begun."""
     if stored is None:

@@ -28,7 +28,15 @@ from ccl_jax.sites.arrays import (
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
-from ccl_jax.sites.driver import absences, earlier_results, history, run_identity, step_times
+from ccl_jax.sites.arrays._validation import ValidationOptions
+from ccl_jax.sites.driver import (
+    absences,
+    consent,
+    earlier_results,
+    history,
+    run_identity,
+    step_times,
+)
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
@@ -86,6 +94,7 @@ def train_at_site(
     read_threads: int = 1,
     site_batch_size: int | None = None,
     proxy: str | None = None,
+    trust_peers: bool = False,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
@@ -93,6 +102,10 @@ def train_at_site(
     graph, in the order of their names. Without privacy and missed steps, the result equals, up to
     rounding, that of a simulation with `batches` and the same `batch_size` and `seed`. Compression
     magnifies such rounding errors. "diloco" always averages in the last step.
+
+    With "tree-all-reduce" and three or more sites, the gradients are masked, so a site learns only their
+    total. That total must include 16 examples from at least two other sites. Any other run is refused,
+    unless it is differentially private or every site passes `trust_peers=True`.
 
     Training begins when all sites are connected, and have the same initial state and computation.
     Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
@@ -166,14 +179,17 @@ def train_at_site(
         site. A private step does not support it.
       proxy: The HTTP proxy through which this site dials its neighbours, as "http://HOST:PORT" or
         "http://USER:PASSWORD@HOST:PORT". The password is sent only to the proxy.
+      trust_peers: Whether this site accepts that the others could reconstruct its examples. Gossip,
+        feature losses, compression, two sites and very small batches need this consent from every
+        site, unless the step is private. Sums are still masked if the step allows that.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
 
     Raises:
       ValueError: If an argument or a value in the data is invalid, which is checked before any
-        connection is made, if the sites differ, if the `proxy` rejects the login, or if the `proxy` of
-        a new run is unreachable or refuses this site.
+        connection is made, if the sites differ, if a site refuses the run, if the `proxy` rejects the
+        login, or if the `proxy` of a new run is unreachable or refuses this site.
       ConnectionError: If a neighbour refuses this site or sends an invalid message, if a required site
         has diverged, or if it has raised an exception and has not returned within `patience`.
       Diverged: If the parameters are no longer finite.
@@ -271,7 +287,7 @@ def train_at_site(
         patience_seconds=patience,
         min_sites=min_sites,
         proxy=proxy_of(proxy),
-        secure_sums=parts.network.secure_sums,
+        trusts_peers=trust_peers,
     )
     options = _task.Options(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
@@ -279,6 +295,8 @@ def train_at_site(
     directory = RunDirectory(workdir or Path("runs") / name)
     stored = _description.read(directory)
     parts = _description.with_stored_rules(parts, stored)
+    safeguards = _safeguards(parts, connection, stored, validating)
+    parts = parts.with_masks(safeguards.is_masked)
     # The data of a run that has begun cannot change, so only new data are checked.
     is_new_validation = stored is None or not stored["settings"]["has_validation"]
     columns = own_data.columns
@@ -307,7 +325,15 @@ def train_at_site(
                     _check_values(program, own_data, options, SiteLog(directory.path))
                 call = history.Call(connection, directory, history.name_of_run(steps))
                 summary, final_state = _run(
-                    program, description, columns, own_data, options, connection, call, serve
+                    program,
+                    description,
+                    columns,
+                    own_data,
+                    options,
+                    connection,
+                    safeguards,
+                    call,
+                    serve,
                 )
         except Stopped as stopped:
             stopped.args = (f"{stopped} Repeat the call to continue.",)
@@ -320,6 +346,23 @@ def train_at_site(
         SiteLog(None).note(absences.describe(summary))
     params, model_state = result.consensus
     return result._replace(consensus=(placement.for_user(params), model_state))
+
+
+def _safeguards(
+    parts: step_parts.StepParts,
+    connection: Connection,
+    stored: _description.Description | None,
+    validation: ValidationOptions | None,
+) -> consent.Safeguards:
+    obstacles = consent.obstacles_to_masks(
+        connection.entries, parts.obstacles_to_masks(), _description.wants_masks(parts, stored)
+    )
+    # Noise that follows from a seed can be subtracted.
+    is_private = parts.objective.privacy is not None and parts.objective.privacy.secret
+    sends_scores = obstacles and validation is not None and validation.is_shared
+    return consent.Safeguards(
+        obstacles, is_private, "share_validation=True" if sends_scores else None
+    )
 
 
 def _check_values(
@@ -340,6 +383,7 @@ def _run(
     data: _data.SiteData,
     options: _task.Options,
     connection: Connection,
+    safeguards: consent.Safeguards,
     call: history.Call,
     serves: bool,
 ) -> tuple[Summary, TrainState | None]:
@@ -371,6 +415,7 @@ def _run(
         record=record,
         is_valid_facts=_data.is_valid_facts,
         has_common_state=program.has_common_state,
+        safeguards=safeguards,
         call=call,
     )
     with log.recording_errors():

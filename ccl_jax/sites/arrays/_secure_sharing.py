@@ -1,31 +1,34 @@
 """Pools a validation with a secure sum, so that no site learns the scores of another."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from ccl_jax.runs.directory import plain
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.arrays._scores import ALL_SITES
 from ccl_jax.sites.arrays._sharing import Contribution, Pooled, Sharing
 from ccl_jax.sites.driver.step import secure_sums
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.training import class_metrics
 from ccl_jax.training.scores import Totals
-from ccl_jax.training.secure_sums import FEWEST_SITES
 
 
 class SecureSharing(Sharing):
     """Like `Sharing`, but the result has the scores of all sites as one entry.
 
     While a site is absent, nothing is pooled. The validation data never change, so the difference from
-    an earlier total would reveal the scores and the class counts of that site. Nothing is pooled either
-    if fewer than three sites have validation data.
+    an earlier total would reveal the scores and the class counts of that site.
 
     Args:
       exchange: Moves the messages.
       zeros: The totals of no examples.
       metrics: The names of the class metrics.
     """
+
+    # The reports have no scores, and the rows have only totals.
+    _protection = Protection.PUBLIC
 
     def __init__(self, exchange: Exchange, zeros: Totals, metrics: Sequence[str]) -> None:
         super().__init__(exchange, zeros.counts, metrics=())
@@ -36,17 +39,19 @@ class SecureSharing(Sharing):
         exchange = self._exchange
         if len(exchange.members) < len(exchange.graph):
             return pooled
-        has_data = {self._site: [np.array(bool(own.report["scores"]), np.int64)]}
-        (contributors,) = secure_sums.total_of_all_sites(exchange, "validation", has_data)
-        if contributors < FEWEST_SITES:
+        own_scores = own.report["scores"]
+        sums = self._total(own_scores["sums"] if own_scores else self._zero_sums, self._zero_sums)
+        if not sums["loss"].any():
             return pooled
-        own_sums = own.report["scores"]["sums"] if own.report["scores"] else self._zero_sums
-        arrays = [own_sums[name] for name in self._zero_sums]
-        arrays += [(own.counts or self._zeros)[name] for name in self._zeros]
-        values = {self._site: [np.array(x, np.float64) for x in arrays]}
-        totals = secure_sums.total_of_all_sites(exchange, "validation", values)
-        sums = dict(zip(self._zero_sums, totals, strict=False))
-        counts = dict(zip(self._zeros, totals[len(sums) :], strict=True))
+        counts = self._zeros
+        # A site without a finite loss has no counts, and those of the others might be too few.
+        if counts and np.isfinite(sums["loss"]).all():
+            counts = self._total(own.counts or self._zeros, self._zeros)
         metrics = plain(class_metrics.compute(counts, self._class_metrics))
         entry = {"sums": plain(sums), "class_metrics": metrics}
         return pooled._replace(class_metrics=metrics, totals={ALL_SITES: entry})
+
+    def _total(self, own: Mapping[str, Any], names: Collection[str]) -> dict[str, np.ndarray]:
+        values = {self._site: [np.array(own[name], np.float64) for name in names]}
+        totals = secure_sums.total_of_all_sites(self._exchange, "validation", values)
+        return dict(zip(names, totals, strict=True))

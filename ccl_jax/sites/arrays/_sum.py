@@ -5,7 +5,7 @@ import dataclasses
 import os
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +16,9 @@ from ccl_jax import _messages, graphs, trees
 from ccl_jax._library import arguments
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import frames, site_file
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.arrays import _columns
+from ccl_jax.sites.driver import consent
 from ccl_jax.sites.driver.connection import (
     PATIENCE_SECONDS,
     default_key_path,
@@ -27,6 +29,20 @@ from ccl_jax.sites.driver.joint_sum import JointSum, Summands
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.task import PyTree
+
+
+class TaskValues(NamedTuple):
+    """A form of the argument `values` for the sums with which the run of a task begins.
+
+    Attributes:
+      values: The values.
+      risk: The `Safeguards.risk` of that run, so that a site refuses it before its first sum.
+      is_public: Whether the values are only the sizes of the sites, which need no protection.
+    """
+
+    values: PyTree
+    risk: str | None
+    is_public: bool = False
 
 
 @_messages.python_names(_messages.LIBRARY_SPELLINGS)
@@ -42,7 +58,8 @@ def sum_over_sites(
     listen: str | None = None,
     patience: float = PATIENCE_SECONDS,
     proxy: str | None = None,
-    secure_sums: bool = False,
+    secure_sums: bool | None = None,
+    trust_peers: bool = False,
 ) -> PyTree:
     """Sums a pytree over all real sites, for example to standardise their inputs before training.
 
@@ -53,13 +70,12 @@ def sum_over_sites(
     `workdir` to `train_at_site`. A site that has missed or lost the sum then receives it from a
     neighbour, even while the others train.
 
-    The values are encrypted between neighbours, but no noise is added:
+    The values are masked, so the other sites learn only the sum. No noise is added:
 
     - All sites learn the sum, and the names, shapes, dtypes and axis labels of the leaves. Each can
-      subtract its own values, so with two sites it learns those of the other.
-    - Without `secure_sums`, a site also sees the partial sum of each subtree below it in a spanning
-      tree, and thus the exact values of a neighbour that is a leaf. The root is the first site by name.
-      On a full graph, it sees the values of every site.
+      subtract its own values. The sum is therefore refused unless at least three sites have values
+      that are not all zero, or every site passes `trust_peers=True`.
+    - The function cannot count the examples behind the values. A sum over few examples reveals them.
     - Differential privacy of the training does not cover the sum, or its effect on the model.
 
     Args:
@@ -78,17 +94,19 @@ def sum_over_sites(
       patience: The seconds for which a site that has the sum waits for its neighbours to store it, and
         for which a site with invalid values waits to tell the others.
       proxy: The HTTP proxy through which this site dials its neighbours, as for `train_at_site`.
-      secure_sums: Whether to mask the values, so that the other sites learn only the sum. It requires
-        at least three sites, all of which must pass it. See docs/secure_sums.md.
+      secure_sums: Whether to mask the values. By default, three or more sites do. Without masks, a
+        site sees the exact values of some neighbours. See docs/secure_sums.md.
+      trust_peers: Whether this site accepts that the others could recover its values. A sum without
+        masks, or with data from fewer than three sites, needs this consent from every site.
 
     Returns:
       The sums, in the structure of `values`. Floating-point arrays are added and returned as NumPy
       arrays of float64, and integer and boolean arrays as int64. Python numbers stay Python numbers.
 
     Raises:
-      ValueError: If an argument is invalid, or if the values or the list of sites differ from those of
-        the stored sum. If the sites' pytrees differ, or if one has a value that is not finite or could
-        overflow the sum, all sites raise the same error.
+      ValueError: If an argument is invalid, if a site refuses the sum, or if the values or the list of
+        sites differ from those of the stored sum. If the sites' pytrees differ, or if one has a value
+        that is not finite or could overflow the sum, all sites raise the same error.
       ConnectionError: If a neighbour refuses this site or sends an invalid message, or if a site has
         left the run before this call and does not return within `patience`.
 
@@ -131,14 +149,21 @@ def sum_over_sites(
         )
     file = site_file.read(Path(sites))
     graph = _graph(topology, file)
+    values, risk, is_public = values if isinstance(values, TaskValues) else (values, None, False)
+    obstacles = consent.obstacles_to_masks(file.entries, [], secure_sums)
     connection = dataclasses.replace(
         from_site_file(file, name, Path(key or default_key_path(Path(sites), name)), agents=1),
         listen=listen,
         patience_seconds=patience,
         proxy=proxy_of(proxy),
-        secure_sums=secure_sums,
+        secure_sums=not (obstacles or is_public),
+        trusts_peers=trust_peers,
     )
     summands = _summands(values, name, len(file.entries))
+    if is_public:
+        summands = summands._replace(protection=Protection.PUBLIC, risk=risk)
+    else:
+        summands = summands._replace(risk=risk or consent.risk_of_sum(obstacles))
     directory = RunDirectory(workdir or Path("runs") / name)
     log = SiteLog(directory.path)
     with directory.lock(), log.recording_errors():

@@ -16,11 +16,12 @@ from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import _description, _devices, _optimizers, _result, _step_logs
 from ccl_jax.sites.arrays._bad_values import DataCheck
-from ccl_jax.sites.arrays._data import SiteData
+from ccl_jax.sites.arrays._data import SiteData, counted_rows
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
 from ccl_jax.sites.driver import bottleneck, model_mean, recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.exchange import Exchange
@@ -143,11 +144,17 @@ class ArrayTask(Task):
             self._last_batch = number, batch
             yield batch
 
-    def has_constant_batch(self) -> bool:
-        return self._data.has_constant_batch(self._sizes, self._site)
-
-    def count_sites_in_every_step(self) -> int:
-        return sum(size >= self._data.epoch_steps(self._sizes) for size in self._sizes)
+    def contribution(self, epoch_offset: int) -> Contribution:
+        data, sizes, site = self._data, self._sizes, self._site
+        has_own_loss = self._program.parts.objective.loss_fn is not None
+        validation = self._options.validation
+        held_out = validation.data.examples if validation and validation.is_shared else None
+        pooled = 0 if held_out is None else int(counted_rows(held_out, has_own_loss).sum())
+        if self.is_private or not self._exchange.is_secure:  # These steps have no floor.
+            return Contribution([sizes[site]], 0, False, pooled)
+        counted = counted_rows(data.examples, has_own_loss)
+        fewest = data.fewest_per_step(sizes, site, counted, epoch_offset, self._options.steps)
+        return Contribution([sizes[site]], fewest, data.has_constant_batch(sizes, site), pooled)
 
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)
@@ -211,9 +218,9 @@ class ArrayTask(Task):
                 squared = np.array([sum(jax.tree.leaves(squares))], np.float64)
             if not np.isfinite(squared).all():
                 raise self._diverged("The distance between the sites' models is no longer finite.")
-            mean_square = float(
-                self._exchange.mean("distance to consensus", {self._site: [squared]})[0]
-            )
+            exchange, values = self._exchange, {self._site: [squared]}
+            means = exchange.mean("distance to consensus", values, protection=exchange.of_models)
+            mean_square = float(means[0])
         if self._validation is not None:
             self._validate(self._validation, self.steps, consensus, is_last=True)
             self._validation.share_best(consensus)
@@ -301,7 +308,7 @@ class ArrayTask(Task):
         exchange, name = self._exchange, "consensus model"
         if exchange.uses_old_messages:
             precise = [x.astype(np.promote_types(x.dtype, np.float64)) for x in leaves]
-            means = exchange.mean(name, {self._site: precise}, repeats=is_last)
+            means = exchange.mean(name, {self._site: precise}, is_last, exchange.of_models)
         else:
             means = model_mean.mean(exchange, name, {self._site: leaves}, repeats=is_last)
         typed = [mean.astype(x.dtype, copy=False) for mean, x in zip(means, leaves, strict=True)]

@@ -220,11 +220,11 @@ class Validation:
                 "has diverged."
                 for site, names in shown["non_finite"].items()
             ]
-        if self._exchange.is_secure and shown.get("sites") == 0:
+        exchange = self._exchange
+        if exchange.is_secure and len(exchange.members) < len(exchange.graph):
             return [
-                "With secure sums, all sites must take part in a validation, and at least three must "
-                "have validation data. This one is not pooled, and affects neither the best model nor "
-                "early stopping."
+                "While a site is absent, a validation is not pooled, because the change in the total "
+                "would reveal that site's scores. It affects neither the best model nor early stopping."
             ]
         if shown.get("sites") == 0:
             return ["No connected site has validation data. Pass validation at one site or more."]

@@ -6,12 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric import ec
-
 from ccl_jax.sites._transport import identity, proxy, site_file
 from ccl_jax.sites._transport.proxy import Proxy
 from ccl_jax.sites._transport.site_file import Entry
-from ccl_jax.training import secure_sums
 
 PATIENCE_SECONDS = 60.0
 
@@ -32,6 +29,7 @@ class Connection:
       site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
       proxy: The HTTP proxy through which this site dials.
       secure_sums: Whether all sums must be secure.
+      trusts_peers: Whether this site consents to messages that may reveal its examples.
     """
 
     entries: Sequence[Entry]
@@ -45,27 +43,16 @@ class Connection:
     site_batch_size: int | None = None
     proxy: Proxy | None = None
     secure_sums: bool = False
+    trusts_peers: bool = False
 
     def __post_init__(self) -> None:
         check_options(self.patience_seconds, self.listen)
         if self.min_sites is not None:
             self._check_min_sites()
-        if self.secure_sums:
-            self._check_secure_sums()
-
-    def _check_secure_sums(self) -> None:
-        secure_sums.check_sites(len(self.entries))
-        if self.min_sites is not None and self.min_sites < secure_sums.FEWEST_SITES:
-            raise ValueError(
-                f"With --secure_sums, at least {secure_sums.FEWEST_SITES} sites must remain, but "
-                f"--min_sites is {self.min_sites}. Raise --min_sites, or remove it."
-            )
-        for entry in self.entries:
-            if not isinstance(entry.certificate.public_key(), ec.EllipticCurvePublicKey):
-                raise ValueError(
-                    f"--secure_sums requires elliptic-curve keys, but {entry.name} has another kind. "
-                    "Create a new key at that site with experiments.site_key."
-                )
+        if not isinstance(
+            self.trusts_peers, bool
+        ):  # A text such as "no" must not count as consent.
+            raise ValueError(f"trust_peers is {self.trusts_peers!r}. Pass True or False.")
 
     def _check_min_sites(self) -> None:
         count = len(self.entries)

@@ -17,6 +17,7 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 from ccl_jax.sites._transport.frames import Key, Kind
 from ccl_jax.sites._transport.link import RESULT, Link
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
@@ -82,10 +83,16 @@ class Ending:
       result: Its result.
       stop: Returns the number of a signal that asks the site to stop, or 0.
       note: Shows a line to the user.
+      protection: The protection of the result.
     """
 
     def __init__(
-        self, process: Process, result: Result, stop: Callable[[], int], note: Callable[[str], None]
+        self,
+        process: Process,
+        result: Result,
+        stop: Callable[[], int],
+        note: Callable[[str], None],
+        protection: Protection,
     ) -> None:
         self._process, self._stop, self._note = process, stop, note
         self._links = list(process.links.values())
@@ -94,12 +101,12 @@ class Ending:
         model_format = Arrays(tuple(map(Spec.of, result.model)))
         rest = {"report": result.report, "metrics": result.metrics}
         messages = [
-            make_message(Key(RESULT, 0), _MODEL, model_format, result.model),
-            make_message(Key(RESULT, 1), _REPORT, Json(_is_valid_report), rest),
-            make_message(Key(RESULT, 2), _STEPS, _STEPS_FORMAT, result.steps),
+            make_message(Key(RESULT, 0), _MODEL, model_format, result.model, protection),
+            make_message(Key(RESULT, 1), _REPORT, Json(_is_valid_report), rest, protection),
+            make_message(Key(RESULT, 2), _STEPS, _STEPS_FORMAT, result.steps, Protection.PUBLIC),
         ]
         for link in self._links:
-            link.result = messages
+            link.offer_result(messages)
         process.handover.has_result = True
 
     def stay(self, patience_seconds: float, is_restarted: bool = False) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver import absences
 from ccl_jax.sites.driver.group import Group
 from ccl_jax.sites.driver.neighbors import Neighbors
@@ -24,7 +25,8 @@ def exchange(neighbors: Neighbors, task: Task, digest: str) -> tuple[Summary, di
         "consensus": digest,
     }
     is_valid_report = functools.partial(is_valid, is_valid_scores=task.is_valid_scores)
-    reports = neighbors.all_gather("final report", {site: own}, is_valid_report)
+    protection = neighbors.of_models if task.keeps_scores else Protection.NONE
+    reports = neighbors.all_gather("final report", {site: own}, is_valid_report, protection)
     records = {other: absences.Record(**report["absences"]) for other, report in reports.items()}
     records[site] = neighbors.record  # Includes failures during this exchange.
     differing = [other for other, report in reports.items() if report["consensus"] != digest]

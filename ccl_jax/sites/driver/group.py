@@ -28,7 +28,8 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.link import NEW_VIEW, Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites.driver import key_agreement
+from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites.driver import contributions, key_agreement
 from ccl_jax.sites.driver.absences import History
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.neighbors import START, Neighbors
@@ -135,7 +136,9 @@ class Group(Neighbors):
         neighbors = self._enter_view()
         view, history = self.membership.view, self.membership.history
         own = Offer(step, checksum, released, view, history, neighbors, self._min_sites)
-        gathered = self.flood("regroup", {self._node.site: own._asdict()}, _is_valid_offer)
+        gathered = self.flood(
+            "regroup", {self._node.site: own._asdict()}, _is_valid_offer, self.of_models
+        )
         offers = {site: Offer(**fields) for site, fields in gathered.items()}
         # A site without a state has forgotten which private steps it has released to the absent sites.
         counted = [x for x in offers.values() if x.step != START or not is_private]
@@ -153,6 +156,14 @@ class Group(Neighbors):
         if self.is_secure:
             self.masks = key_agreement.with_new_keys(self, self._connection)
         return offers
+
+    def check_floor(self, own: contributions.Contribution, batch_size: int) -> None:
+        """Raises Refusal if the secure sums of a new group would not hide their parts."""
+        values = {self._node.site: own._asdict()}
+        gathered = self.all_gather(
+            "contributions", values, contributions.is_valid, Protection.PUBLIC
+        )
+        contributions.check(gathered, self._connection, batch_size, self.is_private)
 
     def require_all_sites(self) -> None:
         if absent := sorted(self.graph.nodes - self.members.nodes):
@@ -276,7 +287,8 @@ class Group(Neighbors):
     def _smallest_group(self) -> int:
         """The smallest valid value of `min_sites`."""
         majority = len(self.graph) // 2 + 1
-        return max(majority, secure_sums.FEWEST_SITES) if self.is_secure else majority
+        needs_floor = self.is_secure and not (self.trusts_peers or self.is_private)
+        return max(majority, secure_sums.FEWEST_SITES) if needs_floor else majority
 
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))

@@ -24,9 +24,12 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites.driver import (
+    consent,
     fingerprints,
+    floor,
     history,
     key_agreement,
     life,
@@ -65,12 +68,16 @@ class Summands(NamedTuple):
       forms: The original dtype and shape of each array, by name.
       problem: An error message if the site's values cannot be summed, and otherwise "".
       columns: The labels of the arrays' axes, in the form that `comparison` compares.
+      protection: The protection that the arrays have without masks.
+      risk: The refusal of a site that does not trust its peers; None if the sum needs no consent.
     """
 
     arrays: list[np.ndarray]
     forms: dict[str, str]
     problem: str = ""
     columns: dict[str, Any] | None = None
+    protection: Protection = Protection.NONE
+    risk: str | None = None
 
 
 class JointSum:
@@ -140,6 +147,8 @@ class JointSum:
         patience_seconds = self._connection.patience_seconds
         neighbors = _AllSites(node, self._graph, patience_seconds, self._log.note)
         with node, neighbors.delivering_failure():
+            if self._summands.risk is not None and not self._connection.trusts_peers:
+                raise failures.Refusal(self._summands.risk)
             try:
                 return self._compute(node, neighbors)
             except HandedOver as handed_over:
@@ -172,8 +181,9 @@ class JointSum:
             context = f"sum {_id_of(roster)} of {self._own.digest}"
             neighbors.is_secure = True
             neighbors.masks = key_agreement.for_fixed_values(neighbors, self._connection, context)
-        values = {node.site: self._summands.arrays}
-        sums = secure_sums.total_of_all_sites(neighbors, "sum over sites", values)
+            self._check_contributors(neighbors)
+        values, protection = {node.site: self._summands.arrays}, self._summands.protection
+        sums = secure_sums.total_of_all_sites(neighbors, "sum over sites", values, protection)
         while any(link.has_unsent for link in process.links.values()):
             time.sleep(_POLL_SECONDS)
         return {
@@ -181,6 +191,23 @@ class JointSum:
             "entries": _stored_entries(roster),
             "sums": [x.ravel().tolist() for x in sums],
         }
+
+    def _check_contributors(self, neighbors: Neighbors) -> None:
+        """Counts the sites whose values are not all zero with a secure sum, which names none of them.
+
+        A count of 0 is a usual value. An array of real numbers is all zero only if its site has no data.
+        """
+        arrays = self._summands.arrays
+        is_used = [any(x.any() for x in arrays), *(x.any() for x in arrays if x.dtype.kind == "f")]
+        values = {self._connection.site: [np.array(is_used, np.int64)]}
+        (counts,) = secure_sums.total_of_all_sites(neighbors, "contributors", values)
+        too_few = counts[(counts > 0) & (counts <= floor.FEWEST_OTHER_SITES)]
+        if too_few.size and not self._connection.trusts_peers:
+            raise failures.Refusal(
+                f"Some values of the sum {self._label!r} are zero at all but {too_few[0]} of the "
+                "sites, so the total would reveal the values of one site. A sum needs data from "
+                f"{floor.FEWEST_OTHER_SITES + 1} sites. Add data or sites, or {consent.CONSENT}."
+            )
 
     def _accept(self, handed_over: HandedOver) -> dict[str, Any]:
         """Checks the sum that a neighbour has sent."""

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from ccl_jax.sites._transport import frames, identity
 from ccl_jax.sites._transport.failures import Refusal
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.step import masks
 from ccl_jax.sites.driver.step.exchange import Exchange
@@ -39,7 +40,9 @@ def _agree(exchange: Exchange, connection: Connection, key: X25519PrivateKey) ->
     assert isinstance(site_key, ec.EllipticCurvePrivateKey)
     public = key.public_key().public_bytes_raw()
     own = {"key": public.hex(), "signature": site_key.sign(_CONTEXT + public, _SIGNATURE).hex()}
-    signed = exchange.all_gather("public keys", {connection.site: own}, _is_valid)
+    signed = exchange.all_gather(
+        "public keys", {connection.site: own}, _is_valid, Protection.PUBLIC
+    )
     keys = {}
     for site in exchange.members:
         if site not in signed or not _is_signed_by(connection, site, signed[site]):

@@ -1,6 +1,7 @@
 """The phases of a run at a real site: its start, training, and its end."""
 
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -22,6 +23,7 @@ from ccl_jax.sites._transport.timing import Reports
 from ccl_jax.sites.driver import (
     absences,
     checkpoints,
+    contributions,
     earlier_results,
     history,
     run_identity,
@@ -30,6 +32,7 @@ from ccl_jax.sites.driver import (
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.consent import Safeguards
 from ccl_jax.sites.driver.ending import Ending, Result, read_result
 from ccl_jax.sites.driver.group import Group
 from ccl_jax.sites.driver.neighbors import Neighbors
@@ -38,7 +41,6 @@ from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
 from ccl_jax.sites.driver.task import Summary, Task
 from ccl_jax.sites.driver.training import Driver, may_change_batches, may_drop_neighbors
-from ccl_jax.training import secure_sums
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.version import __version__
 
@@ -58,11 +60,13 @@ class Site:
       record: The content of its site.json, if it resumes a run.
       is_valid_facts: Checks the facts that another site has sent about its data.
       has_common_state: The result of `recovery.has_common_state`.
+      safeguards: The protection of the run's messages.
       call: The call of a program that may make several. A command makes only one.
 
     Attributes:
       node: Its server and clients.
       neighbors: The exchange that its step must use.
+      refusal: Why it refuses to send the run's messages, or None if it does not.
     """
 
     def __init__(
@@ -76,6 +80,7 @@ class Site:
         record: SiteRecord | None,
         is_valid_facts: IsValid,
         has_common_state: bool,
+        safeguards: Safeguards,
         call: history.Call | None = None,
     ) -> None:
         if connection.min_sites is not None and not has_common_state:
@@ -83,6 +88,9 @@ class Site:
                 "--min_sites requires a method with exact averages: tree-all-reduce, all-reduce or "
                 "diloco. Remove --min_sites; most gossip methods continue without a lost site anyway."
             )
+        connection = dataclasses.replace(connection, secure_sums=safeguards.is_masked)
+        self.refusal = None if connection.trusts_peers else safeguards.risk()
+        self._safeguards = safeguards
         self._connection, self._directory, self._log = connection, directory, log
         self._record, self._call = record, call
         # A later call must be able to open this run again, without keeping its messages in memory.
@@ -94,6 +102,7 @@ class Site:
             settings=settings,
             is_valid_facts=is_valid_facts,
             has_common_state=has_common_state,
+            safeguards=safeguards,
         )
         handover = Handover(stored_sums.texts(call.directory if call else directory))
         self.node = make_node(connection, graph, settings, log, is_valid_facts, handover)
@@ -109,6 +118,8 @@ class Site:
             self.neighbors = Group(self.node, graph, connection, log.note)
         else:
             self.neighbors = Neighbors(self.node, graph, connection.patience_seconds, log.note)
+        self.neighbors.is_private = safeguards.is_private
+        self.neighbors.trusts_peers = connection.trusts_peers
 
     @contextlib.contextmanager
     def joined(self, own: OwnData, prepare: Callable[[Entries], Task]) -> Iterator[Any]:
@@ -123,6 +134,8 @@ class Site:
         permissions.protect(self._directory.path)
         self._log_start()
         with self.node, self.neighbors.delivering_failure():
+            if self.refusal is not None:
+                raise failures.Refusal(self.refusal)
             if self._record is None:
                 yield self._wait_for_start(prepare)
             else:
@@ -137,8 +150,6 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         self._check_batch_size(task)
-        with failures.refusing():
-            self._check_protection(task)
         if (failure := stored_failure.read(self._directory)) is not None:
             self.neighbors.recall(failure)
         recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
@@ -166,13 +177,13 @@ class Site:
             if (result := self._read_result(summary)) is None:
                 return summary
             self._log.write("Saved the result.")
-            ending = Ending(self.node.process, result, stop, self._log.note)
+            ending = self._ending(result, stop, self._log.note)
             return self._record_unconfirmed(summary, ending.stay(self._connection.patience_seconds))
 
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
         self._record_result()
-        if _UNCONFIRMED in summary:
+        if _UNCONFIRMED in summary or self.refusal is not None:
             return summary
         if (result := self._read_result(summary)) is None:
             return summary
@@ -188,6 +199,8 @@ class Site:
                 f"{path} holds no finished run, so there is no result to serve. Pass the "
                 "--workdir of a finished run, or remove --serve to continue training."
             )
+        if self.refusal is not None:
+            raise ValueError(self.refusal)
         if (result := self._read_result(summary)) is None:
             raise ValueError(
                 f"An earlier release finished {path}, and did not store the consensus model. "
@@ -246,7 +259,7 @@ class Site:
         process = self.node.process
         self._start_after_end(summary)
         with node.answering_as(process, neighbor):
-            ending = Ending(process, result, lambda: node.is_closing, self._log.write)
+            ending = self._ending(result, lambda: node.is_closing, self._log.write)
             self._log.write(f"Offering the result to {neighbor}, which has missed the end.")
             ending.stay(history.OFFER_SECONDS)
 
@@ -259,7 +272,13 @@ class Site:
             own.check_joined(entries)
             with self._announcing_errors():
                 task = prepare(entries)
-            if start.wait_until_ready(entries, task.shared):
+            check = functools.partial(
+                contributions.check,
+                connection=self._connection,
+                batch_size=task.batch_size,
+                is_private=self._safeguards.is_private,
+            )
+            if start.wait_until_ready(entries, task.shared, task.contribution(0)._asdict(), check):
                 break
             note("A site has returned with other data. Preparing the run again.")
         own.check_joined(roster.agreed)
@@ -272,36 +291,6 @@ class Site:
                 "a new run instead, stop all sites and pass a new --workdir at every site."
             )
         return task
-
-    def _check_protection(self, task: Task) -> None:
-        """Warns if the neighbours can see this site's gradients, or refuses settings that allow it."""
-        connection = self._connection
-        if task.is_private:
-            return
-        if not connection.secure_sums:
-            if self._record is None:
-                self._log.note(
-                    "warning: This site's neighbours can see its gradients, and may be able to "
-                    "reconstruct its examples. To prevent that, pass --secure_sums, which requires the "
-                    "algorithm tree-all-reduce."
-                )
-            return
-        may_be_absent = len(connection.entries) - (connection.min_sites or len(connection.entries))
-        if may_be_absent and task.has_constant_batch():
-            raise ValueError(
-                "Every batch of this site holds all its examples, so a secure sum that is repeated "
-                "without another site could reveal that site's gradient. Pass a smaller --batch_size "
-                "at all sites, or remove --min_sites."
-            )
-        if (count := task.count_sites_in_every_step()) - may_be_absent < secure_sums.FEWEST_SITES:
-            absent = f", and --min_sites allows {may_be_absent} to be absent" * bool(may_be_absent)
-            raise ValueError(
-                f"--secure_sums needs examples from {secure_sums.FEWEST_SITES} sites in every step, "
-                "because a total would otherwise reveal one site's gradient. Small sites have empty "
-                f"batches, so only {count} of the sites contribute to every step{absent}. Pass a "
-                "larger --batch_size at all sites, so that an epoch has no more steps than a small "
-                "site has examples."
-            )
 
     def _check_batch_size(self, task: Task) -> None:
         """Reports or refuses a change of the site's batch size since its last start."""
@@ -318,6 +307,11 @@ class Site:
             )
         self._log.note(f"This site's batch size changes from {before} to {now}.")
 
+    def _ending(
+        self, result: Result, stop: Callable[[], int], note: Callable[[str], None]
+    ) -> Ending:
+        return Ending(self.node.process, result, stop, note, self._safeguards.of_results)
+
     def _read_result(self, summary: Summary) -> Result | None:
         """The result is None if an earlier release saved the last checkpoint."""
         saved = SiteCheckpoints(self._directory.checkpoints)
@@ -330,7 +324,7 @@ class Site:
         self._log_start()
         self._start_after_end(summary)
         with signals.stop_signals() as stop:
-            ending = Ending(self.node.process, result, stop, self._log.note)
+            ending = self._ending(result, stop, self._log.note)
             with self.node:
                 yield ending
 
@@ -388,7 +382,9 @@ def make_node(
     names = [entry.name for entry in entries]
     settings = {**settings, "the list of sites": names, "agents": list(connection.agents)}
     settings["secure_sums"] = connection.secure_sums
-    links = {neighbor: Link(names[neighbor]) for neighbor in sorted(graph[site])}
+    links = {
+        neighbor: Link(names[neighbor], connection.trusts_peers) for neighbor in sorted(graph[site])
+    }
     # A neighbour with a problem reconnects every second, so each warning is shown only once.
     warn = functools.lru_cache(maxsize=64)(log.note)
     is_valid_entry = functools.partial(run_identity.is_valid_entry, is_valid_facts=is_valid_facts)

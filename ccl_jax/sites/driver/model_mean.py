@@ -5,6 +5,8 @@ subtrees then travel up, without the arrays that equal the parent's. The result 
 arrays in which no site has differed. Constant buffers, and models after an exact average, stay at home.
 
 Sites send means instead of sums, so the mean of identical values is exact without a wider dtype.
+
+With secure sums, the sites compare all checksums, and average the arrays that differ with a masked sum.
 """
 
 import dataclasses
@@ -19,7 +21,8 @@ from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Buffer, Spec
 from ccl_jax.sites._transport.frames import Refused
 from ccl_jax.sites.driver import fingerprints
-from ccl_jax.sites.driver.step.exchange import Edge, Exchange, Tree
+from ccl_jax.sites.driver.step.exchange import Edge, Exchange, Tree, mean_over_agents
+from ccl_jax.sites.driver.step.secure_sums import total_of_members
 from ccl_jax.sites.driver.step.sweeps import Sweeps
 
 _COUNT = Spec((), np.dtype(np.uint32))
@@ -38,14 +41,42 @@ def mean(
       values: The arrays of each site in this process.
       repeats: See `Exchange.over_reachable_sites`.
     """
+    if exchange.is_secure:
+        return _masked_mean(exchange, name, values)
     operation = functools.partial(_mean_over, exchange, name, values)
     return exchange.over_reachable_sites(operation, repeats)
+
+
+def _masked_mean(
+    exchange: Exchange, name: str, values: Mapping[int, Sequence[np.ndarray]]
+) -> list[np.ndarray]:
+    """The models should be equal. If they are not, a site's own arrays might depend on its data."""
+    means = {site: _RunningMean(values[site]) for site in exchange.here}
+    result = means[exchange.here[0]].result()
+
+    def is_valid(checksums: Any) -> bool:
+        return isinstance(checksums, list) and len(checksums) == len(result)
+
+    own = {site: mean.checksums.tolist() for site, mean in means.items()}
+    by_array = zip(
+        *exchange.all_gather(name, own, is_valid, exchange.of_models).values(), strict=True
+    )
+    differing = [k for k, checksums in enumerate(by_array) if len(set(map(str, checksums))) > 1]
+    if not differing:
+        return result
+    precise = {
+        site: [arrays[k].astype(np.float64) for k in differing] for site, arrays in values.items()
+    }
+    total = functools.partial(total_of_members, exchange, name)
+    for k, mean in zip(differing, mean_over_agents(precise, total), strict=True):
+        result[k] = _cast(mean, result[k].dtype)
+    return result
 
 
 def _mean_over(
     exchange: Exchange, name: str, values: Mapping[int, Sequence[np.ndarray]], tree: Tree
 ) -> list[np.ndarray]:
-    sweeps = Sweeps(exchange, name, tree, exchange.has_all_members)
+    sweeps = Sweeps(exchange, name, tree, exchange.has_all_members, exchange.of_steps)
     means = {site: _RunningMean(values[site]) for site in exchange.here}
     specs = tuple(Spec(x.shape[1:], x.dtype) for x in values[exchange.here[0]])
 

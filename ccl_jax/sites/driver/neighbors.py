@@ -36,6 +36,7 @@ from ccl_jax.sites._transport.formats import Arrays, Format, Spec
 from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
 from ccl_jax.sites._transport.link import REJOIN, RESULT, Link
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.absences import Record
 from ccl_jax.sites.driver.step.exchange import Edge, Exchange, Outgoing, Receive
 
@@ -275,12 +276,14 @@ class Neighbors(Exchange):
     def is_connected(self, edge: Edge) -> bool:
         return self.links[edge[1]].is_used(self._next.step)
 
-    def send(self, name: str, outgoing: Outgoing) -> Receive:
+    def send(
+        self, name: str, outgoing: Outgoing, protection: Protection = Protection.NONE
+    ) -> Receive:
         key = self._next
         self._next = Key(key.step, key.slot + 1)
         for edge, (format, value) in outgoing.items():
             if self.is_connected(edge):
-                self.links[edge[1]].send(make_message(key, name, format, value))
+                self.links[edge[1]].send(make_message(key, name, format, value, protection))
         return functools.partial(self._receive_all, key, name)
 
     def _receive_all(self, key: Key, name: str, incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
@@ -314,7 +317,7 @@ class Neighbors(Exchange):
             self.record.skipped.append([done + 1, step])
         for other in self.links.values():
             if not other.is_dropped:
-                _offer_model(other, step, received or model)
+                self._offer_model(other, step, received or model)
         return step, received or model
 
     def announce_checkpoint(self, step: int) -> None:
@@ -502,7 +505,11 @@ class Neighbors(Exchange):
         if self._rejoining and link.is_dropped and link.next_to_send is not None and step != START:
             if step < self._steps:
                 self._note(f"{link.name} is connected again at step {step + 1}.")
-            _offer_model(link, step, self._rejoining.get_model())
+            self._offer_model(link, step, self._rejoining.get_model())
+
+    def _offer_model(self, link: Link, step: int, model: list[np.ndarray]) -> None:
+        format = Arrays(tuple(map(Spec.of, model)))
+        link.rejoin(make_message(Key(step, REJOIN), _MODEL, format, model, self.of_models))
 
     def _is_far_ahead(self, link: Link, step: int) -> bool:
         """Whether the neighbour has offered a step that this site cannot reach by catching up."""
@@ -540,10 +547,8 @@ def _state_of(link: Link) -> _LinkState:
     return _LinkState.SILENT if connection.is_silent else _LinkState.CONNECTED
 
 
-def make_message(key: Key, name: str, format: Format, value: Any) -> Message:
+def make_message(
+    key: Key, name: str, format: Format, value: Any, protection: Protection
+) -> Message:
     """Encodes a value as the message with this key and name."""
-    return Message(key, Label.of(name, format.layout), format.encode(value))
-
-
-def _offer_model(link: Link, step: int, model: list[np.ndarray]) -> None:
-    link.rejoin(make_message(Key(step, REJOIN), _MODEL, Arrays(tuple(map(Spec.of, model))), model))
+    return Message(key, Label.of(name, format.layout), format.encode(value), protection)

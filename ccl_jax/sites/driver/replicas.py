@@ -171,7 +171,8 @@ class Verifier:
     def _differing_children(self, own: str) -> list[int]:
         (site,), tree = self._group.here, self._group.tree
         outgoing = dict.fromkeys(tree.up(site), (_CHECKSUM, own))
-        received = self._group.swap("checksum", outgoing, dict.fromkeys(tree.down(site), _CHECKSUM))
+        incoming = dict.fromkeys(tree.down(site), _CHECKSUM)
+        received = self._group.swap("checksum", outgoing, incoming, self._group.of_models)
         return [child for (_, child), theirs in received.items() if theirs != own]
 
     def _arrays_to_send(self, state: TrainState) -> list[np.ndarray]:
@@ -205,7 +206,8 @@ def _pass_down(
         outgoing = {
             edge: (format, (received or own) if edge[1] in receivers else None) for edge in children
         }
-        for arrays in exchange.swap("state", outgoing, dict.fromkeys(parent, format)).values():
+        incoming = dict.fromkeys(parent, format)
+        for arrays in exchange.swap("state", outgoing, incoming, exchange.of_models).values():
             if arrays is not None:
                 received = arrays
                 receivers = tree.parents.keys() if forwards else receivers

@@ -72,15 +72,25 @@ class Start:
             self._wait(present)
         return self._roster.agreed
 
-    def wait_until_ready(self, entries: Entries, values: dict[str, Any]) -> bool:
+    def wait_until_ready(
+        self,
+        entries: Entries,
+        values: dict[str, Any],
+        contribution: dict[str, Any] | None = None,
+        check: Callable[[dict[int, Any]], None] = lambda contributions: None,
+    ) -> bool:
         """Waits until the run begins, and returns True; or False if the facts of a site have changed.
 
         Args:
           entries: The entries for which this site has compiled its step.
           values: The settings that it has derived from them, which must be equal at all sites.
+          contribution: The numbers of examples that it will add to masked totals.
+          check: Is called with the contributions of all sites, before this site confirms the run.
         """
         prepared_for = facts_checksum(entries)
-        self._status = self._status._replace(prepared_for=prepared_for, values=values)
+        self._status = self._status._replace(
+            prepared_for=prepared_for, values=values, contribution=contribution or {}
+        )
         self._connections = []
         self._neighbors.begin_waiting()
         while not self._roster.agreed:
@@ -88,8 +98,10 @@ class Start:
             if len(present) == len(self._node.entries):
                 if facts_checksum([status.entry for status in present.values()]) != prepared_for:
                     return False
-                if self._are_ready(present) and self._confirm(present):
-                    break
+                if self._are_ready(present):
+                    check({site: status.contribution for site, status in present.items()})
+                    if self._confirm(present):
+                        break
             self._wait(present)
         return facts_checksum(self._roster.agreed) == prepared_for
 
@@ -182,4 +194,4 @@ class Start:
 
 def first_status(node: Node, entry: dict[str, Any]) -> Status:
     """Returns the status of a site that has just started."""
-    return Status(entry, node.process.instance, time.time_ns() // 1_000_000, [], "", {}, "", "")
+    return Status(entry, node.process.instance, time.time_ns() // 1_000_000, [], "", {}, "", "", {})

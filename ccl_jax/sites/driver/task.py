@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ccl_jax.sites.driver.bottleneck import Remedies
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.step import StepMetrics, TrainState
@@ -87,12 +88,8 @@ class Task(abc.ABC):
         """
 
     @abc.abstractmethod
-    def has_constant_batch(self) -> bool:
-        """Whether every step uses all examples of this site, unless the run is private."""
-
-    @abc.abstractmethod
-    def count_sites_in_every_step(self) -> int:
-        """Returns the number of sites that are large enough never to have an empty batch."""
+    def contribution(self, epoch_offset: int) -> Contribution:
+        """Returns the numbers of examples that this site adds to a total; see `items`."""
 
     @abc.abstractmethod
     def without_data(self, item: PyTree) -> PyTree:

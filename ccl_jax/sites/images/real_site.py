@@ -16,7 +16,7 @@ from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.preparation import Run, provenance
 from ccl_jax.settings import AUTO
 from ccl_jax.sites._transport import failures, frames
-from ccl_jax.sites.driver import recovery, run_identity
+from ccl_jax.sites.driver import consent, recovery, run_identity
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.life import Site
@@ -159,7 +159,7 @@ def make_site(
     config = preparation.with_gossip_defaults(config, topology)  # A resumed site has stored them.
     method = algorithms.get(config.algorithm)
     return Site(
-        dataclasses.replace(connection, secure_sums=config.secure_sums),
+        connection,
         RunDirectory(config.workdir or ""),
         log,
         graph=graph_of_sites(topology, site_of_agent),
@@ -170,7 +170,15 @@ def make_site(
         record=record,
         is_valid_facts=description.is_valid_facts,
         has_common_state=recovery.has_common_state(method, config.local_steps),
+        safeguards=_safeguards(config.replace(agents=len(site_of_agent)), connection),
     )
+
+
+def _safeguards(config: Config, connection: Connection) -> consent.Safeguards:
+    of_method = preparation.obstacles_to_masks(config)
+    obstacles = consent.obstacles_to_masks(connection.entries, of_method, config.secure_sums)
+    own_scores = None if disclosure.keeps_scores(config) else "--dp_share_scores"
+    return consent.Safeguards(obstacles, config.dp_epsilon is not None, own_scores)
 
 
 def _settings(config: Config, dataset: Dataset | None, with_epochs: bool) -> dict[str, Any]:

@@ -43,6 +43,8 @@ def check(
     with_epochs = not choose_epochs or config.resume
     record = local.record if local else None
     own_site = make_site(config, dataset, connection, with_epochs, record, log)
+    if own_site.refusal is not None:
+        raise ValueError(own_site.refusal)
     node = own_site.node
     process, roster = node.process, node.process.roster
     process.is_check = True

@@ -114,7 +114,9 @@ class Evaluator:
         if self._sites.keeps_scores:
             # A distance depends only on the models, which the guarantee covers.
             sent = {site: {"distance": result["distance"]} for site, result in own.items()}
-            received = self._exchange.all_gather("distance to consensus", sent, _is_valid_distance)
+            received = self._exchange.all_gather(
+                "distance to consensus", sent, _is_valid_distance, self._exchange.of_models
+            )
             results = own
         else:
             results = received = self._exchange.all_gather("test results", own, _is_valid_result)
@@ -159,7 +161,9 @@ def mean_model(exchange: Exchange, name: str, models: Mapping[int, PyTree]) -> P
     leaves = {site: jax.tree.leaves(tree) for site, tree in models.items()}
     structure = jax.tree.structure(models[exchange.here[0]])
     if exchange.uses_old_messages:
-        return jax.tree.unflatten(structure, exchange.mean(name, leaves))
+        return jax.tree.unflatten(
+            structure, exchange.mean(name, leaves, protection=exchange.of_models)
+        )
     return jax.tree.unflatten(structure, model_mean.mean(exchange, name, leaves))
 
 

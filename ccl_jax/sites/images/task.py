@@ -24,8 +24,9 @@ from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.runs.reporting import console
-from ccl_jax.sites.driver import bottleneck, fingerprints, recovery
+from ccl_jax.sites.driver import bottleneck, fingerprints, floor, recovery
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
+from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
 from ccl_jax.sites.images import scoring, smaller_batches
@@ -138,12 +139,12 @@ class ImageTask(Training, Task):
             yield from self.feed.epoch(epoch + epoch_offset, position)
             position = 0
 
-    def has_constant_batch(self) -> bool:
-        return self.feed.steps == 1
-
-    def count_sites_in_every_step(self) -> int:
-        is_large = np.asarray(self.run.data.partition.sizes) >= self.feed.steps
-        return len(set(self.sites.of_agents[is_large]))
+    def contribution(self, epoch_offset: int) -> Contribution:
+        sizes, sites = self.run.data.partition.sizes, self.sites.of_agents
+        shards = [sizes[sites == site].tolist() for site in range(len(self.names))]
+        fewest = floor.fewest_per_step(shards, self.run.config.batch_size)[self._site]
+        most = self.site_batch_size * len(shards[self._site])
+        return Contribution(shards[self._site], min(fewest, most), self.feed.steps == 1)
 
     def without_data(self, item: PyTree) -> PyTree:
         return privacy.without_data(item)

@@ -16,6 +16,7 @@ import numpy as np
 
 from ccl_jax.graphs import centre
 from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.step.masks import Masks
 
 Edge = tuple[int, int]
@@ -71,11 +72,15 @@ class Exchange(abc.ABC):
       uses_old_messages: Whether sums, models and validations must be sent as before format 7, because
         the logs of a resumed run can hold such messages.
       is_secure: Whether every sum must be a secure one.
+      is_private: Whether the steps are differentially private.
+      trusts_peers: Whether a real site has consented to messages without protection.
       masks: The masks of a real site with secure sums, once the members have agreed on their keys.
     """
 
     uses_old_messages = False
     is_secure = False
+    is_private = False
+    trusts_peers = False
     masks: Masks | None = None
 
     def __init__(self, graph: nx.Graph, here: Sequence[int]) -> None:
@@ -91,6 +96,16 @@ class Exchange(abc.ABC):
         """Whether an absent member ends an operation, which thus need not search for the others."""
         return False
 
+    @property
+    def of_steps(self) -> Protection:
+        """The protection of a training step's messages, other than its secure sums."""
+        return Protection.PRIVATE if self.is_private else Protection.NONE
+
+    @property
+    def of_models(self) -> Protection:
+        """The protection of a message that depends on the data only through the trained model."""
+        return Protection.MASKED if self.is_secure else self.of_steps
+
     def require_all_sites(self) -> None:
         """Returns only if all sites are members. A `Group` that lacks some waits for them."""
         assert len(self.members) == len(self.graph)
@@ -105,12 +120,15 @@ class Exchange(abc.ABC):
         return True
 
     @abc.abstractmethod
-    def send(self, name: str, outgoing: Outgoing) -> Receive:
+    def send(
+        self, name: str, outgoing: Outgoing, protection: Protection = Protection.NONE
+    ) -> Receive:
         """Sends one value on each edge without waiting. All sites must send in the same order.
 
         Args:
           name: The name of the messages.
           outgoing: The format and value that a site sends to each neighbour.
+          protection: Why the values reveal no example. Without it, a real site needs consent.
 
         Returns:
           A function that waits for the neighbours' messages of this name. It takes the format that is
@@ -119,13 +137,21 @@ class Exchange(abc.ABC):
         """
 
     def swap(
-        self, name: str, outgoing: Outgoing, incoming: Mapping[Edge, Format]
+        self,
+        name: str,
+        outgoing: Outgoing,
+        incoming: Mapping[Edge, Format],
+        protection: Protection = Protection.NONE,
     ) -> dict[Edge, Any]:
         """Sends one value on each edge, and receives one; see `send`."""
-        return self.send(name, outgoing)(incoming)
+        return self.send(name, outgoing, protection)(incoming)
 
     def all_gather(
-        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+        self,
+        name: str,
+        values: Mapping[int, Any],
+        is_valid: Callable[[Any], bool],
+        protection: Protection = Protection.NONE,
     ) -> dict[int, Any]:
         """Sends one JSON value per site to all others, and returns those of all reachable sites.
 
@@ -135,9 +161,10 @@ class Exchange(abc.ABC):
           name: The name of the messages.
           values: The value of each site in this process.
           is_valid: Checks the structure of a value that arrives.
+          protection: See `send`.
         """
         if not self.has_all_members:
-            return self.flood(name, values, is_valid)
+            return self.flood(name, values, is_valid, protection)
         format = self._format_by_site(is_valid)
         trees = {str(origin): Tree.of(self.members, origin) for origin in self.members}
         known = {site: {str(site): values[site]} for site in self.here}
@@ -154,12 +181,16 @@ class Exchange(abc.ABC):
                 if (keys := origins.get(edge))
             }
             incoming = {edge: format for edge in self.edges if edge[::-1] in origins}
-            for (site, _), news in self.swap(name, outgoing, incoming).items():
+            for (site, _), news in self.swap(name, outgoing, incoming, protection).items():
                 known[site] = news | known[site]
         return _by_number(known[self.here[0]])
 
     def flood(
-        self, name: str, values: Mapping[int, Any], is_valid: Callable[[Any], bool]
+        self,
+        name: str,
+        values: Mapping[int, Any],
+        is_valid: Callable[[Any], bool],
+        protection: Protection = Protection.NONE,
     ) -> dict[int, Any]:
         """Like `all_gather`, but forwards every value on every edge, since any site may be absent."""
         format = self._format_by_site(is_valid)
@@ -172,7 +203,7 @@ class Exchange(abc.ABC):
                 news = {key: x for key, x in known[edge[0]].items() if key not in shared[edge]}
                 shared[edge].update(news)
                 outgoing[edge] = (format, news)
-            received = self.swap(name, outgoing, dict.fromkeys(self.edges, format))
+            received = self.swap(name, outgoing, dict.fromkeys(self.edges, format), protection)
             for edge, news in received.items():
                 shared[edge].update(news)
                 known[edge[0]] = news | known[edge[0]]
@@ -202,7 +233,13 @@ class Exchange(abc.ABC):
             if nx.utils.edges_equal(before.edges, graph.edges):
                 return result
 
-    def total(self, name: str, values: ArraysBySite, repeats: bool = True) -> list[np.ndarray]:
+    def total(
+        self,
+        name: str,
+        values: ArraysBySite,
+        repeats: bool = True,
+        protection: Protection = Protection.NONE,
+    ) -> list[np.ndarray]:
         """Sums arrays over all reachable sites, up a spanning tree and back down.
 
         Unlike the sums of a training step, this one can continue without a site.
@@ -211,15 +248,26 @@ class Exchange(abc.ABC):
           name: The name of the messages.
           values: The arrays of each site in this process.
           repeats: See `over_reachable_sites`.
+          protection: See `send`.
         """
         assert not self.is_secure
-        return self.over_reachable_sites(lambda tree: self._total_over(tree, name, values), repeats)
+        return self.over_reachable_sites(
+            lambda tree: self._total_over(tree, name, values, protection), repeats
+        )
 
-    def mean(self, name: str, values: ArraysBySite, repeats: bool = True) -> list[np.ndarray]:
+    def mean(
+        self,
+        name: str,
+        values: ArraysBySite,
+        repeats: bool = True,
+        protection: Protection = Protection.NONE,
+    ) -> list[np.ndarray]:
         """Averages arrays `[agents, ...]` over the agents of all reachable sites; see `total`."""
-        return mean_over_agents(values, lambda sums: self.total(name, sums, repeats))
+        return mean_over_agents(values, lambda sums: self.total(name, sums, repeats, protection))
 
-    def _total_over(self, tree: Tree, name: str, values: ArraysBySite) -> list[np.ndarray]:
+    def _total_over(
+        self, tree: Tree, name: str, values: ArraysBySite, protection: Protection
+    ) -> list[np.ndarray]:
         # Sites that may disagree about who is absent must still agree on the messages. They send one
         # on every edge in every swap, and most of these are empty.
         height = tree.height if self.has_all_members else len(self.graph) - 1
@@ -234,7 +282,7 @@ class Exchange(abc.ABC):
             if not self.has_all_members:
                 outgoing = dict.fromkeys(self.edges, (format, None)) | outgoing
                 expected = self.edges
-            received = self.swap(name, outgoing, dict.fromkeys(expected, format))
+            received = self.swap(name, outgoing, dict.fromkeys(expected, format), protection)
             return {edge: arrays for edge, arrays in received.items() if arrays is not None}
 
         to_children: list[Edge] = []
@@ -269,7 +317,7 @@ class Exchange(abc.ABC):
             site: [other for other in self.graph[site] if self.is_connected((site, other))]
             for site in self.here
         }
-        neighbors = self.all_gather("connected neighbours", own, is_valid)
+        neighbors = self.all_gather("connected neighbours", own, is_valid, Protection.PUBLIC)
         graph = self.graph.copy()
         graph.remove_edges_from(
             (one, other)
@@ -313,7 +361,9 @@ class InMemory(Exchange):
         super().__init__(graph, sorted(graph))
         self.is_secure = is_secure
 
-    def send(self, name: str, outgoing: Outgoing) -> Receive:
+    def send(
+        self, name: str, outgoing: Outgoing, protection: Protection = Protection.NONE
+    ) -> Receive:
         def receive(incoming: Mapping[Edge, Format]) -> dict[Edge, Any]:
             received = {}
             for (site, neighbor), expected in incoming.items():

@@ -163,7 +163,7 @@ class Router:
                 outgoing[edge] = (_format(request, arrays[site], source), tensors)
             if len(targets[edge][0]):
                 incoming[edge] = _format(request, arrays[site], targets[edge])
-        receive = self._exchange.send(request.name, outgoing)
+        receive = self._exchange.send(request.name, outgoing, self._exchange.of_steps)
 
         def receive_rows() -> ArraysBySite:
             arrived: dict[int, list[Entries]] = {

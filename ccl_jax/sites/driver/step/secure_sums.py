@@ -17,21 +17,29 @@ import numpy as np
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.step import fixed_point, sum_parts
 from ccl_jax.sites.driver.step.exchange import ArraysBySite, Exchange, InMemory
 from ccl_jax.sites.driver.step.fixed_point import Flag, Scale
 from ccl_jax.sites.driver.step.masks import PIECE_WORDS, AddMasks
 
 
-def total_of_all_sites(exchange: Exchange, name: str, values: ArraysBySite) -> list[np.ndarray]:
-    """Like `Exchange.total`, but secure if the exchange is.
+def total_of_all_sites(
+    exchange: Exchange, name: str, values: ArraysBySite, protection: Protection = Protection.NONE
+) -> list[np.ndarray]:
+    """Like `Exchange.total`, but secure if the exchange is. `protection` is that of the plain values.
 
     The same values may be summed again after a failure. If a site were missing then, the difference of
     the totals would reveal its values, so a secure sum needs all sites.
     """
     if not exchange.is_secure:
-        return exchange.total(name, values)
+        return exchange.total(name, values, protection=protection)
     exchange.require_all_sites()
+    return total_of_members(exchange, name, values)
+
+
+def total_of_members(exchange: Exchange, name: str, values: ArraysBySite) -> list[np.ndarray]:
+    """Returns the secure sum of each array over the present members."""
     # In float64, every entry of a total has its full precision.
     wide = {site: list(map(_widened, arrays)) for site, arrays in values.items()}
     dtypes = [np.asarray(x).dtype for x in values[exchange.here[0]]]
@@ -201,16 +209,16 @@ class SecureSums:
             return words
 
         for depth in range(tree.height, 0, -1):
-            receive = exchange.send(
-                name, {edge: (masked, [of_subtree(edge[0])]) for edge in tree.up(at(depth))}
-            )
+            outgoing = {edge: (masked, [of_subtree(edge[0])]) for edge in tree.up(at(depth))}
+            receive = exchange.send(name, outgoing, Protection.MASKED)
             yield
             of_children = _by_site(receive(dict.fromkeys(tree.down(at(depth - 1)), masked)))
 
         for root in at(0):
             _decode(of_subtree(root), _of_part(part, summands[root]), results)
         for depth in range(tree.height):
-            receive = exchange.send(name, dict.fromkeys(tree.down(at(depth)), (plain, results)))
+            outgoing = dict.fromkeys(tree.down(at(depth)), (plain, results))
+            receive = exchange.send(name, outgoing, Protection.MASKED)
             yield
             for message in receive(dict.fromkeys(tree.up(at(depth + 1)), plain)).values():
                 sum_parts.copy(message, results)

@@ -145,7 +145,8 @@ def _sum_part(
     height = tree.height
     for depth in range(height, 0, -1):
         messages = {site: encode(sums[site]) for site in at(depth)}
-        receive = exchange.send(name, {edge: (format, messages[edge[0]]) for edge in up(depth)})
+        outgoing = {edge: (format, messages[edge[0]]) for edge in up(depth)}
+        receive = exchange.send(name, outgoing, exchange.of_steps)
         for site in at(depth) if lossy else ():
             keep_error(site, decode(messages[site]))
         yield
@@ -161,7 +162,7 @@ def _sum_part(
             }
         if depth < height:
             outgoing = {edge: (format, messages[edge[0]]) for edge in down(depth)}
-            receive = exchange.send(name, outgoing)
+            receive = exchange.send(name, outgoing, exchange.of_steps)
         for site in at(depth) if lossy else ():  # The children need not wait for the decoding.
             sum_parts.copy(decode(messages[site]), results)
             if depth == 0:

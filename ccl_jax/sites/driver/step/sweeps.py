@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from ccl_jax.sites._transport.formats import Format
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.step.exchange import Edge, Exchange, Tree
 
 Message = Callable[[Edge], Any]
@@ -26,9 +27,18 @@ class Sweeps:
       tree: The tree.
       is_agreed: Whether all sites are certain to have the same tree. Otherwise they can agree on the
         messages only by using every edge in every round, for as many rounds as any tree could need.
+      protection: The protection of the messages.
     """
 
-    def __init__(self, exchange: Exchange, name: str, tree: Tree, is_agreed: bool) -> None:
+    def __init__(
+        self,
+        exchange: Exchange,
+        name: str,
+        tree: Tree,
+        is_agreed: bool,
+        protection: Protection = Protection.NONE,
+    ) -> None:
+        self._protection = protection
         self._exchange, self._name, self._tree, self._is_agreed = exchange, name, tree, is_agreed
         self._height = tree.height if is_agreed else len(exchange.graph) - 1
 
@@ -63,6 +73,6 @@ class Sweeps:
         outgoing: dict[Edge, tuple[Format, Any]] = dict.fromkeys(padding, (format, None))
         outgoing |= {edge: (format, message(edge)) for edge in sending}
         received = self._exchange.swap(
-            self._name, outgoing, dict.fromkeys([*padding, *receiving], format)
+            self._name, outgoing, dict.fromkeys([*padding, *receiving], format), self._protection
         )
         return [(edge, received[edge]) for edge in receiving if received.get(edge) is not None]
