@@ -35,6 +35,7 @@ import safetensors.numpy
 from flax import traverse_util
 
 import ccl_jax
+from ccl_jax import privacy
 from ccl_jax.data import images
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub, to_torch
@@ -165,11 +166,11 @@ def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str,
     return (task_models.describe(run, arrays) if is_task else _of_images(run, form, arrays)) | {
         "whose": whose,
         "format": form,
-        # A private export is meant to be shared, and a path can name people or patients.
-        "run": run.directory.name if run.config.dp_epsilon else str(run.directory.absolute()),
+        # An export is meant to be shared, and a path can name people or patients.
+        "run": run.directory.resolve().name,
         "privacy": _privacy(run),
         "step": run.step,
-        "metrics": _metrics(run, whose),
+        "metrics": {} if _keeps_details(run) else run.row,
         "label": run.config.label,
         "agents": run.config.agents,
         "ccl_jax": ccl_jax.__version__,
@@ -190,7 +191,7 @@ def _of_images(run: LoadedRun, form: str, arrays: Arrays) -> dict[str, Any]:
         "arrays": {name: [str(x.dtype), *x.shape] for name, x in arrays.items()},
     }
     return {
-        "model": run.config.model,
+        "model": _model_name(run),
         "norm": run.config.norm,  # None for the model's own
         "train": run.config.train,
         "classes": info.class_names,
@@ -211,24 +212,37 @@ def _privacy(run: LoadedRun) -> dict[str, Any]:
         }
     if run.is_personal:
         return {"private": False, "statement": NOT_PRIVATE}
-    has_record = (run.directory / "config.json").exists()
-    is_secret = config.dp_secret or (
-        has_record and "privacy" in RunDirectory(run.directory).made_with()
-    )
-    guarantee = run.privacy or ccl_jax.privacy.unrecorded_guarantee(
-        is_secret, config.dp_epsilon, config.dp_delta, config.dp_unit
-    )
+    guarantee = run.privacy or _unrecorded_guarantee(run, config.dp_epsilon)
+    if guarantee is None:
+        return {"private": False, "statement": "The run's privacy.json is missing."}
     if not guarantee.private:
         return {"private": False, "statement": guarantee.statement}
     return guarantee._asdict()
 
 
-def _metrics(run: LoadedRun, whose: str) -> dict[str, Any] | None:
-    if run.config.dp_epsilon:
-        return {}  # Training losses are not private.
-    if run.row is None or run.site is None or whose == trained.CONSENSUS:
-        return run.row
-    return {name: value for name, value in run.row.items() if not name.startswith("consensus")}
+def _unrecorded_guarantee(run: LoadedRun, budget: float) -> privacy.Guarantee | None:
+    """Runs before format 4 have no privacy.json, but their settings contain the unit and delta."""
+    config = run.config
+    if config.dp_delta is None or config.dp_unit is None:
+        return None
+    has_record = (run.directory / "config.json").exists()
+    is_secret = bool(config.dp_secret) or (
+        has_record and "privacy" in RunDirectory(run.directory).made_with()
+    )
+    stated = privacy.unrecorded_guarantee(is_secret, budget, config.dp_delta, config.dp_unit)
+    return privacy.after(None, stated) if config.init_from else stated
+
+
+def _keeps_details(run: LoadedRun) -> bool:
+    """Whether scores, losses and paths must stay local, as at a real site and in a private run."""
+    return run.site is not None or run.config.dp_epsilon is not None
+
+
+def _model_name(run: LoadedRun) -> str:
+    source, _, place = run.config.model.partition(":")
+    if _keeps_details(run) and Path(place).is_absolute():
+        return f"{source}:{Path(place).name}"
+    return run.config.model
 
 
 def _write_npz(path: Path, arrays: Arrays, _: LoadedRun) -> None:

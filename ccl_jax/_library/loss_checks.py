@@ -1,4 +1,4 @@
-"""Checks a user's `loss_fn`, and warns if it compares examples where that gives a wrong result."""
+"""Checks a user's `loss_fn`, including whether it compares the examples of a batch."""
 
 from typing import Any
 
@@ -32,13 +32,12 @@ def compares_examples(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> bool
     return _compares_examples(loss_fn, (outputs, targets), _TRIAL_EXAMPLES)
 
 
-def warn_about_privacy(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
-    """Warns if a private step would split a loss over the batch. Only shapes are used."""
+def check_private(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
+    """Raises ValueError if a private step would split a loss over the batch. Only shapes are used."""
     if compares_examples(loss_fn, outputs, targets):
-        _messages.warn(
+        raise ValueError(
             "loss_fn compares the examples of a batch, but differential privacy needs a loss per "
-            "example and calls loss_fn with one example at a time. Use a loss that treats each example "
-            "independently, or train without privacy."
+            "example. Use a loss that treats each example independently, or train without privacy."
         )
 
 

@@ -29,7 +29,6 @@ from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import (
     FunctionalModel,
     custom_loss,
-    example_weights,
     gradient_noise,
     secure_sums,
 )
@@ -303,20 +302,23 @@ class StepParts:
         return subsampled_loss.in_form(self._subset_forms[key], batch, *origin)
 
     def _check_mask(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
-        """Warns if the padding of a batch affects the result."""
+        """Checks a loss once for each shape of batch; see `_check_loss`."""
         # The step may run without jit, and a site traces it for all agents and for one.
-        if batch.mask.shape[1:] in self._checked_masks:
-            return
-        self._checked_masks.add(batch.mask.shape[1:])
+        if batch.mask.shape[1:] not in self._checked_masks:
+            self._check_loss(batch, variables)
+            self._checked_masks.add(batch.mask.shape[1:])
+
+    def _check_loss(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
+        """Refuses a private loss that compares examples, and warns if padding affects another."""
         loss_fn, is_private = self.objective.loss_fn, self.objective.privacy is not None
         if not is_private:
             step_warnings.of_mask(self.choices)
-        if loss_fn is None or self.objective.microbatch_size is not None:
+        if loss_fn is None or (self.objective.microbatch_size is not None and not is_private):
             return
         inputs, targets = trees.shapes_of_one((batch.images, batch.labels))
         outputs = jax.eval_shape(self.model.forward, variables, inputs)
         if is_private:
-            loss_checks.warn_about_privacy(loss_fn, outputs, targets)
+            loss_checks.check_private(loss_fn, outputs, targets)
         else:
             loss_checks.warn_about_padding(loss_fn, outputs, targets, batch.mask.shape[1])
 
@@ -397,11 +399,10 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
         budget.check_batch(batch, objective.privacy)
         inputs, labels, mask = stack(*batch[:3], agents)
         if mask.dtype != bool:
-            _messages.warn(
-                "Differential privacy clips the gradient of each example, so the weights in the mask "
-                "only select the examples. Pass the weights in the targets, and apply them in loss_fn."
+            raise ValueError(
+                "The mask has weights, but differential privacy clips the gradient of each example. "
+                "Pass a boolean mask, and the weights in the targets to apply them in loss_fn."
             )
-            mask = jax.vmap(example_weights.counted)(mask)
         return PrivateBatch(inputs, labels, mask, jnp.asarray(batch.noise_key))
     if isinstance(batch, PrivateBatch):
         raise ValueError(

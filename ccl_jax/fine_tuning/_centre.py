@@ -6,7 +6,7 @@ from ccl_jax.devices import hosts
 from ccl_jax.fine_tuning.backbones import Activations
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.network.traffic import all_reduce_bytes
-from ccl_jax.privacy import PATIENT, centring
+from ccl_jax.privacy import centring
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation.model_kinds import Seen
 from ccl_jax.runs.preparation.run_data import Data
@@ -21,9 +21,7 @@ def compute(config: Config, seen: Seen, data: Data) -> np.ndarray:
         # The images of other real sites have positions beyond those that this process has read.
         if shard.max() >= len(features):
             continue
-        groups = None
-        if config.dp_unit == PATIENT and data.groups is not None:
-            groups = data.groups[shard]
+        groups = None if data.protected_groups is None else data.protected_groups[shard]
         units = len(shard if groups is None else np.unique(groups))
         views = features[shard]
         total = centring.noisy_sum(mechanism, views.mean(axis=1), groups, config.seed, agent)

@@ -11,7 +11,7 @@ settings of a run; in a loop of your own, use `calibrate`.
 from ccl_jax.privacy._clipping import private_gradient
 from ccl_jax.privacy._guarantee import Guarantee, guarantee, unrecorded_guarantee
 from ccl_jax.privacy._mechanism import Mechanism, calibrate
-from ccl_jax.privacy._runs import for_run, notes, steps_per_epoch, with_secret
+from ccl_jax.privacy._runs import for_run, steps_per_epoch, with_secret
 from ccl_jax.privacy._sampling import (
     PrivateBatch,
     PrivateFeed,
@@ -24,13 +24,23 @@ from ccl_jax.privacy._settings import PrivacySettings, check_settings
 # isort: split
 # For other packages of this project.
 from ccl_jax.privacy._clipping import noisy_mean
-from ccl_jax.privacy._guarantee import guarantee_of_task
+from ccl_jax.privacy._copies import most_copies, records_of
+from ccl_jax.privacy._guarantee import (
+    EXACT_SUMS,
+    INITIALIZED_FROM_DATA,
+    after,
+    guarantee_of_task,
+    not_private,
+    stored_guarantee,
+)
+from ccl_jax.privacy._mechanism import default_delta
 from ccl_jax.privacy._patients import most_agents
 from ccl_jax.privacy._patients import notes as patient_notes
 from ccl_jax.privacy._patients import require as require_patients
 from ccl_jax.privacy._runs import details as mechanism_details
 from ccl_jax.privacy._settings import (
     BATCH_NORM,
+    EARLIER_DEFAULTS,
     PATIENT,
     check_centring,
     check_objective,

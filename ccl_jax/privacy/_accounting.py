@@ -14,6 +14,8 @@ _GRID = 1e-3
 _MOST_GRID_POINTS = 50_000
 # The relative tolerance of the search for the noise multiplier.
 _TOLERANCE = 1e-3
+# Below this, the accountant's result is dominated by the tails that it truncates.
+_SMALLEST_DELTA = 1e-14
 
 
 class Sampling(NamedTuple):
@@ -54,6 +56,26 @@ def scaled_epsilon(epsilon: float, delta: float, factor: float) -> float:
     library = _dp_accounting()
     noise = library.get_sigma_gaussian(epsilon, delta)
     return float(library.get_epsilon_gaussian(noise / factor, delta))
+
+
+@functools.lru_cache(maxsize=256)
+def epsilon_of_copies(
+    noise_multiplier: float, sampling: Sampling, steps: int, delta: float, copies: int
+) -> float:
+    """Returns an upper bound on the epsilon of a record with copies, which may be infinite.
+
+    The bound is exact for full batches.
+    """
+    if sampling.rate == 1 or noise_multiplier == 0:
+        return epsilon(noise_multiplier / copies, sampling, steps, delta)
+    accountant = _accountant(_GRID).compose(_event(noise_multiplier, sampling, steps))
+    # Group privacy: (e, d) for one record implies (k e, k exp((k - 1) e) d) for k records.
+    single_delta = delta
+    while (single_delta := single_delta / 2) > _SMALLEST_DELTA:
+        single = float(accountant.get_epsilon(single_delta))
+        if math.log(copies * single_delta) + (copies - 1) * single <= math.log(delta):
+            return copies * single
+    return math.inf
 
 
 @functools.lru_cache(maxsize=256)

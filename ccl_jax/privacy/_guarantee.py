@@ -2,20 +2,37 @@
 
 import dataclasses
 import math
-from collections.abc import Collection
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from ccl_jax.data.dataset import IMAGE, PATIENT
+from ccl_jax.privacy import _accounting
 from ccl_jax.privacy._mechanism import Mechanism
+from ccl_jax.privacy._settings import LARGEST_EPSILON
 
 EXAMPLE, GROUP = "example", "group of training examples"
+
+# Reasons why a model that was trained with DP-SGD is not private.
+EXACT_SUMS = "its preprocessing uses exact statistics from sum_over_sites"
+INITIALIZED_FROM_DATA = "its initial parameters depend on a training example"
+UNPROTECTED_START = (
+    "training started from a model without a guarantee for the same unit. The numbers hold only for "
+    "data on which that model was not trained"
+)
+_SEEDED = "its noise is derived from the seed"
+
+# Before format 9, these were only remarks in the statement of a run that was marked as private.
+_GAP_BY_OLD_REMARK = {
+    "This excludes the earlier run": UNPROTECTED_START,
+    "the task computes exact statistics": EXACT_SUMS,
+}
 
 
 class Guarantee(NamedTuple):
     """What a private run guarantees. The terminal, summary, report and export all show this record.
 
     Attributes:
-      private: Whether the noise is secret. Otherwise, the guarantee is only simulated.
+      private: Whether the numbers hold for the model. Otherwise, the statement gives the reason.
       epsilon: An upper bound for the least protected unit.
       delta: The delta of the guarantee.
       unit: What is protected, for example "image", "patient" or "patient or study".
@@ -30,7 +47,12 @@ class Guarantee(NamedTuple):
 
 
 def guarantee(
-    mechanism: Mechanism, budget: float, units: Collection[str], agents: int, scope: str = ""
+    mechanism: Mechanism,
+    budget: float,
+    units: Collection[str],
+    agents: int,
+    copies: int,
+    scope: str = "",
 ) -> Guarantee:
     """Computes the guarantee of a run.
 
@@ -39,52 +61,103 @@ def guarantee(
       budget: The epsilon for which it was calibrated.
       units: What the groups of training images are known to be.
       agents: The largest number of agents that hold images of one group.
+      copies: The largest number of identical images, or of protected groups that share an image.
       scope: A sentence on what this process cannot know about the groups.
     """
+    fix = "Remove the copies."
     if mechanism.group_size is None:
-        return _stated(mechanism.secret, budget, mechanism.delta, IMAGE)
-    epsilon = budget
-    remarks = []
+        return _bounded(mechanism, budget, IMAGE, 1, copies, fix)
+    remark = ""
     if set(units) != {PATIENT}:
-        remarks.append(
+        remark = (
             f"The patients of {'some' if PATIENT in units else 'the'} images are unknown, and their "
             "guarantee can be much weaker."
         )
-    if agents > 1:
-        epsilon, remark = _over_agents(mechanism, budget, agents, "Images")
-        remarks.append(remark)
     unit = " or ".join(sorted(units, key=lambda each: (each != PATIENT, each)))
-    return _stated(mechanism.secret, epsilon, mechanism.delta, unit, *remarks, scope)
+    return _bounded(mechanism, budget, unit, agents, copies, fix, remark, scope)
 
 
-def guarantee_of_task(mechanism: Mechanism, budget: float, agents: int, *remarks: str) -> Guarantee:
+def guarantee_of_task(
+    mechanism: Mechanism, budget: float, agents: int, copies: int, *remarks: str
+) -> Guarantee:
     """Like `guarantee`, for the examples or the groups of a task, with further sentences."""
+    fix = "Remove the copies, or pass groups that tell which examples belong to one person."
     if mechanism.group_size is None:
-        return _stated(mechanism.secret, budget, mechanism.delta, EXAMPLE, *remarks)
-    epsilon, spread = budget, ""
-    if agents > 1:
-        epsilon, spread = _over_agents(mechanism, budget, agents, "Examples")
-    return _stated(mechanism.secret, epsilon, mechanism.delta, GROUP, spread, *remarks)
+        return _bounded(mechanism, budget, EXAMPLE, 1, copies, fix, *remarks)
+    return _bounded(mechanism, budget, GROUP, agents, copies, fix, *remarks)
 
 
-def _over_agents(
-    mechanism: Mechanism, budget: float, agents: int, subject: str
-) -> tuple[float, str]:
-    """Returns the epsilon of a group that several agents hold, and a sentence that explains it."""
+def _bounded(
+    mechanism: Mechanism,
+    budget: float,
+    unit: str,
+    agents: int,
+    copies: int,
+    fix_for_copies: str,
+    *remarks: str,
+) -> Guarantee:
+    """Returns the guarantee of a unit that several agents hold, or that occurs several times."""
     # Agents sample and add noise independently, so their steps compose like those of one agent.
-    composed = dataclasses.replace(
-        mechanism, steps=agents * mechanism.steps, centring_steps=agents * mechanism.centring_steps
+    steps = agents * (mechanism.steps + mechanism.centring_steps)
+    composed = dataclasses.replace(mechanism, steps=steps, centring_steps=0)
+    epsilon, causes = budget, []
+    if agents > 1 and composed.epsilon() > budget:  # Before format 9, agents did not share it.
+        epsilon = _rounded_up(composed.epsilon())
+        causes.append(
+            f"Examples that belong together are spread over up to {agents} agents, each of which "
+            f"spends the requested budget of {budget:g}."
+        )
+    if copies > 1:
+        repeated = f"a training record occurs {copies:,} times"
+        of_copies = _accounting.epsilon_of_copies(
+            mechanism.noise_multiplier, mechanism.sampling, steps, mechanism.delta, copies
+        )
+        if of_copies > LARGEST_EPSILON:
+            stated = _stated(mechanism.secret, epsilon, mechanism.delta, unit, *causes, *remarks)
+            return not_private(stated, f"{repeated}. {fix_for_copies.removesuffix('.')}")
+        epsilon = _rounded_up(of_copies)
+        causes.append(f"This exceeds the requested {budget:g} because {repeated}. {fix_for_copies}")
+    return _stated(mechanism.secret, epsilon, mechanism.delta, unit, *causes, *remarks)
+
+
+def not_private(stated: Guarantee, reason: str) -> Guarantee:
+    """Marks a model as not private, for a reason that continues a sentence after "because"."""
+    if not stated.private:
+        return stated._replace(
+            statement=f"{stated.statement} It is also not private because {reason}."
+        )
+    remarks = stated.statement.removeprefix(_claim(stated))
+    return stated._replace(private=False, statement=_claim(stated, reason) + remarks)
+
+
+def after(earlier: Guarantee | None, stated: Guarantee) -> Guarantee:
+    """Returns the guarantee of a run that starts from a model with an earlier guarantee, or none."""
+    if earlier is None or not earlier.private or earlier.unit != stated.unit:
+        return not_private(stated, UNPROTECTED_START)
+    if not stated.private:
+        return stated
+    total = stated._replace(
+        epsilon=stated.epsilon + earlier.epsilon, delta=stated.delta + earlier.delta
     )
-    remark = (
-        f"{subject} that belong together are spread over up to {agents} agents, each of which spends "
-        f"the requested budget of {budget:g}."
+    remarks = stated.statement.removeprefix(_claim(stated))
+    included = (
+        f"This includes epsilon {earlier.epsilon:g} of the model from which training started."
     )
-    return math.ceil(100 * composed.epsilon()) / 100, remark
+    return total._replace(statement=f"{_claim(total)} {included}{remarks}")
+
+
+def stored_guarantee(stored: Mapping[str, Any]) -> Guarantee:
+    """Reads the record of a guarantee; raises TypeError if it has other entries."""
+    stated = Guarantee(**stored)
+    for remark, reason in _GAP_BY_OLD_REMARK.items():
+        if stated.private and remark in stated.statement:
+            return stated._replace(private=False, statement=_claim(stated, reason))
+    return stated
 
 
 def unrecorded_guarantee(secret: bool, budget: float, delta: float, unit: str) -> Guarantee:
     """Returns what the settings alone guarantee, for a run that has not stored its statement."""
-    if unit != PATIENT:
+    if unit == IMAGE:
         return _stated(secret, budget, delta, IMAGE)
     remark = (
         "The run has not recorded whether these groups are whole patients. If they are not, the "
@@ -93,14 +166,20 @@ def unrecorded_guarantee(secret: bool, budget: float, delta: float, unit: str) -
     return _stated(secret, budget, delta, "group of images at one agent", remark)
 
 
+def _rounded_up(epsilon: float) -> float:
+    return math.ceil(100 * epsilon) / 100 if math.isfinite(epsilon) else epsilon
+
+
 def _stated(secret: bool, epsilon: float, delta: float, unit: str, *remarks: str) -> Guarantee:
-    protected = f"training {unit}" if unit in (IMAGE, EXAMPLE) else unit
-    bound = f"epsilon {epsilon:g} and delta {delta:g} for each {protected}"
-    if secret:
-        claim = f"The model is differentially private with {bound}."
-    else:
-        claim = (
-            f"Training simulates differential privacy with {bound}. The model is not private, because "
-            "its noise is derived from the seed."
-        )
-    return Guarantee(secret, epsilon, delta, unit, " ".join(filter(None, [claim, *remarks])))
+    stated = Guarantee(secret, epsilon, delta, unit, statement="")
+    claim = _claim(stated, "" if secret else _SEEDED)
+    return stated._replace(statement=" ".join(filter(None, [claim, *remarks])))
+
+
+def _claim(stated: Guarantee, reason_against: str = "") -> str:
+    """Returns the beginning of a statement."""
+    protected = f"training {stated.unit}" if stated.unit in (IMAGE, EXAMPLE) else stated.unit
+    bound = f"epsilon {stated.epsilon:g} and delta {stated.delta:g} for each {protected}"
+    if not reason_against:
+        return f"The model is differentially private with {bound}."
+    return f"Training uses DP-SGD with {bound}. The model is not private, because {reason_against}."

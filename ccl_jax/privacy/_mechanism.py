@@ -109,7 +109,7 @@ class Mechanism:
     def epsilon(self, steps: int | None = None) -> float:
         """Returns the epsilon that is spent after a number of steps, by default after all."""
         spent = int(self.steps if steps is None else steps) + self.centring_steps
-        return _accounting.epsilon(self.noise_multiplier, self._sampling, spent, self.delta)
+        return _accounting.epsilon(self.noise_multiplier, self.sampling, spent, self.delta)
 
     def summary(self) -> dict[str, Any]:
         """Returns the guarantee and its parameters as plain values."""
@@ -136,7 +136,11 @@ class Mechanism:
         )
 
     @property
-    def _sampling(self) -> _accounting.Sampling:
+    def sampling(self) -> _accounting.Sampling:
+        """The sampling as the accountant needs it.
+
+        :meta private:
+        """
         return _accounting.Sampling(self.sampling_rate, self.dataset_size, self._capacity)
 
 
@@ -155,6 +159,15 @@ def epoch_length(sampling_rate: float) -> int:
     return math.ceil(round(1 / sampling_rate, 6))
 
 
+def default_delta(units: int) -> float:
+    """Returns 1e-5, or the largest power of ten below 1 / `units` if that is smaller.
+
+    A delta of 1 / `units` would permit publishing one of the examples or patients.
+    """
+    digits = len(str(int(units)))
+    return 1 / 10 ** max(5, digits)
+
+
 @_messages.python_names()
 def calibrate(
     epsilon: float,
@@ -163,7 +176,7 @@ def calibrate(
     dataset_size: int,
     sampling_rate: float = 1.0,
     clip: float = 1.0,
-    delta: float = 1e-5,
+    delta: float | None = None,
     secret: bool = True,
     group_size: int | None = None,
 ) -> Mechanism:
@@ -178,7 +191,8 @@ def calibrate(
       dataset_size: The number of examples of the largest agent.
       sampling_rate: The probability that an example is in a batch; 1 for full batches.
       clip: The largest l2 norm of one example's gradient.
-      delta: The delta of the guarantee. Choose it below 1 / the number of examples.
+      delta: The delta of the guarantee. The default is 1e-5, or the largest power of ten below
+        1 / `dataset_size` if that is smaller.
       secret: Whether batches and noise come from the operating system's randomness. Pass False for a
         simulation that is reproducible from a seed, and therefore not private.
       group_size: To protect groups such as patients, the largest number of a group's examples that one
@@ -202,9 +216,10 @@ def calibrate(
         dataset_size=dataset_size,
         sampling_rate=sampling_rate,
         clip=clip,
-        delta=delta,
         secret=secret,
         group_size=group_size,
     )
-    multiplier = _accounting.noise_multiplier(epsilon, noiseless._sampling, int(steps), delta)
+    delta = default_delta(dataset_size) if delta is None else delta
+    noiseless = dataclasses.replace(noiseless, delta=delta)
+    multiplier = _accounting.noise_multiplier(epsilon, noiseless.sampling, int(steps), delta)
     return dataclasses.replace(noiseless, noise_multiplier=multiplier)

@@ -42,11 +42,6 @@ def notes(
             f"The guarantee is for single images. For the patient with the most training images "
             f"({images:,}), epsilon is about {rounded}. To protect patients, pass --dp_unit=patient."
         ]
-    advice = []
-    if set(units) != {PATIENT}:
-        advice.append(
-            "To protect all patients, name them in a column patient_id of the label file."
-        )
-    if most_agents(groups_by_agent) > 1:
-        advice.append("To meet the requested budget, keep each patient's images at one agent.")
-    return advice
+    if set(units) == {PATIENT}:
+        return []
+    return ["To protect all patients, name them in a column patient_id of the label file."]

@@ -6,8 +6,14 @@ from typing import Protocol, Self, TypeVar
 
 import numpy as np
 
-from ccl_jax.privacy._mechanism import Mechanism, calibrate, describe_parameters, epoch_length
-from ccl_jax.privacy._settings import PATIENT, RunSettings, check_centring
+from ccl_jax.privacy._mechanism import (
+    Mechanism,
+    calibrate,
+    default_delta,
+    describe_parameters,
+    epoch_length,
+)
+from ccl_jax.privacy._settings import RunSettings, check_centring
 
 
 class _PreparedRun(Protocol):
@@ -17,17 +23,28 @@ class _PreparedRun(Protocol):
 Run = TypeVar("Run", bound=_PreparedRun)
 
 
-def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mechanism | None:
+def for_run(
+    config: RunSettings,
+    units: np.ndarray,
+    secret: bool = False,
+    by_group: bool = False,
+    holders: int = 1,
+) -> Mechanism | None:
     """Calibrates the mechanism of a run; returns None for a run without a privacy budget.
 
-    `units` is `[agents]`, each agent's number of images, or of patients if these are protected.
+    Args:
+      config: The settings.
+      units: `[agents]`, each agent's number of images, or of groups if these are protected.
+      secret: Whether the noise is secret whatever the settings say.
+      by_group: Whether groups are protected.
+      holders: The largest number of agents that hold images of one group, and so share its budget.
     """
     if config.dp_epsilon is None:
         return None
     check_centring(config)
     size, rate = int(units.max()), _sampling_rate(config, units)
     if round(rate * size, 6) < 1:
-        unit = "patients" if config.dp_unit == PATIENT else "examples"
+        unit = "patients" if by_group else "examples"
         raise ValueError(
             f"With --dp_sample_rate={rate:g}, a batch has less than one of an agent's {size:,} "
             f"{unit} on average. Pass a higher rate, or remove the flag."
@@ -41,13 +58,13 @@ def for_run(config: RunSettings, units: np.ndarray, secret: bool = False) -> Mec
     centring_steps = math.ceil(steps * config.dp_centring / (1 - config.dp_centring))
     mechanism = calibrate(
         config.dp_epsilon,
-        steps=steps + centring_steps,
+        steps=holders * (steps + centring_steps),
         dataset_size=size,
         sampling_rate=rate,
         clip=config.dp_clip,
-        delta=config.dp_delta,
-        secret=secret or config.dp_secret,
-        group_size=config.dp_group_size if config.dp_unit == PATIENT else None,
+        delta=config.dp_delta or default_delta(units.sum()),
+        secret=secret or config.dp_secret is not False,
+        group_size=config.dp_group_size if by_group else None,
     )
     return dataclasses.replace(mechanism, steps=steps, centring_steps=centring_steps)
 
@@ -62,12 +79,10 @@ def _sampling_rate(config: RunSettings, units: np.ndarray) -> float:
 
 
 def with_secret(run: Run) -> Run:
-    """Makes a run with `dp_epsilon` private, by drawing its batches and noise from a secret source.
+    """Makes a run draw its batches and noise from a secret source, even with `dp_secret=False`.
 
-    By default, they are derived from the run's seed, so anyone who knows the seed can remove the noise.
-    The returned run draws them from the operating system and stores them nowhere. It is not
-    reproducible, and each time it is trained, it spends the whole budget again. It stays secret when it
-    is resumed. The setting `dp_secret` has the same effect.
+    Secret noise is the default. Such a run is not reproducible, and each time it is trained, it spends
+    the whole budget again. It stays secret when it is resumed.
 
     Args:
       run: The result of `prepare`.
@@ -87,24 +102,18 @@ def with_secret(run: Run) -> Run:
     return run.with_secret_noise()
 
 
-def notes(mechanism: Mechanism | None) -> list[str]:
-    """Returns the guarantee of a run and any warnings about it, one line each."""
-    return [] if mechanism is None else [mechanism.describe(), *_delta_warnings(mechanism)]
-
-
 def details(mechanism: Mechanism) -> list[str]:
     """Returns the lines that precede a run's privacy statement: its parameters, and any warnings."""
-    noise = "secret noise" if mechanism.secret else "seeded noise (--dp_secret makes it secret)"
+    noise = "secret noise" if mechanism.secret else "seeded noise"
     return [f"DP-SGD: {describe_parameters(mechanism)}, {noise}.", *_delta_warnings(mechanism)]
 
 
 def _delta_warnings(mechanism: Mechanism) -> list[str]:
-    lines = []
-    if mechanism.delta * mechanism.dataset_size >= 1:
-        units = "examples" if mechanism.group_size is None else "patients"
-        lines.append(
-            f"delta is {mechanism.delta:g}, which permits publishing some of an agent's "
-            f"{mechanism.dataset_size:,} {units}. Use a --dp_delta well below "
-            f"{1 / mechanism.dataset_size:.1g}."
-        )
-    return lines
+    """The default delta is small enough, so this concerns only a value that the user has chosen."""
+    if mechanism.delta * mechanism.dataset_size < 1:
+        return []
+    units = "examples" if mechanism.group_size is None else "patients"
+    return [
+        f"--dp_delta={mechanism.delta:g} permits publishing some of an agent's "
+        f"{mechanism.dataset_size:,} {units}. The default is small enough."
+    ]

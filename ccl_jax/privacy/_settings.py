@@ -13,10 +13,14 @@ from ccl_jax.settings import in_group
 setting = in_group("Differential privacy")
 
 # Beyond this range, the accountant needs gigabytes of memory, and the guarantee has no practical use.
-EPSILON = ranges.Range("0.01 to 100", lambda x: 0.01 <= x <= 100)
+LARGEST_EPSILON = 100
+EPSILON = ranges.Range(f"0.01 to {LARGEST_EPSILON}", lambda x: 0.01 <= x <= LARGEST_EPSILON)
 DELTA = ranges.Range("at least 1e-12 and below 1", lambda x: 1e-12 <= x < 1)
 
 PATIENT = "patient"
+
+EARLIER_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
+"""The defaults before format 9, which stored runs and study records keep."""
 
 BATCH_NORM = (
     "Batch norm cannot be used with differential privacy, because its statistics combine the examples "
@@ -38,8 +42,11 @@ class PrivacySettings:
         "dp-accounting); default: no differential privacy",
         EPSILON,
     )
-    dp_delta: float = setting(
-        1e-5, "privacy parameter delta; choose it below 1 / the number of images", DELTA
+    dp_delta: float | None = setting(
+        None,
+        "privacy parameter delta; default: 1e-5, or the largest power of ten below 1 / the number "
+        "of images or patients if that is smaller",
+        DELTA,
     )
     dp_clip: float = setting(
         1.0, "largest l2 norm of the gradient of one image or patient", ranges.POSITIVE
@@ -50,20 +57,20 @@ class PrivacySettings:
         "--batch_size / the largest agent's number of them",
         ranges.UP_TO_1,
     )
-    dp_unit: str = setting(
-        "image",
+    dp_unit: str | None = setting(
+        None,
         "what the guarantee protects: image (one example), or patient (all examples of a group; see "
-        "--group_column, or train_groups of a task)",
+        "--group_column, or train_groups of a task); default: patient if patients or groups are known",
     )
     dp_group_size: int = setting(
         8,
         "with --dp_unit=patient, the largest number of a patient's images in one step",
         ranges.COUNT,
     )
-    dp_secret: bool = setting(
-        False,
-        "draw batches and noise from the operating system instead of the seed, so that the guarantee "
-        "holds for the models of a run on one machine; real sites always do",
+    dp_secret: bool | None = setting(
+        None,
+        "draw batches and noise from the operating system; default: true. --nodp_secret derives them "
+        "from the seed, so that a simulation is reproducible but not private. Real sites ignore it",
     )
     dp_centring: float = setting(
         0.0,
@@ -84,12 +91,12 @@ class RunSettings(Protocol):
     """The settings of a run on which its privacy depends. `Config` has all of them."""
 
     dp_epsilon: float | None
-    dp_delta: float
+    dp_delta: float | None
     dp_clip: float
     dp_sample_rate: float | None
-    dp_unit: str
+    dp_unit: str | None
     dp_group_size: int
-    dp_secret: bool
+    dp_secret: bool | None
     dp_centring: float
     algorithm: str
     train: str
@@ -114,13 +121,14 @@ def check_settings(config: RunSettings) -> None:
     """Raises ValueError if a run would release something that its guarantee does not cover."""
     if config.dp_epsilon is None:
         for field in dataclasses.fields(PrivacySettings):
-            if getattr(config, field.name) != field.default:
+            stored_default = EARLIER_DEFAULTS.get(field.name, field.default)
+            if getattr(config, field.name) not in (field.default, stored_default):
                 raise ValueError(
                     f"--{field.name} has no effect without a privacy budget. Add --dp_epsilon, for "
                     "example --dp_epsilon=3."
                 )
         return
-    if config.dp_unit not in ("image", PATIENT):
+    if config.dp_unit not in (None, "image", PATIENT):
         raise ValueError(
             f"--dp_unit={config.dp_unit} is unknown. Use image or patient. To protect other groups, "
             "pass --dp_unit=patient and name their column with --group_column."

@@ -59,8 +59,7 @@ class TaskFitter(Fitter):
         """The examples that each agent draws in each step."""
         config, data = self.run.config, self.run.data
         if data.privacy is not None:
-            groups = None if data.privacy.group_size is None else data.groups
-            sampler = Sampler(data.privacy, data.partition, config.seed, groups)
+            sampler = Sampler(data.privacy, data.partition, config.seed, data.protected_groups)
             return tasks.PoissonBatches(data.partition, sampler)
         arguments = (data.partition, data.padded_batch_size, config.seed)
         if config.steps_per_epoch is None:

@@ -22,7 +22,7 @@ from ccl_jax.devices import environment
 from ccl_jax.models import pretrained
 from ccl_jax.names import look_up_own
 from ccl_jax.network import Network, Round
-from ccl_jax.privacy import Guarantee
+from ccl_jax.privacy import Guarantee, stored_guarantee
 from ccl_jax.runs import preparation
 from ccl_jax.runs._loaded_run import LoadedRun
 from ccl_jax.runs._loaded_task import LoadedTask, join_variables, split_variables
@@ -221,7 +221,7 @@ def _guarantee(files: RunDirectory) -> Guarantee | None:
     if not (files.path / "privacy.json").exists():
         return None
     try:
-        return Guarantee(**files.read_json("privacy.json"))
+        return stored_guarantee(files.read_json("privacy.json"))
     except (TypeError, ValueError):
         raise ValueError(f"{files.path}/privacy.json is damaged. Restore or delete it.") from None
 

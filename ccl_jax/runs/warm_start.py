@@ -100,7 +100,8 @@ def describe(path: str, run: Run) -> str:
         text += f" New classes: {', '.join(added)}."
     if removed := [name for name in old_classes if name not in classes]:
         text += f" Removed classes: {', '.join(removed)}."
-    if earlier.model != run.config.model:
+    # The export of a real site names only the folder of a local checkpoint.
+    if earlier.model not in (run.config.model, f"hub:{Path(run.config.model).name}"):
         text += (
             f" It was trained with --model={earlier.model}. Unless this run has the same architecture "
             "and frozen weights, pass that flag."

@@ -51,8 +51,8 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
       The scores, which stay at this site.
     """
     directory, number = RunDirectory(config.workdir or ""), names.index(connection["name"])
-    fitter = _prepare(config, directory, names, connection)
-    run, task = fitter.run, fitter.task
+    fitter = _prepare(_with_begun_privacy(config, directory), directory, names, connection)
+    run = fitter.run
     for note in trainer.notes(run):
         hosts.note(f"note: {note}")
     # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
@@ -68,7 +68,7 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
             batch_size=None if run.privacy else run.data.padded_batch_size,
             steps=run.steps,
             seed=config.seed,
-            groups=task.dataset.train.groups if run.privacy and run.privacy.group_size else None,
+            groups=run.data.protected_groups,
             workdir=directory.path,
             checkpoint_every=config.checkpoint_every * run.data.steps_per_epoch,
             checkpoint_minutes=config.checkpoint_minutes,
@@ -77,6 +77,16 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
         )
         _write_description(fitter, connection["name"], number)
         return _evaluate_and_save(fitter, result, number)
+
+
+def _with_begun_privacy(config: Config, directory: RunDirectory) -> Config:
+    """A run that has begun keeps its unit and its delta, unless others are passed."""
+    has_begun = (directory.path / run_identity.SITE_FILE).exists()
+    if config.dp_epsilon is None or not has_begun or not site_task_file.exists(directory):
+        return config
+    stored = site_task_file.read(directory).settings
+    free = [name for name in ("dp_unit", "dp_delta") if getattr(config, name) is None]
+    return config.replace(**{name: stored[name] for name in free})
 
 
 def _prepare(
@@ -152,7 +162,8 @@ def _ordered_data(fitter: TaskFitter, site: int) -> OrderedData:
         return rows[:, site], mask[:, site]
 
     dataset, steps = fitter.task.dataset, fitter.run.data.steps_per_epoch
-    return OrderedData(dataset.train.as_examples(), dataset.given, steps, order)
+    guarantee = fitter.run.data.guarantee
+    return OrderedData(dataset.train.as_examples(), dataset.given, steps, order, guarantee)
 
 
 def _write_description(fitter: TaskFitter, name: str, number: int) -> None:

@@ -50,7 +50,7 @@ class TaskData(_FourFields):
         evaluates on them and trains on all of `train`. Other runs do not use them.
       validation_clients: The client of each validation example.
       train_groups: `[examples]` integers or strings, such as the patient of each training example. A
-        group is held out as a whole or not at all, and `--dp_unit=patient` protects it as a whole.
+        group is held out as a whole or not at all, and differential privacy protects it as a whole.
 
     Example:
       >>> x, y = np.ones((4, 3)), np.array([0, 1, 0, 1])

@@ -22,6 +22,8 @@ Arrays = dict[str, np.ndarray]
 
 FORMATS = ("npz", "safetensors", "orbax")
 
+_OMITTED_SUMS = "The sums are omitted because they are exact. They are in task.json of the run."
+
 
 def score(run: LoadedTask, agent: int | None, data_dir: str | None) -> str:
     """Returns a table of the task's metrics on the test examples of the run."""
@@ -161,8 +163,7 @@ def describe(run: LoadedTask, arrays: Arrays) -> dict[str, Any]:
         "task": run.task.name,
         "inputs": {name: [str(x.dtype), "examples", *x.shape[1:]] for name, x in inputs.items()},
         "columns": run.columns,
-        # A private export is meant to be shared, and these statistics are exact.
-        **({} if run.config.dp_epsilon else {"sums": _sums(run)}),
+        "sums": _OMITTED_SUMS if run.config.dp_epsilon and _sums(run) else _sums(run),
         "arrays": {name: [str(x.dtype), *x.shape] for name, x in arrays.items()},
     }
 

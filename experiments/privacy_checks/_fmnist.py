@@ -26,6 +26,7 @@ _CONFIG = ccl_jax.Config(
     epochs=39,  # 1,170 steps; the published 40 epochs have 1,171.
     dp_epsilon=2.39,  # The PLD accountant's value for the published noise multiplier, 2.15.
     dp_clip=0.1,
+    dp_secret=False,
     eval_every=5,
 )
 

@@ -20,6 +20,7 @@ _EPSILONS = (8.0, 3.0, 1.0)
 
 def report(settings: dict[str, object], seeds: Sequence[int]) -> str:
     """Returns a table of accuracies; `settings` are flags of the site report, such as `data_dir`."""
+    settings = settings | {"dp_secret": False}  # The table must be reproducible from the seeds.
     # Private runs draw their own folds, which all rows use.
     trainer, images = _prepare(settings | {"dp_epsilon": _EPSILONS[0]})
     if len(images.site_names) < 2:

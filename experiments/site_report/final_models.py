@@ -14,7 +14,7 @@ import numpy as np
 from flax import traverse_util
 
 from ccl_jax import launcher
-from ccl_jax.privacy import Guarantee
+from ccl_jax.privacy import Guarantee, stored_guarantee
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import LoadedRun, load_run
 from ccl_jax.settings import as_given
@@ -50,7 +50,7 @@ def site_names(report: Path) -> list[str]:
 def guarantee(report: Path, name: str = TOGETHER) -> Guarantee | None:
     """Returns the privacy statement of a final model, if it has one."""
     stored = _read_index(report)["models"][name].get("privacy")
-    return Guarantee(**stored) if stored else None
+    return stored_guarantee(stored) if stored else None
 
 
 def load(report: Path, name: str) -> LoadedRun:

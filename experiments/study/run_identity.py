@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.privacy import EARLIER_DEFAULTS
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import MAY_DIFFER, OWN, Config
 from ccl_jax.runs.directory import plain
@@ -26,7 +27,12 @@ NO_EFFECT = MAY_DIFFER - {"labels", "label_column", "on_divergence", "personaliz
 
 # Only settings that differ from these values are hashed. If a default of Config changes, add its
 # original value here.
-_DEFAULTS_OF_IDENTITY = vars(Config()) | {"eval_every": 1, "model": "lenet5", "weights": "uniform"}
+_DEFAULTS_OF_IDENTITY = vars(Config()) | {
+    "eval_every": 1,
+    "model": "lenet5",
+    "weights": "uniform",
+    **EARLIER_DEFAULTS,
+}
 
 
 def default_of(name: str) -> Any:
@@ -56,11 +62,17 @@ def settings_of(config: Config) -> Settings:
     Adding a setting to `Config` therefore changes no existing identity.
     """
     config = _with_gossip_defaults(config)
+    if config.dp_epsilon is None:
+        without_effect = NO_EFFECT | set(EARLIER_DEFAULTS)
+    else:
+        without_effect = NO_EFFECT
+        config = config.replace(dp_secret=config.dp_secret is not False)
     return (
         {
             field.name: _paths.as_written(plain(getattr(config, field.name)))
             for field in dataclasses.fields(config)
-            if field.name not in NO_EFFECT and getattr(config, field.name) != default_of(field.name)
+            if field.name not in without_effect
+            and getattr(config, field.name) != default_of(field.name)
         }
         | own_data(vars(config))
         | label_settings(vars(config))

@@ -80,7 +80,7 @@ _PARTNERS = {
     "sam_adaptive": {"sam_rho": 0.02},
     "cross_neighbors": {"lambda_m": 0.02},
     "batch_devices": {"devices": 4},
-    **{name: {"dp_epsilon": 3.0} for name in FIELDS if name.startswith("dp_")},
+    **{name: {"dp_epsilon": 3.0, "dp_secret": False} for name in FIELDS if name.startswith("dp_")},
 }
 
 # Hyperparameters whose defaults do not show their possible values.

@@ -68,7 +68,7 @@ def test_the_line_that_is_printed_loads_the_same_bits(form, agent, saved, capsys
     assert about["normalisation"]["mean"] == [0.4] and about["normalisation"]["scale"] == 255.0
     kernel = ["float32", *([3] if agent == "all" else []), 64, 10]
     assert about["arrays"]["params/head/kernel"] == kernel
-    assert about["run"] == str(saved) and about["metrics"]["consensus_accuracy"] == 0.5
+    assert about["run"] == saved.name and about["metrics"]["consensus_accuracy"] == 0.5
 
 
 def test_what_is_loaded_is_a_model(saved, tmp_path):

@@ -63,7 +63,7 @@ def test_the_guarantee_has_the_true_unit_and_epsilon(known, unit, tmp_path):
     data = run_data.with_privacy(config, run_data.load(config))
     # Two agents with two full batches each are one Gaussian mechanism with half the noise.
     expected = accounting.get_epsilon_gaussian(data.privacy.noise_multiplier / 2, 1e-5)
-    assert expected <= data.guarantee.epsilon < expected + 0.011  # It is rounded up.
+    assert 2.99 < expected <= data.guarantee.epsilon == 3
     assert data.guarantee.unit == unit and f"for each {unit}." in data.guarantee.statement
 
 
@@ -74,12 +74,12 @@ def test_terminal_summary_and_export_have_one_statement(tmp_path, capsys):
         dataset="folder", data_dir=str(root), workdir=str(run), image_size=8, model="mlp"
     )
     config = config.replace(agents=2, partition="iid", epochs=2, figures=False)
-    ccl_jax.train(config.replace(dp_epsilon=3, dp_unit="patient", dp_sample_rate=1, dp_secret=True))
+    ccl_jax.train(config.replace(dp_epsilon=3, dp_unit="patient", dp_sample_rate=1, dp_delta=1e-5))
     terminal = capsys.readouterr().err
     assert export.main(["export", f"--run={run}", "--format=npz", f"--output={model}"]) == 0
     description = json.loads((tmp_path / "model.npz.json").read_text())
     stated = description["privacy"]
-    assert stated["epsilon"] > 4 and stated["statement"] in terminal
+    assert stated["epsilon"] == 3 and stated["statement"] in terminal
     assert stated.items() <= json.loads((run / "summary.json").read_text())["privacy"].items()
     assert "window" in description["decoding"] and "IM1" not in str(description)
     assert predict.main(["predict", f"--run={run}", f"--images={root}"]) == 0

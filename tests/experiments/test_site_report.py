@@ -466,7 +466,7 @@ def usual_folds(monkeypatch):
 @pytest.mark.parametrize("centring", [[], ["--dp_centring=0.1", "--schedule=step"]])
 def test_a_private_report_compares_with_the_plain_report(centring, root, printed, tmp_path, capsys):
     pytest.importorskip("dp_accounting")
-    flags = ["--dp_epsilon=0.05", "--draws=1", *centring]
+    flags = ["--dp_epsilon=0.05", "--nodp_secret", "--draws=1", *centring]
     assert report(root, root / "data", tmp_path / "private", *flags) == 0
     captured = capsys.readouterr()
     output = " ".join(captured.out.split())

@@ -93,15 +93,15 @@ def test_microbatches_are_the_choice_of_the_user():
         one_step(survival, (RISKS, TIMES), microbatch_size=3, lambda_m=0.1)
 
 
-def test_privacy_warns_about_a_loss_over_the_batch_and_about_weights():
+def test_privacy_refuses_a_loss_over_the_batch_and_weights():
     mechanism = ccl_jax.privacy.calibrate(3.0, steps=1, dataset_size=6)
     shards = np.arange(12).reshape(2, 6)
     (batch,) = ccl_jax.private_batches(RISKS.ravel(), TIMES.ravel(), shards, mechanism)
     traced = {"privacy": mechanism, "wrap": jax.make_jaxpr}
     one_step(optax.squared_error, batch, **traced)
-    with pytest.warns(UserWarning, match="needs a loss per example"):
+    with pytest.raises(ValueError, match="needs a loss per example"):
         one_step(survival, batch, **traced)
-    with pytest.warns(UserWarning, match="only select the examples"):
+    with pytest.raises(ValueError, match="The mask has weights"):
         one_step(optax.squared_error, batch._replace(mask=0.5 * batch.mask), **traced)
 
 

@@ -229,6 +229,7 @@ def config(registries, tmp_path):
         epochs=1,
         dp_epsilon=1,
         dp_sample_rate=1,
+        dp_secret=False,
         figures=False,
         compile_cache=None,
         workdir=str(tmp_path / "run"),

@@ -10,9 +10,7 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.directory import RunDirectory
 
-CONFIG = ccl_jax.Config(
-    model="mlp", agents=2, devices=1, epochs=1, train_samples=64, quiet=True, figures=False
-)
+CONFIG = ccl_jax.Config(agents=2, devices=1, epochs=1, train_samples=64, quiet=True, figures=False)
 
 
 @pytest.fixture(autouse=True)

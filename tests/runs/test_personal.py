@@ -123,9 +123,8 @@ def test_a_private_run_never_calls_a_personal_model_private(task, tmp_path, caps
         ("", False),  # The run directory provides its consensus model.
     ):
         second = config.replace(workdir=None, init_from=str(tmp_path / start))
-        statement = ccl_jax.train(second, save=False)["privacy"]["statement"]
-        assert statement.startswith("Training started from a personal model") is is_personal
-        assert ("without noise. These examples have no guarantee" in statement) is is_personal
+        stated = ccl_jax.prepare(second).data.guarantee
+        assert (stated.private, stated.epsilon) == ((False, 3) if is_personal else (True, 6))
 
 
 def test_predict_explains_the_test_data_and_the_agents_of_clients(task, tmp_path, capsys):

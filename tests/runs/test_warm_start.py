@@ -33,7 +33,7 @@ def test_an_export_starts_a_run_with_other_agents_and_classes(tmp_path, capsys):
     np.testing.assert_allclose(later.run.logits(X)[:, 1:], earlier.run.logits(X), atol=1e-5)
     assert "New classes: ant." in capsys.readouterr().err
     private = train(["cat", "dog"], init_from=path, dp_epsilon=3.0, dp_sample_rate=1.0)
-    assert "excludes the earlier run" in private["privacy"]["statement"]
+    assert not private["privacy"]["private"]
     with pytest.raises(ValueError, match=r"Dense_0/bias is \[5\] in .*, but \[6\] in this run"):
         train(["cat", "dog"], width=6, init_from=path)
     with pytest.raises(ValueError, match="neither a run directory nor an npz export"):

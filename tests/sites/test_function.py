@@ -196,6 +196,7 @@ def test_private_gossip_protects_groups_and_hides_the_number_of_examples(folder)
 
     summary = at_all_sites(run)[0].summary
     assert summary["steps"] == STEPS and 7.9 < summary["privacy"]["epsilon"] <= 8
+    assert summary["privacy"]["private"]
     roster = json.loads((folder / "a/site.json").read_text())["roster"]
     assert [entry["facts"]["examples"] for entry in roster] == [20] * 3
 

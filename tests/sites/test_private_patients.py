@@ -1,4 +1,4 @@
-"""--dp_unit=patient on folders of DICOM files: in the site report, in simulations and at real sites."""
+"""Privacy for patients in folders of DICOM files: the site report, simulations and real sites."""
 
 import json
 import re
@@ -41,7 +41,7 @@ def simulation(data, tmp_path, **settings):
 
 
 def test_a_guarantee_per_image_comes_with_the_epsilon_of_the_largest_patient(data, tmp_path):
-    *_, warning = trainer.notes(simulation(data, tmp_path))
+    *_, warning = trainer.notes(simulation(data, tmp_path, dp_unit="image"))
     # One Gaussian mechanism with a third of the noise multiplier 1.391 has epsilon 11.
     assert "(3), epsilon is about 11." in warning and "--dp_unit=patient" in warning
 
@@ -67,7 +67,7 @@ def test_images_without_patients_are_refused(digits, tmp_path, capsys):
 def test_real_sites_protect_patients_and_their_exports_say_so(data, tmp_path, capsys):
     real_sites.write_site_file(tmp_path, "ab")
     shared = ["--model=mlp", "--image_size=8", "--noprogress", "--nofigures", "--epochs=3"]
-    shared += ["--dp_epsilon=3", "--dp_sample_rate=1", "--dp_unit=patient"]
+    shared += ["--dp_epsilon=3", "--dp_sample_rate=1"]
     shared += [f"--sites={tmp_path / 'sites.toml'}"]
     real_sites.run_in_threads(
         [
@@ -97,7 +97,7 @@ def test_the_report_states_a_guarantee_per_patient(data, tmp_path, capsys):
         f"--model={model}",
         "--epochs=5",
     ]
-    flags += ["--dp_epsilon=3", "--dp_unit=patient", "--draws=1", "--nofigures"]
+    flags += ["--dp_epsilon=3", "--nodp_secret", "--draws=1", "--nofigures"]
     assert site_report.main(["report", *flags]) == 0
     report = " ".join(capsys.readouterr().out.split())
     assert re.search(r"epsilon (3|2\.99\d?) and delta 1e-05 for each patient", report)

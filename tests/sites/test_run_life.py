@@ -98,7 +98,7 @@ def test_exports_are_named_for_the_model_that_they_hold(folder):
         assert export.main(["export", f"--run={folder / name}", "--format=npz", *flags]) == 0
         about = json.loads((folder / name / f"export/{stem}.npz.json").read_text())
         assert about["whose"] == stem
-        assert ("consensus_accuracy" in about["metrics"]) == (stem == "consensus")
+        assert about["metrics"] == {} and str(folder) not in json.dumps(about)
         return np.load(folder / name / f"export/{stem}.npz")["params/Dense_0/kernel"]
 
     sites_file = f"--sites={folder / 'sites.toml'}"

@@ -156,9 +156,11 @@ def test_private_sites_have_secret_noise_and_name_the_sums(folder):
     simulation = simulate(folder, *flags)
     assert at_sites(folder, *flags) == [0, 0, 0]
     runs = [ccl_jax.load_run(folder / name) for name in SIZES]
-    assert runs[0].privacy.private and not simulation.privacy.private
+    assert not runs[0].privacy.private and not simulation.privacy.private
+    reported = json.loads((runs[0].directory / "summary.json").read_text())["privacy"]
+    assert reported["secret"] and not reported["private"]
     assert runs[0].step == simulation.step and runs[0].privacy.epsilon == 3
-    assert "exact statistics with sum_over_sites" in runs[0].privacy.statement
+    assert "exact statistics from sum_over_sites" in runs[0].privacy.statement
     assert_close(runs[0].consensus, runs[2].consensus)
 
 

@@ -89,8 +89,7 @@ def test_validation_uses_the_examples_of_the_task(classifier):
 @pytest.mark.parametrize("groups", [None, GROUPS])
 def test_a_private_task_takes_the_steps_of_the_library(groups, classifier):
     config = classifier(test=(X, Y), train_groups=groups)
-    unit = "image" if groups is None else "patient"
-    config = config.replace(dp_epsilon=2, dp_unit=unit, dp_sample_rate=0.5, schedule="constant")
+    config = config.replace(dp_epsilon=2, dp_secret=False, dp_sample_rate=0.5, schedule="constant")
     run, result = ccl_jax.prepare(config), ccl_jax.train(config, save=False)
     assert run.privacy.dataset_size == (40 if groups is None else 10)
     assert result["privacy"]["epsilon"] == 2 and not result["privacy"]["private"]
@@ -107,7 +106,7 @@ def test_a_private_task_takes_the_steps_of_the_library(groups, classifier):
 
 
 def test_secret_noise_differs_between_runs(classifier, tmp_path):
-    config = classifier().replace(dp_epsilon=2, dp_secret=True)
+    config = classifier().replace(dp_epsilon=2)
     first, second = (ccl_jax.train(config.replace(workdir=f"{tmp_path}/{k}")) for k in range(2))
     assert not np.allclose(first.params["kernel"], second.params["kernel"])
     assert ccl_jax.load_run(tmp_path / "0").privacy.private

@@ -63,9 +63,7 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
         skipped += (
             f" ({spelling.examples(str(file.relative_to(place)) for file in sorted(others))})"
         )
-    patients = (
-        "none found" if dataset.users is None else "the users in the file, for --dp_unit=patient"
-    )
+    patients = "none found" if dataset.users is None else "the users in the file"
     note = (
         f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "
         f"{labels}. Patients: {patients}. Images are held out individually, not by patient."

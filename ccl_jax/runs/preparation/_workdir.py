@@ -5,7 +5,7 @@ import datetime
 from collections.abc import Sequence
 from pathlib import Path
 
-from ccl_jax import settings
+from ccl_jax import privacy, settings
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
@@ -17,6 +17,7 @@ _CHOSEN = {
     "batch_size": 0,
     "weights": settings.AUTO,
     "gossip_rate": None,
+    **dict.fromkeys(privacy.EARLIER_DEFAULTS),
 }
 
 
@@ -59,6 +60,8 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
             "of runs on the same images add up."
         )
     may_differ = MAY_DIFFER | ({"epochs"} if more else set())
+    if config.dp_epsilon is None:
+        may_differ |= set(privacy.EARLIER_DEFAULTS)
     if _is_on_arrays(config, directory):
         may_differ |= {"dataset"}
     defaults = {field.name: field.default for field in dataclasses.fields(config)}

@@ -170,7 +170,7 @@ def build_with_objects(
 
 def _with_secret_if_asked(run: Run) -> Run:
     began_secret = run.config.resume and "privacy" in run.directory.made_with()
-    return run.with_secret_noise() if run.config.dp_secret or began_secret else run
+    return run.with_secret_noise() if run.config.dp_secret is not False or began_secret else run
 
 
 def build_task(
@@ -206,6 +206,7 @@ def _build_task(
     initial = task_model.initialize(task, dataset, config.seed)
     dataset = task_data.select(config, dataset)
     data: run_data.Data = divide(config, dataset, initial.num_classes)
+    data = task_model.check_private_start(config, task, initial, data)
     config, steps = config.replace(batch_size=data.batch_size), data.steps_per_epoch
     _check_length(config, steps)
 

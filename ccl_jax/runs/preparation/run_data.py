@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from typing import Any, cast
 
@@ -19,7 +19,15 @@ from ccl_jax.data import (
     partition,
     private_split,
 )
-from ccl_jax.data.dataset import Dataset, StreamedDataset, hold_out, renumber, take, take_test
+from ccl_jax.data.dataset import (
+    IMAGE,
+    Dataset,
+    StreamedDataset,
+    hold_out,
+    renumber,
+    take,
+    take_test,
+)
 from ccl_jax.data.feeds import Feed, InMemory, OnHost, Streaming
 from ccl_jax.names import check_distinct, look_up
 from ccl_jax.privacy import (
@@ -28,10 +36,13 @@ from ccl_jax.privacy import (
     Mechanism,
     PrivateFeed,
     Sampler,
+    after,
     for_run,
     guarantee,
     mechanism_details,
     most_agents,
+    most_copies,
+    not_private,
     patient_notes,
     require_patients,
 )
@@ -43,11 +54,12 @@ from ccl_jax.runs.preparation._sources import (
     without_measured_constants,
 )
 from ccl_jax.runs.preparation.location import DataLocation
-from ccl_jax.runs.storage import formats, personal_file
+from ccl_jax.runs.storage import earlier_guarantee, formats
 from ccl_jax.runs.storage.stored_rules import (
     has_private_test_images,
     keeps_users,
     predates_manifest,
+    shares_budget,
     spreads_samples,
 )
 
@@ -77,8 +89,8 @@ class Data:
       privacy: The mechanism that samples the batches of a private run; see `with_privacy`.
       groups: `[n]` the patient of each training image; None if unknown.
       budget: The epsilon for which `privacy` was calibrated.
-      has_earlier_model: Whether a private run starts from the model of an earlier run.
-      is_earlier_model_personal: Whether that model is a personal one, which was fitted without noise.
+      init_from: The setting of this name. The guarantee includes that of the earlier model.
+      privacy_gaps: The reasons why the model is not private although its steps are.
       is_fold: Whether the run only serves cross-validation. Its guarantee is then not printed, because
         the final model, which is trained on all images, may have a weaker one.
       fixed_steps: The setting `steps_per_epoch`.
@@ -96,8 +108,8 @@ class Data:
     privacy: Mechanism | None = None
     groups: np.ndarray | None = None
     budget: float | None = None
-    has_earlier_model: bool = False
-    is_earlier_model_personal: bool = False
+    init_from: str | None = None
+    privacy_gaps: tuple[str, ...] = ()
     is_fold: bool = False
     fixed_steps: int | None = None
     period_steps: Fraction | None = None
@@ -108,21 +120,9 @@ class Data:
         if self.privacy is None:
             return None
         stated = self._guarantee_of(self.privacy, self.budget or self.privacy.epsilon())
-        if not self.has_earlier_model:
-            return stated
-        if self.is_earlier_model_personal:
-            # This comes first, because readers may stop at the claim that the model is private.
-            warning = (
-                "Training started from a personal model, which was fitted to its agent's examples "
-                "without noise. These examples have no guarantee, even if this run also trains on them. "
-                "The following holds only for other data."
-            )
-            stated = stated._replace(statement=f"{warning} {stated.statement}")
-        remark = (
-            "This excludes the earlier run from whose model training started: add its epsilon and "
-            "delta for the data that it used. If it was not private, these data have no guarantee."
-        )
-        return stated._replace(statement=f"{stated.statement} {remark}")
+        if self.init_from:
+            stated = after(earlier_guarantee.read(self.init_from), stated)
+        return functools.reduce(not_private, self.privacy_gaps, stated)
 
     def _guarantee_of(self, mechanism: Mechanism, budget: float) -> Guarantee:
         scope = ""
@@ -130,7 +130,23 @@ class Data:
             scope = UNLINKED_RECORDS
         if len(self._local_shards) < len(self.partition.indices):
             scope += " Each of the other sites states the unit for its own images."
-        return guarantee(mechanism, budget, self._units, most_agents(self._groups_by_agent), scope)
+        positions, groups = np.concatenate(self._local_shards), self.protected_groups
+        images = _image_records(self.dataset, positions)
+        copies = most_copies(images, None if groups is None else groups[positions])
+        agents = most_agents(self._groups_by_agent)
+        return guarantee(mechanism, budget, self._units, agents, copies, scope)
+
+    @property
+    def protected_groups(self) -> np.ndarray | None:
+        """`[n]` the group of each training image, if privacy protects groups; otherwise None."""
+        if self.privacy is None or self.privacy.group_size is None:
+            return None
+        # A real site may lack the groups that the others have.
+        return np.arange(self._local_size) if self.groups is None else self.groups
+
+    @property
+    def _local_size(self) -> int:
+        return len(self.dataset.train_labels)
 
     @property
     def privacy_notes(self) -> list[str]:
@@ -144,8 +160,7 @@ class Data:
     @property
     def _local_shards(self) -> list[np.ndarray]:
         """The images of other real sites have positions beyond those that this process has read."""
-        size = len(self.dataset.train_labels)
-        return [shard for shard in self.partition.indices if (shard < size).all()]
+        return [shard for shard in self.partition.indices if (shard < self._local_size).all()]
 
     @property
     def _groups_by_agent(self) -> list[np.ndarray]:
@@ -154,6 +169,8 @@ class Data:
     @property
     def _units(self) -> set[str]:
         """What the groups of the training images are."""
+        if self.groups is None:
+            return {IMAGE}
         if (units := self.dataset.train_units) is not None:
             return set(units[np.concatenate(self._local_shards)].tolist())
         # The users of a folder of images are its sites.
@@ -228,15 +245,26 @@ def load(config: Config, dataset: AnyDataset | None = None, format: int = format
 
 def with_privacy(config: Config, data: Data) -> Data:
     """Returns the data with the privacy mechanism that the settings ask for, if any."""
-    secret = data.privacy is not None and data.privacy.secret
     return dataclasses.replace(
         data,
         dataset=without_measured_constants(config, data.dataset),
-        privacy=for_run(config, count_protected(config, data), secret),
+        privacy=make_mechanism(config, data, _count_patients(config, data)),
         budget=config.dp_epsilon,
-        has_earlier_model=bool(config.init_from),
-        is_earlier_model_personal=personal_file.is_export(config.init_from),
+        init_from=config.init_from,
     )
+
+
+def make_mechanism(config: Config, data: Data, groups: np.ndarray | None) -> Mechanism | None:
+    """Calibrates a private run, given the `[agents]` numbers of groups if these need protection."""
+    if config.dp_epsilon is None:
+        return None
+    sizes, secret = data.partition.sizes, data.privacy is not None and data.privacy.secret
+    holders = most_agents(data._groups_by_agent)
+    # A group of one example is protected like an example, which needs no padding.
+    if groups is None or (config.dp_unit is None and holders == 1 and (groups == sizes).all()):
+        return for_run(config, sizes, secret)
+    holders = holders if shares_budget(config) else 1
+    return for_run(config, groups, secret, by_group=True, holders=holders)
 
 
 def groups_of(dataset: AnyDataset) -> np.ndarray | None:
@@ -246,14 +274,47 @@ def groups_of(dataset: AnyDataset) -> np.ndarray | None:
     return getattr(dataset, "users", None)
 
 
+def has_patients(dataset: AnyDataset) -> bool:
+    """Whether the groups of a dataset can be people. The users of a folder of images are its sites."""
+    if dataset.train_groups is not None:
+        return True
+    users = groups_of(dataset)
+    return users is not None and not dataset.name.startswith("folder") and len(set(users)) > 1
+
+
 def count_protected(config: Config, data: Data) -> np.ndarray:
     """Returns `[agents]`, each agent's number of images, or of patients if these are protected."""
-    if config.dp_unit != PATIENT:
-        return data.partition.sizes
+    patients = _count_patients(config, data)
+    return data.partition.sizes if patients is None else patients
+
+
+def _count_patients(config: Config, data: Data) -> np.ndarray | None:
+    """Returns `[agents]` numbers of patients; None if these are unknown or need no protection."""
+    if config.dp_epsilon is None or config.dp_unit == IMAGE:
+        return None
     if data.location.patients is not None:
         return data.location.patients
+    is_default = config.dp_unit is None
+    if is_default and (data.groups is None or not has_patients(data.dataset)):
+        return None
     groups = require_patients(data.groups, f"the dataset {data.dataset.name}")
-    return np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
+    counts = np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
+    # If every agent is one user, the users are the holders of the data and not their subjects.
+    are_agents = data.dataset.train_groups is None and counts.max() == 1
+    return None if is_default and are_agents else counts
+
+
+def _image_records(dataset: AnyDataset, positions: np.ndarray) -> Iterator[bytes]:
+    """Yields the bytes of training images; none for a blank or unreadable image."""
+    for position in positions.tolist():
+        if isinstance(dataset, Dataset):
+            image = dataset.train_images[position]
+            yield image.tobytes() if image.min() < image.max() else b""
+            continue
+        try:
+            yield dataset.train.read(position)
+        except (OSError, ValueError):  # Training skips and reports a few unreadable images.
+            yield b""
 
 
 def with_test_images(config: Config, dataset: Any) -> Any:
@@ -416,7 +477,7 @@ def describe(
 def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> Feed:
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, order = data.dataset, (data.partition, config.batch_size, config.seed)
-    groups = data.groups if config.dp_unit == PATIENT else None
+    groups = data.protected_groups
     private = Sampler(data.privacy, data.partition, config.seed, groups) if data.privacy else None
     # A batch that is longer than the largest shard would only add padding.
     length = min(config.batch_size, int(data.partition.sizes.max()))

@@ -8,13 +8,12 @@ import numpy as np
 
 from ccl_jax import privacy, tasks
 from ccl_jax.data import heterogeneity, partition
-from ccl_jax.data.dataset import TEST_SEED
+from ccl_jax.data.dataset import IMAGE, TEST_SEED
 from ccl_jax.data.partition import Partition
 from ccl_jax.names import look_up
 from ccl_jax.randomness import Stream, generator
 from ccl_jax.runs.config import TASK, Config
 from ccl_jax.runs.preparation import run_data
-from ccl_jax.runs.storage import personal_file
 from ccl_jax.tasks import Split, TaskDataset
 
 BY_CLIENT = (TASK, "users", "sites")
@@ -32,31 +31,35 @@ class DividedTask(run_data.Data):
         """The guarantee of a private run and any warnings about it, one line each."""
         if self.privacy is None or self.guarantee is None:
             return []
-        notes = [*privacy.mechanism_details(self.privacy), self.guarantee.statement]
-        if self.groups is not None and self.privacy.group_size is None:
-            notes.append(
-                "To protect each group of train_groups as a whole, pass --dp_unit=patient."
-            )
-        return notes
+        return [*privacy.mechanism_details(self.privacy), self.guarantee.statement]
 
     @property
-    def _local_shards(self) -> list[np.ndarray]:
-        return [shard for shard in self.partition.indices if shard.max() < self.dataset.train.size]
+    def _local_size(self) -> int:
+        return self.dataset.train.size
 
     def _guarantee_of(self, mechanism: privacy.Mechanism, budget: float) -> privacy.Guarantee:
         remarks = [
             "The guarantee does not cover the choice of held-out examples, or preprocessing that "
             "combines examples, such as scaling by their mean."
         ]
-        if self.dataset.sums:
-            remarks.append(
-                "In particular, the task computes exact statistics with sum_over_sites. They affect the "
-                "model, and all real sites learn them."
-            )
         if len(self._local_shards) < self.partition.agents:
             remarks.append(run_data.UNLINKED_RECORDS)
         agents = privacy.most_agents(self._groups_by_agent)
-        return privacy.guarantee_of_task(mechanism, budget, agents, *remarks)
+        return privacy.guarantee_of_task(mechanism, budget, agents, self._most_copies(), *remarks)
+
+    def _most_copies(self) -> int:
+        """Identical examples are copies, unless the task has assigned them to different groups."""
+        train = self.dataset.train
+        if train.groups is not None and self.protected_groups is not None:
+            return 1
+        examples = train.as_examples()
+
+        def take(positions: np.ndarray) -> tuple[Any, ...]:
+            return examples.take(positions), None if train.groups is None else train.groups[
+                positions
+            ]
+
+        return privacy.most_copies(privacy.records_of(take, train.size))
 
 
 Divide = Callable[[Config, TaskDataset, int | None], DividedTask]
@@ -123,7 +126,8 @@ def class_counts(train: Split, positions: np.ndarray, num_classes: int | None) -
 
 def count_protected(config: Config, dataset: TaskDataset, positions: np.ndarray) -> int:
     """Returns the number of some training examples, or of their groups if privacy protects these."""
-    if config.dp_unit != privacy.PATIENT:
+    lacks_groups = config.dp_unit is None and dataset.train.groups is None
+    if config.dp_epsilon is None or config.dp_unit == IMAGE or lacks_groups:
         return len(positions)
     if dataset.train.groups is None:
         raise ValueError(
@@ -158,7 +162,7 @@ def divided(
             for client, agent in agent_of_client(config, dataset, shards).items()
         },
     }
-    return DividedTask(
+    data = DividedTask(
         dataset=dataset,
         partition=shards,
         shifts=(),
@@ -166,13 +170,14 @@ def divided(
         report=report,
         notes=(*dataset.notes, *notes),
         batch_size=config.batch_size,
-        privacy=privacy.for_run(config, units),
         groups=dataset.train.groups,
         budget=config.dp_epsilon,
-        has_earlier_model=bool(config.init_from),
-        is_earlier_model_personal=personal_file.is_export(config.init_from),
+        init_from=config.init_from,
+        privacy_gaps=(privacy.EXACT_SUMS,) if dataset.sums else (),
         fixed_steps=config.steps_per_epoch,
     )
+    groups = None if config.dp_unit == IMAGE else units
+    return dataclasses.replace(data, privacy=run_data.make_mechanism(config, data, groups))
 
 
 def agent_of_client(config: Config, dataset: TaskDataset, shards: Partition) -> dict[int, int]:

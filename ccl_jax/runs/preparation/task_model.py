@@ -14,7 +14,7 @@ import jax
 import numpy as np
 import optax
 
-from ccl_jax import algorithms, tasks, trees
+from ccl_jax import algorithms, privacy, tasks, trees
 from ccl_jax._library import arguments, examples, loss_checks, step_parts
 from ccl_jax._library.batching import Batch
 from ccl_jax._library.step_parts import StepParts
@@ -92,6 +92,32 @@ def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
                 "from 0, and give the model one logit for each."
             )
     return InitialModel(model, variables, inputs, num_classes)
+
+
+def check_private_start(
+    config: Config, task: Task, initial: InitialModel, data: run_data.Data
+) -> run_data.Data:
+    """Refuses a private run whose initial model depends on the example that `initialize` has used.
+
+    A run that has already begun continues, with data that mark it as not private.
+    """
+    if data.privacy is None or config.init_from:
+        return data
+    zeros = jax.tree.map(np.zeros_like, initial.inputs)
+    with _blaming(f"The model of the task {task.name} cannot be initialized from zeros"):
+        _, params, model_state = task.init(jax.random.key(config.seed), zeros)
+    both = trees.to_plain((initial.variables, step_parts.initial_variables(params, model_state)))
+    of_example, of_zeros = ([np.asarray(x).tobytes() for x in jax.tree.leaves(y)] for y in both)
+    if of_example == of_zeros:
+        return data
+    if not config.resume:
+        raise ValueError(
+            f"The task {task.name} initializes its model from the values of a training example, which "
+            "differential privacy cannot protect. Use only the shape of the inputs to initialize the "
+            "model, or remove --dp_epsilon."
+        )
+    gaps = (*data.privacy_gaps, privacy.INITIALIZED_FROM_DATA)
+    return dataclasses.replace(data, privacy_gaps=gaps)
 
 
 def _count_logits(task: Task, dataset: TaskDataset, outputs: PyTree) -> int:
@@ -182,11 +208,8 @@ def prepare(
 def _check_private_loss(task: Task, initial: InitialModel, batch: Batch) -> None:
     inputs, targets = trees.shapes_of_one((batch.inputs, batch.labels))
     outputs = jax.eval_shape(initial.model.forward, initial.variables, inputs)
-    if task.loss_fn is not None and loss_checks.compares_examples(task.loss_fn, outputs, targets):
-        raise ValueError(
-            "Its loss_fn compares the examples of a batch, but differential privacy needs a loss per "
-            "example. Use a loss that treats each example independently, or remove --dp_epsilon."
-        )
+    if task.loss_fn is not None:
+        loss_checks.check_private(task.loss_fn, outputs, targets)
 
 
 def _checked_evaluator(

@@ -54,6 +54,8 @@
                           the setting `personalize`, with `personal_file` and the summary's entry
                           `personalization`; a site report has personal models, which resuming adds;
                           the setting `secure_sums`, with which a validation has one entry for all sites
+    9                     `dp_delta`, `dp_unit` and `dp_secret` are null unless they were passed; earlier
+                          private runs keep their values; `stored_guarantee` corrects privacy.json
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and
@@ -66,7 +68,9 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 8
+from ccl_jax.privacy import EARLIER_DEFAULTS
+
+FORMAT = 9
 
 Arrays = dict[str, np.ndarray]
 
@@ -85,8 +89,12 @@ def of(settings: Mapping[str, Any]) -> int:
 
 
 def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns stored settings without `pack_seeds`, which had no effect on a run."""
+    """Returns stored settings as today's would be. `pack_seeds` had no effect on a run."""
     of(stored)
+    if stored.get("dp_epsilon") is None:
+        stored = {**stored, **dict.fromkeys(EARLIER_DEFAULTS.keys() & stored.keys())}
+    else:  # The run may be older than some of these settings.
+        stored = EARLIER_DEFAULTS | dict(stored)
     return {name: value for name, value in stored.items() if name != "pack_seeds"}
 
 

@@ -4,10 +4,8 @@ It has the array `step`, the step of the models from which they were made. Each 
 from those models is an array `params/PATH` of the shape `[agents, ...]`.
 """
 
-import json
 import os
 import zipfile
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -57,25 +55,6 @@ def read(directory: RunDirectory, step: int, own: PyTree) -> PyTree:
         )
     leaves = [arrays.get(name, leaf) for name, leaf in _by_name(trees.to_plain(own)).items()]
     return trees.from_plain(jax.tree.unflatten(jax.tree.structure(own), leaves), own)
-
-
-def is_export(path: str | None) -> bool:
-    """Whether the value of `init_from` is an export of a personal model.
-
-    A run directory never is, because it provides its consensus model.
-    """
-    if not path:
-        return False
-    try:
-        about = json.loads(Path(f"{path}.json").expanduser().read_bytes())
-        return str(about["whose"]).startswith("personal")
-    except (
-        OSError,
-        ValueError,
-        KeyError,
-        TypeError,
-    ):  # Reading the model reports a damaged export.
-        return False
 
 
 def _by_name(params: PyTree) -> dict[str, Any]:

@@ -22,6 +22,7 @@ _FORMAT_WITH_DISJOINT_SITES = 7
 _FORMAT_WITH_PIECES = 7
 _FORMAT_WITH_FILLED_BATCHES = 8
 _FORMAT_WITH_LAPS = 8
+_FORMAT_WITH_SHARED_BUDGET = 9
 _FORMAT_WITH_NAMED_LINKS = 8
 _FORMAT_WITH_MERGES_IN_BUDGET = 8
 
@@ -67,6 +68,11 @@ def has_private_test_images(config: Config) -> bool:
         return False
     stored = _first_stored_settings(config)
     return stored.get("dp_epsilon") is None or formats.of(stored) >= _FORMAT_WITH_PATIENTS
+
+
+def shares_budget(config: Config) -> bool:
+    """Whether agents with images of the same patient share the privacy budget of that patient."""
+    return _format(config) >= _FORMAT_WITH_SHARED_BUDGET
 
 
 def keeps_users(config: Config) -> bool:

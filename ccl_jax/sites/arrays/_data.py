@@ -13,7 +13,7 @@ import numpy as np
 from ccl_jax import _messages
 from ccl_jax._library import batching, examples, grain_sources
 from ccl_jax.data import feeds, site_batches
-from ccl_jax.privacy import Mechanism
+from ccl_jax.privacy import Guarantee, Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
@@ -55,12 +55,14 @@ class OrderedData(NamedTuple):
       steps: The number of steps of an epoch.
       order: Maps an epoch, counted from 1, to its rows and their mask, both `[steps, batch]`. A private
         run does not use it.
+      guarantee: The statement of a private task.
     """
 
     examples: examples.Examples
     given: Any
     steps: int
     order: Callable[[int], tuple[np.ndarray, np.ndarray]]
+    guarantee: Guarantee | None = None
 
 
 class SiteData:
@@ -103,6 +105,7 @@ class SiteData:
             self.examples = examples.of("data", data, weights)
         else:
             self.examples, data = self._ordered.examples, self._ordered.given
+        self.guarantee = None if self._ordered is None else self._ordered.guarantee
         self._size = self.examples.size
         read_first = functools.partial(self.examples.take, np.zeros(1, int))
         self._has_weights = self.examples.has_weights

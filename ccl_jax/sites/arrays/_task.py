@@ -14,7 +14,14 @@ from ccl_jax import _messages, trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
-from ccl_jax.sites.arrays import _description, _devices, _optimizers, _result, _step_logs
+from ccl_jax.sites.arrays import (
+    _description,
+    _devices,
+    _guarantee,
+    _optimizers,
+    _result,
+    _step_logs,
+)
 from ccl_jax.sites.arrays._bad_values import DataCheck
 from ccl_jax.sites.arrays._data import SiteData, counted_rows
 from ccl_jax.sites.arrays._program import UserProgram
@@ -290,8 +297,8 @@ class ArrayTask(Task):
             ]
         if (privacy := self._program.parts.objective.privacy) is not None:
             # A stop can depend on the data, so it does not lower the guarantee's epsilon.
-            spent = {"epsilon": privacy.epsilon(planned), "steps": planned}
-            entries["privacy"] = privacy.summary() | spent
+            stated = _guarantee.of_site(privacy, planned, self._data, self._directory)
+            entries["privacy"] = privacy.summary() | {"steps": planned} | stated._asdict()
         return entries
 
     def _consensus_of(self, state: TrainState, is_last: bool) -> tuple[PyTree, PyTree]:

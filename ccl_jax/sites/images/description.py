@@ -212,11 +212,12 @@ def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
         "agents": config.agents,
         "class_counts": counts.tolist() if config.class_weights == BALANCED else [],
     }
-    if config.dp_unit == PATIENT:
+    is_default = config.dp_epsilon is not None and config.dp_unit is None
+    if config.dp_unit == PATIENT or (is_default and run_data.has_patients(dataset)):
         if config.agents > 1:
             raise ValueError(
-                "With --dp_unit=patient, a site must have one agent, so that each patient's images "
-                "stay together. Remove --agents."
+                "To protect patients, a site must have one agent, so that each patient's images stay "
+                "together. Remove --agents."
             )
         groups = require_patients(run_data.groups_of(dataset), "one of the sites")
         facts["patients"] = len(np.unique(groups))
@@ -248,8 +249,9 @@ def from_facts(
     if config.secure_sums:
         secure_sums.check_sites(len(every))
     site_classes.check_spellings({site.name: site.classes for site in every})
-    is_per_patient = config.dp_unit == PATIENT
-    patients = np.array([own.get("patients", 1) for own in facts]) if is_per_patient else None
+    patients = None
+    if any("patients" in own for own in facts):  # Elsewhere, each image counts as a patient.
+        patients = np.array([own.get("patients", own["images"]) for own in facts])
     known = Sites(every, tuple(here), patients=patients)
     if len(known.class_names) < 2:
         raise ValueError(
@@ -365,11 +367,23 @@ def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
         test_labels=test_labels,
         num_classes=len(names),
         class_names=names,
-        users=None,
+        users=_join_users(own),
         test_users=None,
         train_origins=_join_origins([each.train_origins for each in own]),
         test_origins=_join_origins([each.test_origins for each in own]),
     )
+
+
+def _join_users(own: Sequence[Dataset]) -> np.ndarray | None:
+    """The users of several sites' arrays. At a site without them, each image is its own user."""
+    known = [each.users if run_data.has_patients(each) else None for each in own]
+    if all(users is None for users in known):
+        return None
+    names = []
+    for site, (each, users) in enumerate(zip(own, known, strict=True)):
+        of_site = range(len(each.train_labels)) if users is None else users
+        names += [f"{site}/{user}" for user in of_site]
+    return np.array(names)
 
 
 def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
