@@ -20,7 +20,6 @@ worst value are undefined too, so that failing on a client cannot improve them.
 """
 
 import math
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -188,7 +187,9 @@ class Evaluator:
 
         for prefix, models in (("own", own), ("personal", personal)):
             by_agent = filter(None, (on_others(models, agent) for agent in self.local_agents))
-            values = [self._scoring.compute(scores.join(x), _apply_if_defined) for x in by_agent]
+            values = [
+                self._scoring.compute(scores.join(x), scores.apply_if_defined) for x in by_agent
+            ]
             for metric in self._metrics if values else ():
                 mean = np.mean([of_agent[metric.name] for of_agent in values])
                 recorded[f"{prefix}_{metric.name}_others"] = float(mean)
@@ -223,14 +224,14 @@ class Evaluator:
             return math.nan
 
     def _of_clients(self, clients: Iterable[int], totals: Sequence[Totals]) -> dict[int, Scores]:
-        computed = (self._scoring.compute(x, _apply_if_defined) for x in totals)
+        computed = (self._scoring.compute(x, scores.apply_if_defined) for x in totals)
         return {
             client: {metric.name: values[metric.name] for metric in self._metrics}
             for client, values in zip(clients, computed, strict=True)
         }
 
     def _on_own_clients(self, prefix: str, totals: Sequence[Totals]) -> Scores:
-        pooled = self._scoring.compute(scores.join(totals), _apply_if_defined)
+        pooled = self._scoring.compute(scores.join(totals), scores.apply_if_defined)
         recorded = self._over_clients(prefix, self._of_clients(self._owners, totals))
         return recorded | {f"{prefix}_{x.name}_pooled": pooled[x.name] for x in self._metrics}
 
@@ -247,16 +248,6 @@ class Evaluator:
             recorded[f"{prefix}_{metric.name}_mean"] = float(counted.mean())
             recorded[f"{prefix}_{metric.name}_worst"] = float(worst)
         return recorded
-
-
-def _apply_if_defined(metric: Metric, totals: Totals) -> float:
-    """A metric is often undefined on a small client, so this is not worth a warning."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        try:
-            return scores.apply(metric, totals)
-        except UNDEFINED:
-            return math.nan
 
 
 @jax.jit

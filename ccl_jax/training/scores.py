@@ -8,6 +8,7 @@ the scores of agents or sites, which weight these equally.
 """
 
 import math
+import warnings
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -116,6 +117,16 @@ def apply(metric: metrics.Metric, totals: Totals) -> float:
     if not all(len(x) and not np.isnan(x).any() for x in jax.tree.leaves(outputs)):
         return math.nan
     return metrics.as_number(metric.name, metric.function(outputs, targets))
+
+
+def apply_if_defined(metric: metrics.Metric, totals: Totals) -> float:
+    """Like `apply`, but silently NaN if the metric is undefined, as is usual on few examples."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        try:
+            return apply(metric, totals)
+        except metrics.UNDEFINED:
+            return math.nan
 
 
 def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:

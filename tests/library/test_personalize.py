@@ -5,8 +5,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax.flatten_util import ravel_pytree
 
 import ccl_jax
+from ccl_jax._library.personalization import passes, tuning
 
 RING = ccl_jax.graphs.make("ring", 4)
 # The best classifier for three equally frequent Gaussian classes, whose means are the unit vectors.
@@ -53,7 +55,7 @@ def test_an_agent_with_one_class_does_not_rule_out_the_others():
     personal = ccl_jax.personalize(STEP, SHARED, gaussians(30, [1.0, 0.0, 0.0]))
     assert (personal.shift, personal.fine_tuning) == (1, 0)
     bias = personal.params["bias"]
-    assert float(bias[0] - bias[1]) == pytest.approx(np.log(31))
+    assert float(bias[0] - bias[1]) == pytest.approx(np.log(16))  # Half of 30, plus 1.
 
 
 @pytest.mark.parametrize(
@@ -68,7 +70,9 @@ def test_one_class_is_recognized_in_other_forms_of_labels(targets):
 
     width = targets.size // 40
     shared = {"kernel": jnp.zeros((1, width)), "bias": jnp.zeros(width)}
-    personal = ccl_jax.personalize(make_step(loss_fn=loss_fn), shared, (np.ones((40, 1)), targets))
+    personal = ccl_jax.personalize(
+        make_step(loss_fn=loss_fn), shared, (np.arange(40.0)[:, None], targets)
+    )
     assert (personal.shift, personal.fine_tuning) == (1, 0)
 
 
@@ -77,10 +81,10 @@ def test_the_shift_of_a_single_logit_is_the_log_odds():
         return optax.sigmoid_binary_cross_entropy(logits[:, 0], labels)
 
     shared, labels = {"kernel": jnp.zeros((1, 1)), "bias": jnp.zeros(1)}, np.arange(500) % 10 > 0
-    data = (np.zeros((500, 1)), labels.astype(int))
+    data = (1e-9 * np.arange(500.0)[:, None], labels.astype(int))
     personal = ccl_jax.personalize(make_step(loss_fn=loss_fn), shared, data)
     assert (personal.shift, personal.fine_tuning) == (1, 0)
-    assert float(personal.params["bias"][0]) == pytest.approx(np.log(451 / 51))
+    assert float(personal.params["bias"][0]) == pytest.approx(np.log(9), abs=0.35)
 
 
 def test_a_hidden_bias_of_the_same_size_is_not_shifted():
@@ -121,11 +125,55 @@ def test_small_agents_with_typical_data_lose_almost_nothing(size):
     assert size > 9 or not any(model.shift or model.fine_tuning for model in models)
 
 
-def test_copies_of_a_few_examples_are_no_evidence_if_their_groups_are_known():
+def test_copies_of_a_few_examples_are_no_evidence():
     x, y = (np.repeat(each, 30, axis=0) for each in gaussians(6, np.full(3, 1 / 3)))
-    assert ccl_jax.personalize(STEP, SHARED, (x, y)).fine_tuning > 0
-    groups = np.repeat(list("abcdef"), 30)
-    assert ccl_jax.personalize(STEP, SHARED, (x, y), groups=groups)[1:] == (0, 0)
+    assert ccl_jax.personalize(STEP, SHARED, (x, y))[1:] == (0, 0)
+    similar, groups = x + 1e-3 * gaussians(180, [1, 0, 0])[0], np.repeat(list("abcdef"), 30)
+    assert ccl_jax.personalize(STEP, SHARED, (similar, y)).fine_tuning > 0
+    assert ccl_jax.personalize(STEP, SHARED, (similar, y), groups=groups)[1:] == (0, 0)
+
+
+def test_the_returned_model_is_one_that_was_tested_on_unseen_examples(monkeypatch):
+    fitted, tested = [], []
+    fine_tune, evaluate = tuning.fine_tune, passes.Agent.evaluate
+
+    def record_fit(agent, trained, rows, *others):
+        fitted.append(set(rows))
+        return fine_tune(agent, trained, rows, *others)
+
+    def record_test(agent, trained, rows):
+        tested.append((ravel_pytree(trained)[0], set(rows)))
+        return evaluate(agent, trained, rows)
+
+    monkeypatch.setattr(tuning, "fine_tune", record_fit)
+    monkeypatch.setattr(passes.Agent, "evaluate", record_test)
+    shared, (x, y) = offset_line()
+    noisy = y + np.random.default_rng(1).normal(size=200).astype(np.float32)
+    personal = ccl_jax.personalize(make_step(loss_fn=squared_error), shared, (x, noisy))
+    returned = ravel_pytree(personal.params)[0]
+    rows, *_ = [rows for params, rows in tested if np.array_equal(params, returned)]
+    assert personal.fine_tuning > 0 and rows in fitted and not fitted[0] & fitted[1]
+
+
+def test_the_metric_decides_whether_a_rare_class_may_be_given_up():
+    frequencies, step = [0.9, 0.05, 0.05], make_step(logit_adjustment=1.0)
+    train, test = gaussians(600, frequencies), gaussians(4000, frequencies, seed=1)
+
+    def balanced_accuracy(params):
+        predictions = np.asarray(linear(params, test[0]).argmax(axis=1))
+        return np.mean([np.mean(predictions[test[1] == label] == label) for label in range(3)])
+
+    by_default = ccl_jax.personalize(step, SHARED, train)
+    by_accuracy = ccl_jax.personalize(step, SHARED, train, metric="accuracy")
+    assert balanced_accuracy(by_default.params) > balanced_accuracy(SHARED) - 0.02
+    assert balanced_accuracy(by_accuracy.params) < balanced_accuracy(SHARED) - 0.1
+
+
+def test_a_change_that_worsens_the_users_metric_is_rejected():
+    shared, data = offset_line()
+    mean = ccl_jax.Metric("mean", lambda outputs, _: outputs.mean(), higher_is_better=False)
+    step = make_step(loss_fn=squared_error)
+    assert ccl_jax.personalize(step, shared, data, metric=mean)[1:] == (0, 0)
 
 
 def test_examples_of_weight_zero_have_no_effect():

@@ -5,8 +5,13 @@ from typing import Any
 
 from ccl_jax import _messages, ranges
 from ccl_jax._library import examples, step_parts
+from ccl_jax._library.evaluation import Scoring
 from ccl_jax._library.personalization import _arguments
 from ccl_jax._library.personalization.selection import NOT_PRIVATE, PersonalModel, adapt
+from ccl_jax.names import look_up
+from ccl_jax.training import metrics
+from ccl_jax.training.metrics import Metric
+from ccl_jax.training.objective import Objective
 from ccl_jax.training.step import TrainState
 
 PyTree = Any
@@ -20,6 +25,7 @@ def personalize(
     *,
     model_state: PyTree = None,
     groups: Any = None,
+    metric: str | Metric | None = None,
     batch_size: int = 32,
     seed: int = 0,
 ) -> PersonalModel:
@@ -27,7 +33,8 @@ def personalize(
 
     It tries a shift of the logits by the agent's class frequencies, and then a short fine-tuning. Each
     change is fitted to half of the examples, and kept only if it reliably lowers the loss on the other
-    half. An agent with fewer than 10 examples or groups keeps the shared model.
+    half, and does not worsen the metric there. The result is exactly a model that has passed this test.
+    An agent with fewer than 10 different examples or groups keeps the shared model.
     docs/personal.md describes the method and its limits.
 
     The result is not differentially private, even if the step is.
@@ -39,7 +46,9 @@ def personalize(
       data: The agent's training examples, in a form that `evaluate` accepts. Never pass test examples.
       model_state: The other variables of the model, such as batch statistics, which are not changed.
       groups: `[examples]` integers or strings, such as the patient of each example. The examples of a
-        group stay in one half, and count as one observation.
+        group stay in one half, and count as one observation. By default, copies form a group.
+      metric: A `Metric`, or a name such as "auc". The default is "accuracy"; "balanced_accuracy" if the
+        step has class weights or logit adjustment; and "loss" if it has a `loss_fn`.
       batch_size: The number of examples per step.
       seed: The seed of the halves and the batches.
 
@@ -75,6 +84,16 @@ def personalize(
         groups = _arguments.checked_groups(groups, own.size)
     size = min(batch_size, parts.objective.microbatch_size or batch_size)
     _arguments.check_model(parts, variables, own, size)
+    if not isinstance(metric, Metric):
+        metric = look_up("metric", metric or _default_metric(parts.objective), metrics.named())
+    Scoring(parts, variables, own, [metric], size).check_labels("data", own)
     if parts.objective.privacy is not None:
         _messages.warn(NOT_PRIVATE)
-    return adapt(parts, variables, own, size, groups, seed)
+    return adapt(parts, variables, own, size, groups, seed, metric)
+
+
+def _default_metric(objective: Objective) -> str:
+    if objective.loss_fn is not None:
+        return "loss"
+    is_balanced = objective.class_weights or objective.logit_adjustment
+    return "balanced_accuracy" if is_balanced else "accuracy"

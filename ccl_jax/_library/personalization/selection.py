@@ -1,10 +1,12 @@
 """Decides by two-fold cross-validation which changes of the shared model help an agent.
 
 Each change is fitted to one half of the agent's training examples, and tested on the other half. The
-shared model has been trained on both halves, which biases the test in its favour.
+result is one of these two tested models, because a combination of them can be much worse than either.
+The shared model has been trained on both halves, which biases the test in its favour.
 """
 
 import dataclasses
+import hashlib
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -15,9 +17,11 @@ import optax
 
 from ccl_jax import _messages
 from ccl_jax._library.personalization import shift, tuning
+from ccl_jax._library.personalization.metric_check import MetricCheck
 from ccl_jax._library.personalization.passes import Agent, Results, Task
 from ccl_jax.randomness import Stream, generator
 from ccl_jax.training import scorer
+from ccl_jax.training.metrics import Metric
 
 PyTree = Any
 
@@ -36,6 +40,8 @@ _FEWEST_GROUPS = 10
 _SMALL_SAMPLE = 20
 # More tested examples in each half would cost more than the fine-tuning, and hardly change the choice.
 _MOST_TESTED = 512
+# The fine-tuning of both halves draws fewer examples than this.
+_MOST_USED = 8192
 
 
 class PersonalModel(NamedTuple):
@@ -54,11 +60,15 @@ class PersonalModel(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class _Halves:
-    """The examples of an agent in two random halves, which share no group."""
+    """The examples of an agent in two random halves, which share no group.
+
+    A sequence of models has the trainable parameters that were fitted to the first and the second half.
+    """
 
     agent: Agent
     rows: tuple[np.ndarray, np.ndarray]
     groups: np.ndarray
+    metric: MetricCheck
 
     @property
     def tested(self) -> list[np.ndarray]:
@@ -66,24 +76,40 @@ class _Halves:
         return [rows[:_MOST_TESTED] for rows in reversed(self.rows)]
 
     def test(self, models: Sequence[PyTree]) -> list[Results]:
-        """Evaluates the trainable parameters that belong to each half on the other half."""
+        """Evaluates the model of each half on the other half."""
         return list(map(self.agent.evaluate, models, self.tested))
 
     def best(
         self,
         strengths: Sequence[float],
         models_of: Callable[[float], Sequence[PyTree]],
-        baseline: Sequence[Results],
+        before: Sequence[PyTree],
     ) -> float:
-        """Returns the strength with the largest reliable gain over the baseline; 0 if none has one."""
+        """Returns the strength with the largest reliable gain that does not worsen the metric, or 0."""
+        baseline = self.test(before)
         gains = {x: self._reliable_gain(baseline, self.test(models_of(x))) for x in strengths}
-        return max((x for x in strengths if gains[x] > 0), key=gains.__getitem__, default=0.0)
+        for strength in sorted(strengths, key=gains.__getitem__, reverse=True):
+            if gains[strength] > 0 and self.metric.holds(before, models_of(strength), self.tested):
+                return strength
+        return 0.0
+
+    def better_model(self, shared: PyTree, models: Sequence[PyTree]) -> PyTree | None:
+        """Returns the model that gains most on its own test, unless neither beats the shared one."""
+        pairs = zip(self.test([shared, shared]), self.test(models), strict=True)
+        gains = [self._decreases([before], [after]).mean() for before, after in pairs]
+        for half in np.argsort(gains)[::-1]:
+            if gains[half] > 0 and self.metric.holds([shared], [models[half]], [self.tested[half]]):
+                return models[half]
+        return None
+
+    def _decreases(self, before: Sequence[Results], after: Sequence[Results]) -> np.ndarray:
+        """Returns the decrease of each example's loss, weighted as the metric weights its class."""
+        decreases = [x.losses - y.losses for x, y in zip(before, after, strict=True)]
+        return np.concatenate(decreases) * self.metric.class_weights(before)
 
     def _reliable_gain(self, before: Sequence[Results], after: Sequence[Results]) -> float:
         """Returns the mean decrease of the loss of a group, minus a margin for its error."""
-        decreases = np.concatenate(
-            [x.losses - y.losses for x, y in zip(before, after, strict=True)]
-        )
+        decreases = self._decreases(before, after)
         is_counted = np.concatenate([x.weights for x in before]) > 0
         groups = self.groups[np.concatenate(self.tested)][is_counted]
         by_group = np.bincount(np.unique(groups, return_inverse=True)[1], decreases[is_counted])
@@ -100,41 +126,50 @@ def adapt(
     batch_size: int,
     groups: np.ndarray | None,
     seed: int,
+    metric: Metric,
 ) -> PersonalModel:
     """Returns the personal model of one agent; `personalize` documents the arguments."""
-    shared = PersonalModel(variables[0], 0.0, 0.0)
-    names, groups = np.unique(
-        np.arange(examples.size) if groups is None else groups, return_inverse=True
-    )
-    if len(names) < _FEWEST_GROUPS:
-        return shared
+    unchanged = PersonalModel(variables[0], 0.0, 0.0)
     rng = generator(Stream.PERSONALIZATION, seed)
     agent = Agent(task, jax.device_put(variables), examples, batch_size)
-    halves = _split(agent, groups, rng)
-    trained = agent.layout.trained(agent.variables[0])
-    baseline = halves.test([trained, trained])
+    rows = rng.permutation(examples.size)[:_MOST_USED]
+    groups = _copies(agent, rows) if groups is None else np.asarray(groups)
+    names, group_of_row = np.unique(groups[rows], return_inverse=True)
+    if len(names) < _FEWEST_GROUPS:
+        return unchanged
+    is_first = (rng.permutation(len(names)) % 2 == 0)[group_of_row]
+    halves = _Halves(agent, (rows[is_first], rows[~is_first]), groups, MetricCheck(agent, metric))
+    shared = agent.layout.trained(agent.variables[0])
+    baseline = halves.test([shared, shared])
     if not all(np.isfinite(results.losses).all() for results in baseline):
         _messages.warn(
             "The loss of the shared model is not finite on some of an agent's examples, so the agent "
             "keeps that model. Check its examples for missing values."
         )
-        return shared
+        return unchanged
 
-    shift_strength, trained = _with_shift(halves, trained, baseline)
+    shift_strength, models = _with_shift(halves, shared, baseline)
     tuning_strength = 0.0
     if not _has_one_class(baseline):
-        if shift_strength:
-            baseline = halves.test([trained, trained])
-        tuning_strength, trained = _with_fine_tuning(halves, trained, baseline, rng)
+        tuning_strength, models = _with_fine_tuning(halves, models, rng)
+    if not (shift_strength or tuning_strength):
+        return unchanged
+    if (trained := halves.better_model(shared, models)) is None:
+        return unchanged
     params = agent.layout.complete(trained, variables[0])
     return PersonalModel(params, shift_strength, tuning_strength)
 
 
-def _split(agent: Agent, groups: np.ndarray, rng: np.random.Generator) -> _Halves:
-    half_of_group = rng.permutation(groups.max() + 1) % 2
-    order = rng.permutation(len(groups))
-    is_first = half_of_group[groups[order]] == 0
-    return _Halves(agent, (order[is_first], order[~is_first]), groups)
+def _copies(agent: Agent, rows: np.ndarray) -> np.ndarray:
+    """Returns groups in which identical examples stay together, because they cannot test each other."""
+    groups, first_rows = np.arange(agent.examples.size), dict[bytes, int]()
+    for start in range(0, len(rows), agent.batch_size):
+        some = rows[start : start + agent.batch_size]
+        leaves = [np.asarray(x)[0] for x in jax.tree.leaves(tuple(agent.batch(some))[:2])]
+        for position, row in enumerate(some.tolist()):
+            digest = hashlib.sha256(b"".join(x[position].tobytes() for x in leaves)).digest()
+            groups[row] = first_rows.setdefault(digest, row)
+    return groups
 
 
 def _has_one_class(results: Sequence[Results]) -> bool:
@@ -144,34 +179,34 @@ def _has_one_class(results: Sequence[Results]) -> bool:
 
 
 def _with_shift(
-    halves: _Halves, trained: PyTree, baseline: Sequence[Results]
-) -> tuple[float, PyTree]:
+    halves: _Halves, shared: PyTree, baseline: Sequence[Results]
+) -> tuple[float, list[PyTree]]:
     agent = halves.agent
-    bias = shift.find_bias(agent, trained, halves.tested[0][: agent.batch_size], baseline)
+    bias = shift.find_bias(agent, shared, halves.tested[0][: agent.batch_size], baseline)
     if bias is None:
-        return 0.0, trained
+        return 0.0, [shared, shared]
     # The baseline of the first half has the labels of the second.
     by_half = [shift.log_frequencies(results) for results in reversed(baseline)]
 
     def models_of(strength: float) -> list[PyTree]:
-        return [shift.add(trained, bias, strength * each) for each in by_half]
+        return [shift.add(shared, bias, strength * each) for each in by_half]
 
-    strength = halves.best(_SHIFTS, models_of, baseline)
-    return strength, shift.add(trained, bias, strength * shift.log_frequencies(*baseline))
+    strength = halves.best(_SHIFTS, models_of, [shared, shared])
+    return strength, models_of(strength)
 
 
 def _with_fine_tuning(
-    halves: _Halves, trained: PyTree, baseline: Sequence[Results], rng: np.random.Generator
-) -> tuple[float, PyTree]:
+    halves: _Halves, models: list[PyTree], rng: np.random.Generator
+) -> tuple[float, list[PyTree]]:
     agent = halves.agent
-    size = tuning.step_size(agent, trained, np.concatenate(halves.rows), rng)
-    changes = [tuning.fine_tune(agent, trained, rows, size, rng) for rows in halves.rows]
+    changes = [
+        tuning.fine_tune(agent, model, rows, tuning.step_size(agent, model, rows, rng), rng)
+        for model, rows in zip(models, halves.rows, strict=True)
+    ]
 
     def models_of(strength: float) -> list[PyTree]:
-        # The final model adds both of these parts, so each half is tested with its own part.
-        return [optax.tree.add_scale(trained, strength / 2, x) for x in changes]
+        pairs = zip(models, changes, strict=True)
+        return [optax.tree.add_scale(model, strength, change) for model, change in pairs]
 
-    strength = halves.best(_FINE_TUNINGS, models_of, baseline)
-    if not strength:  # The changes may not be finite.
-        return 0.0, trained
-    return strength, optax.tree.add_scale(trained, strength / 2, optax.tree.add(*changes))
+    strength = halves.best(_FINE_TUNINGS, models_of, models)
+    return strength, models_of(strength) if strength else models  # The changes may not be finite.

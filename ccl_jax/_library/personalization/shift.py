@@ -48,11 +48,11 @@ def find_bias(
     return None
 
 
-def log_frequencies(*results: Results) -> np.ndarray:
+def log_frequencies(results: Results) -> np.ndarray:
     """Returns the shift for the labels in some results, with one entry per logit."""
-    width = np.asarray(results[0].logits).shape[1]
+    width = np.asarray(results.logits).shape[1]
     # One more example of every class keeps the shift finite, and small for an agent with few examples.
-    logarithms = np.log1p(np.bincount(_labels(results), minlength=max(width, 2)))
+    logarithms = np.log1p(np.bincount(_labels([results]), minlength=max(width, 2)))
     return np.diff(logarithms) if width == 1 else logarithms - logarithms.mean()
 
 

@@ -16,7 +16,7 @@ from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.models import finetuning
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.preparation.model_kinds import Seen
-from ccl_jax.training import Objective, evaluation, scorer, scores
+from ccl_jax.training import Objective, evaluation, metrics, scorer, scores
 
 PyTree = Any
 Variables = dict[str, PyTree]
@@ -90,7 +90,10 @@ class ImageAdapter:
         pair = (variables["params"], (model_state, self._frozen))
         groups = None if self._groups is None else self._groups[indices]
         shard = _Shard(self._read, indices, transform)
-        return adapt(self._classifier, pair, shard, _BATCH_SIZE, groups, seed)
+        name = "balanced_accuracy" if self._classifier.objective.class_weights else "accuracy"
+        return adapt(
+            self._classifier, pair, shard, _BATCH_SIZE, groups, seed, metrics.BUILT_IN[name]
+        )
 
     def _read(self, indices: np.ndarray) -> feeds.Batches:
         dataset = self._dataset

@@ -31,8 +31,8 @@ class TaskAgents:
     def adapt(self, agent: int, variables: Variables, seed: int) -> PersonalModel:
         task, examples = self._task, self._task.dataset.train.select(self._shards[agent])
         pair = split_variables(task.definition, variables)
-        batch_size = task.definition.eval_batch_size
-        return adapt(task.parts, pair, examples, batch_size, examples.groups, seed)
+        batch_size, metric = task.definition.eval_batch_size, task.definition.metrics[0]
+        return adapt(task.parts, pair, examples, batch_size, examples.groups, seed, metric)
 
     def score(self, own: Variables, personal: Variables) -> dict[str, float]:
         pairs = (split_variables(self._task.definition, models) for models in (own, personal))
