@@ -36,17 +36,16 @@ def train_and_test(name: str, data_dir: Path, sites: Path, workdir: Path) -> str
     ring = ccl_jax.graphs.make("ring", len(HOSPITALS))
 
     connection: dict[str, Any] = {"sites": sites, "name": name, "workdir": workdir}
-    secure_sum = functools.partial(ccl_jax.sum_over_sites, topology=ring, secure_sums=True)
     own_sums = (len(x), x.sum(axis=0))
-    count, sums = secure_sum(own_sums, label="mean", **connection)
+    count, sums = ccl_jax.sum_over_sites(own_sums, topology=ring, label="mean", **connection)
     mean = sums / count
     own_squares = np.square(x - mean).sum(axis=0)
-    squares = secure_sum(own_squares, label="variance", **connection)
+    squares = ccl_jax.sum_over_sites(own_squares, topology=ring, label="variance", **connection)
     deviation = np.sqrt(squares / (count - 1)) + 1e-9
     x, x_test = (((rows - mean) / deviation).astype(np.float32) for rows in (x, x_test))
 
     _, step = ccl_jax.make_train_step(
-        MODEL.apply, ring, loss_fn=logistic_loss, secure_sums=True, **ccl_jax.recommended(STEPS)
+        MODEL.apply, ring, loss_fn=logistic_loss, **ccl_jax.recommended(STEPS)
     )
     result = ccl_jax.train_at_site(
         step,

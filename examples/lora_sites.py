@@ -3,7 +3,8 @@
     python examples/lora_sites.py
     python examples/lora_sites.py --text=law=law.txt --text=news=news.txt --text=tales=tales.txt
 
-The sites are processes that communicate over TLS on 127.0.0.1. They send and save only the adapters.
+The sites are processes that communicate over TLS on 127.0.0.1. They send and save only the adapters,
+and mask their gradients. Masks hide nothing between two sites, so two sites need --trust_peers.
 On separate machines, start one site on each, with the site file of docs/sites.md:
 
     python examples/lora_sites.py --sites=sites.toml --text=berlin=own.txt
@@ -27,7 +28,8 @@ import safetensors.flax
 import ccl_jax
 from ccl_jax.runs.checkpoints import Stopped
 
-LENGTH, BATCH_SIZE, HELD_OUT_ROWS = 64, 4, 32
+LENGTH, FEWEST_ROWS, HELD_OUT_ROWS = 64, 40, 32
+BATCH_SIZE = 8  # A masked total must hold 16 rows of the other sites.
 RANK, LEARNING_RATE = 8, 0.002
 
 
@@ -40,11 +42,11 @@ class Rows(NamedTuple):
 
 def make_rows(name: str, tokens: list[int], steps: int) -> Rows:
     """Holds out the last tenth of a text, and draws the rows of all steps from the remainder."""
-    count, needed = len(tokens) // (LENGTH + 1), 10 * BATCH_SIZE
-    if count < needed:
+    count = len(tokens) // (LENGTH + 1)
+    if count < FEWEST_ROWS:
         raise ValueError(
             f"The text of {name} has {len(tokens):,} tokens. Pass a text with at least "
-            f"{needed * (LENGTH + 1):,}."
+            f"{FEWEST_ROWS * (LENGTH + 1):,}."
         )
     rows = np.array(tokens[: count * (LENGTH + 1)], np.int32).reshape(count, -1)
     rng = np.random.default_rng(0)
@@ -69,7 +71,13 @@ def make_optimizer(steps: int) -> optax.GradientTransformation:
 
 
 def train_together(
-    model: Any, params: Any, rows: np.ndarray, name: str, sites: Path, workdir: Path
+    model: Any,
+    params: Any,
+    rows: np.ndarray,
+    name: str,
+    sites: Path,
+    workdir: Path,
+    trust_peers: bool,
 ) -> gpt2.Arrays:
     """Returns the adapters that all sites train with the mean of their gradients."""
     names = local_sites.site_names(sites)
@@ -81,8 +89,6 @@ def train_together(
         hyperparameters={"optimizer": make_optimizer(steps)},
         loss_fn=next_token_loss,
         trainable={"weights": False, "adapters": True},
-        # A site learns only the total of the gradients. With two sites, that hides nothing.
-        secure_sums=len(names) > 2,
     )
     result = ccl_jax.train_at_site(
         step,
@@ -93,6 +99,7 @@ def train_together(
         sites=sites,
         name=name,
         workdir=workdir,
+        trust_peers=trust_peers,
         progress=name == names[0],  # The sites may share a terminal.
     )
     return result.consensus[0]["adapters"]
@@ -118,11 +125,13 @@ def train_alone(model: Any, params: Any, rows: np.ndarray) -> gpt2.Arrays:
     return adapters
 
 
-def run_site(checkpoint: Path, rows: np.ndarray, name: str, sites: Path, workdir: Path) -> None:
+def run_site(
+    checkpoint: Path, rows: np.ndarray, name: str, sites: Path, workdir: Path, trust_peers: bool
+) -> None:
     """Trains one site's adapters together and alone, and saves both."""
     model, params = load_model(checkpoint)
     try:
-        together = train_together(model, params, rows, name, sites, workdir / name)
+        together = train_together(model, params, rows, name, sites, workdir / name, trust_peers)
     except (ValueError, ConnectionError, Stopped) as error:
         sys.exit(f"{name}: {error}")
     safetensors.flax.save_file(together, workdir / name / "together.safetensors")
@@ -178,10 +187,18 @@ def main(arguments: argparse.Namespace) -> None:
         name: make_rows(name, gpt2_text.tokenize(checkpoint, text), arguments.steps)
         for name, text in texts.items()
     }
+    names = local_sites.site_names(arguments.sites) if arguments.sites else sorted(data)
+    if len(names) == 2 and not arguments.trust_peers:
+        raise ValueError(
+            "Each of two sites could reconstruct the other's text from its gradients. Add a site, or "
+            "pass --trust_peers if both accept this risk."
+        )
     sites = arguments.sites or local_sites.site_file(arguments.workdir, data)
-    print(f"Training at {', '.join(local_sites.site_names(sites))}", file=sys.stderr)
+    print(f"Training at {', '.join(names)}", file=sys.stderr)
     local_sites.run_in_processes(
-        functools.partial(run_site, checkpoint, rows.train, name, sites, arguments.workdir)
+        functools.partial(
+            run_site, checkpoint, rows.train, name, sites, arguments.workdir, arguments.trust_peers
+        )
         for name, rows in data.items()
     )
     report(checkpoint, data, arguments.workdir)
@@ -202,7 +219,7 @@ def make_parser() -> argparse.ArgumentParser:
         help="a GPT-2 model on the Hugging Face Hub, or its folder (default: %(default)s)",
     )
     parser.add_argument(
-        "--steps", type=int, default=40, help="the number of training steps (default: %(default)s)"
+        "--steps", type=int, default=20, help="the number of training steps (default: %(default)s)"
     )
     parser.add_argument(
         "--workdir",
@@ -211,6 +228,11 @@ def make_parser() -> argparse.ArgumentParser:
         help="the folder for keys, checkpoints and adapters (default: %(default)s)",
     )
     parser.add_argument("--sites", type=Path, help="a site file; starts only the site of --text")
+    parser.add_argument(
+        "--trust_peers",
+        action="store_true",
+        help="accept that the other site could reconstruct this site's text; two sites need it",
+    )
     return parser
 
 

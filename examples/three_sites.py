@@ -3,7 +3,8 @@
     python examples/three_sites.py
 
 This creates keys and a site file in a temporary folder, and starts three processes that communicate
-over TLS on 127.0.0.1. On three machines, start one site on each instead:
+over TLS on 127.0.0.1. They mask their gradients, so a site learns only the total. On three machines,
+start one site on each instead:
 
     python examples/three_sites.py --name=berlin --sites=sites.toml
 """
@@ -40,7 +41,6 @@ init, step = ccl_jax.make_train_step(
     "tree-all-reduce",
     hyperparameters={"optimizer": adam},
     loss_fn=next_character_loss,
-    secure_sums=True,  # A site learns only the total of the gradients.
 )
 example = train[0, :1, :-1]
 

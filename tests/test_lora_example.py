@@ -122,7 +122,7 @@ def test_adapters_add_their_product_to_the_weights(example, tiny):
 
 def test_held_out_rows_are_not_trained_on(example):
     rows = example.make_rows("a", list(range(100 * 65)), steps=50)
-    assert rows.train.shape == (200, 65) and rows.held_out.shape == (10, 65)
+    assert rows.train.shape == (400, 65) and rows.held_out.shape == (10, 65)
     assert rows.train.max() < 90 * 65 <= rows.held_out.min()
 
 
@@ -142,6 +142,7 @@ TWO_TEXTS = "--text=a=long.txt --text=b=long.txt"
         (f"{TWO_TEXTS} --text=c=short.txt", "The text of c has 2 tokens"),
         ("--text=a=long.txt --sites=absent.toml", "Cannot read the site file"),
         (f"{TWO_TEXTS} --text=d=long.txt --workdir=.", "has the sites a, b, c"),
+        (TWO_TEXTS, "pass --trust_peers"),
         ("--model=.", "has no config.json"),
     ],
 )
@@ -159,7 +160,6 @@ def test_the_command_learns_and_saves_only_adapters(tiny, tmp_path):
     command = [sys.executable, ROOT / "examples/lora_sites.py", f"--model={tiny}", "--steps=20"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert result.returncode == 0, result.stderr
-    assert "secure_sums" not in result.stderr  # Sites without them would print a warning.
     header, *lines, _ = result.stdout.splitlines()
     names = header.split()[2:]
     table = {line[:24].strip(): np.array(line[24:].split(), float) for line in lines}
@@ -178,11 +178,10 @@ def test_the_command_learns_and_saves_only_adapters(tiny, tmp_path):
 
 
 @pytest.mark.slow
-def test_two_sites_train_without_secure_sums(tiny, tmp_path):
+def test_two_sites_train_with_consent(tiny, tmp_path):
     (tmp_path / "long.txt").write_text("ab " * 1000)
     command = [sys.executable, ROOT / "examples/lora_sites.py", f"--model={tiny}", "--steps=2"]
-    command += TWO_TEXTS.split()
+    command += [*TWO_TEXTS.split(), "--trust_peers"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert result.returncode == 0, result.stderr
     assert "together" in result.stdout
-    assert "secure_sums" in result.stderr  # The sites warn that their gradients are not masked.

@@ -69,7 +69,11 @@ def _make_step(options: argparse.Namespace) -> Callable[..., Any]:
         "gossip": {"algorithm": adam},
     }[options.method]
     graph = ccl_jax.graphs.make("ring", options.sites)
-    method |= {"compression": options.compression, "loss_fn": _next_token_loss}
+    method |= {
+        "compression": options.compression,
+        "secure_sums": False,
+        "loss_fn": _next_token_loss,
+    }
     return ccl_jax.make_train_step(Transformer(options.layers).apply, graph, **method)[1]
 
 
@@ -117,6 +121,7 @@ def _run_site(options: argparse.Namespace) -> None:
             on_step=report,
             patience=3600,
             progress=False,
+            trust_peers=True,
         )
 
 

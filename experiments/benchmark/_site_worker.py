@@ -98,6 +98,7 @@ def train_at_site(
         workdir=folder / f"site{rank}",
         on_step=lambda *_: tick(),
         progress=False,
+        trust_peers=kind != "secure-sums",
     )
     return sum(link["sent"] for link in result.summary["measured_bytes"].values())
 

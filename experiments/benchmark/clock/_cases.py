@@ -59,7 +59,7 @@ def make_step(method: str, sites: int, speeds: ccl_jax.Speeds | None = None) -> 
 
     ring, rate = ccl_jax.graphs.make("ring", sites), optax.constant_schedule(0.01)
     return ccl_jax.make_train_step(
-        model, ring, learning_rate=rate, speeds=speeds, **METHODS[method]
+        model, ring, learning_rate=rate, speeds=speeds, secure_sums=False, **METHODS[method]
     )
 
 

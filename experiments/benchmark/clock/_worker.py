@@ -33,6 +33,7 @@ def train(folder: Path, method: str, sites: int, rank: int, name: str) -> list[f
         workdir=folder / name / f"site{rank}",
         on_step=on_step,
         progress=False,
+        trust_peers=True,
     )
     return ends
 

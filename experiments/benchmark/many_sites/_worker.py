@@ -68,6 +68,7 @@ def train_at_site(
         loss_fn=lambda outputs, targets: optax.squared_error(outputs, targets).mean(axis=-1),
         compression=case["compression"],
         local_steps=local_steps,
+        secure_sums=False,
     )
     ccl_jax.train_at_site(
         step,
@@ -80,6 +81,7 @@ def train_at_site(
         workdir=folder / f"site{rank}",
         on_step=on_step,
         progress=False,
+        trust_peers=True,
     )
 
 

@@ -77,6 +77,7 @@ def train_at_site(run: Mapping[str, Any], folder: Path, rank: int) -> None:
         loss_fn=next_token_loss,
         clip_norm=CLIP_NORM,
         compression=compression,
+        secure_sums=False,
     )
 
     @jax.jit
@@ -99,6 +100,7 @@ def train_at_site(run: Mapping[str, Any], folder: Path, rank: int) -> None:
             int(state.step), lambda: validation_loss(state.params)
         ),
         progress=False,
+        trust_peers=True,
     )
 
 
