@@ -45,12 +45,12 @@ def define(values: flags.FlagValues) -> None:
     text = "at a finished site: offer the result to a neighbour that missed the end of the run"
     flags.DEFINE_bool("serve", False, text, flag_values=values)
     text = (
-        "seconds to wait for a disconnected neighbour before continuing without it, if the method "
-        "allows that; inf waits forever; also the timeout of --check"
+        "seconds to wait for a neighbour that has failed, and with --min_sites for any disconnected "
+        "neighbour; inf waits forever; also the timeout of --check"
     )
     flags.DEFINE_float("patience", PATIENCE_SECONDS, text, flag_values=values)
     text = (
-        "with exact averages: the number of connected sites that continue after --patience; must be a "
+        "the number of connected sites that continue without the others after --patience; must be a "
         "majority; default: wait for all sites"
     )
     flags.DEFINE_integer("min_sites", None, text, flag_values=values)

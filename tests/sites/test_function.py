@@ -247,9 +247,6 @@ MISTAKES = {
     "batch_size is None": lambda *_: {"batch_size": None},
     "no site named": lambda *_: {"name": "z"},
     "`min_sites` is 1, but must be a majority": lambda *_: {"min_sites": 1},
-    "method with exact averages": lambda *_: dict(
-        zip(("step", "state"), classifier("dsgd"), strict=False), min_sites=2
-    ),
     "`patience` must be": lambda *_: {"patience": -1},
     "two arguments": lambda *_: {"on_step": lambda state: None},
     "cannot be compared": lambda *_: {"shared": {"vocabulary": {"a", "b"}}},

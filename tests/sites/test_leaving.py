@@ -5,11 +5,21 @@ import shutil
 import numpy as np
 import pytest
 
+import ccl_jax
 from ccl_jax.sites._transport import node
+from ccl_jax.sites._transport.quorum import Quorum, Report
 from ccl_jax.sites.arrays._task import ArrayTask
 from tests.sites.test_connections import wait_until
 from tests.sites.test_sum_over_sites import begin, log_of, results, total
-from tests.support.array_sites import NAMES, Crash, assert_close, classifier, crash_at, train
+from tests.support.array_sites import (
+    NAMES,
+    Crash,
+    assert_close,
+    classifier,
+    crash_at,
+    simulate,
+    train,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -20,17 +30,52 @@ def quick_redial(monkeypatch):
 def finish_without_c(program, folder):
     def run(name):
         on_step = crash_at(2) if name == "c" else None
-        return train(program, folder, name, steps=6, patience=1, on_step=on_step)
+        return train(program, folder, name, steps=6, patience=1, min_sites=2, on_step=on_step)
 
     a, b, c = (begin(run, name) for name in NAMES)
     assert isinstance(c.exception(60), Crash)
     return results([a, b])
 
 
+@pytest.mark.parametrize("with_min_sites", ["", "a"])
+def test_gossip_ends_without_a_site_only_if_all_others_allow_it(with_min_sites, folder):
+    program = classifier("dsgd")
+
+    def run(name):
+        options = {"min_sites": 2} if name in with_min_sites else {}
+        on_step = crash_at(2) if name == "c" else None
+        return train(program, folder, name, patience=0.5, on_step=on_step, **options)
+
+    *others, own = (begin(run, name) for name in NAMES)
+    assert isinstance(own.exception(60), Crash)
+    assert all("program at c has raised" in str(other.exception(60)) for other in others)
+    resumed, *_ = results([begin(train, program, folder, name) for name in NAMES])
+    assert resumed.summary["complete"]
+    assert_close(resumed.consensus[0], ccl_jax.consensus(simulate(program).params))
+
+
+def test_min_sites_is_refused_if_a_dropped_message_would_bias_the_method(folder):
+    program = classifier("sgp")
+    runs = [begin(train, program, folder, name, min_sites=2) for name in NAMES]
+    assert all("Remove `min_sites`" in str(run.exception(60)) for run in runs)
+
+
+def test_only_the_majority_of_a_split_graph_has_a_quorum():
+    quorum = Quorum()
+    # A ring has lost the links b-c and e-a. The site a has not noticed that yet.
+    for site, neighbors in {"a": "be", "b": "a", "c": "d", "d": "ce", "e": "d"}.items():
+        quorum.add(Report(site, 1, list(neighbors), min_sites=3))
+    assert [quorum.holds(site) for site in "abcde"] == [False, False, True, True, True]
+    assert not quorum.holds("d", without=["e"])
+    assert not quorum.add(Report("e", 0, ["a", "d"], min_sites=3))
+    assert quorum.add(Report("e", 2, ["d"], min_sites=4)) and not quorum.holds("c")
+
+
 def test_an_extension_with_another_rate_continues_without_a_site_that_has_left(folder):
     finish_without_c(classifier("dsgd"), folder)
     slower = classifier("dsgd", learning_rate=0.01)
-    for result in results([begin(train, slower, folder, name, patience=1) for name in "ab"]):
+    runs = [begin(train, slower, folder, name, patience=1, min_sites=2) for name in "ab"]
+    for result in results(runs):
         assert result.summary["steps"] == 12 and result.summary["sites_without_result"] == ["c"]
         assert result.summary["changes"] == [{"step": 6, "changed": ["the learning rate"]}]
 

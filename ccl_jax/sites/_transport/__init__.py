@@ -11,6 +11,7 @@ This package moves bytes and NumPy arrays, and knows nothing about models or tra
   link           the ordered messages between two sites, which survive lost connections
   outages        the time for which a neighbour has held up training
   roster         the facts about all sites, which are forwarded along the edges
+  quorum         whether enough sites are connected to continue gossip without a neighbour
   stop_requests  the step at which the sites end a run early
   failures       the reason why a site leaves, which is passed on to the others
   handover       the stages of a program, and what a site offers to a neighbour at an earlier one

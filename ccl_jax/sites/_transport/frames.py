@@ -50,6 +50,7 @@ class Kind(enum.IntEnum):
     ALIVE = 15
     SUM = 16
     NOTED = 17
+    LINKS = 18
 
 
 # The fields of control frames and their types.
@@ -80,6 +81,7 @@ _FIELDS: dict[Kind, dict[str, type]] = {
     Kind.STOP: {"attempt": int, "step": int},
     Kind.FAILED: {"site": str, "message": str, "is_final": bool, "is_refusal": bool},
     Kind.NOTED: {},
+    Kind.LINKS: {"site": str, "version": int, "neighbors": list, "min_sites": int},
     Kind.ALIVE: {"size": int},
     Kind.SUM: {"text": str, "is_last": bool},
     Kind.PING: {},

@@ -13,6 +13,7 @@ LIMIT     names the bytes of messages after which the receiver should save a che
 ALIVE     is sent regularly, with the number of bytes that have arrived since the previous one.
 PING      is answered with PONG, to measure the link.
 TIMES     reports the time that a step takes at a site, and is forwarded.
+LINKS     reports the links that a site uses for gossip, and is forwarded; see `quorum`.
 STOP      asks all sites to end the run at a step, and is forwarded.
 FAILED    announces that the sender leaves, or that the receiver must, and why; see `failures`.
 NOTED     answers it. The sender waits for this proof that all its earlier frames have arrived.
@@ -30,11 +31,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ccl_jax.sites._transport import comparison, frames, handover, timing
+from ccl_jax.sites._transport import comparison, frames, handover, quorum, timing
 from ccl_jax.sites._transport.failures import Failure, Refusal
 from ccl_jax.sites._transport.frames import Chunk, Kind, Refused
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover, Stage
 from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.quorum import Quorum
 from ccl_jax.sites._transport.roster import Roster
 from ccl_jax.sites._transport.stop_requests import StopRequest, StopRequests
 
@@ -80,6 +82,7 @@ class Process:
       peer_settings: By name, the settings that a neighbour has sent to a check.
       log: Writes a line to the log file only.
       handover: The stage of this site, and the sums that it offers.
+      quorum: The links that the sites have reported.
     """
 
     name: str
@@ -103,6 +106,7 @@ class Process:
     stop_requests: StopRequests = dataclasses.field(default_factory=StopRequests)
     times: timing.Reports = dataclasses.field(default_factory=timing.Reports)
     handover: Handover = dataclasses.field(default_factory=Handover)
+    quorum: Quorum = dataclasses.field(default_factory=Quorum)
 
     def connections(self) -> list["Session"]:
         """Returns the current connections."""
@@ -134,6 +138,11 @@ class Process:
             for link in self.links.values():
                 if link.name not in informed and (session := link.connection) is not None:
                     session.send(Kind.TIMES, **fields)
+
+    def report_links(self, **fields: Any) -> None:
+        """Records a `quorum.Report` of any site, and forwards it if it is new."""
+        if self.quorum.add(quorum.Report(**fields)):
+            self.announce(Kind.LINKS, **fields)
 
     def announce_roster(self) -> None:
         """Sends the roster on all current connections."""
@@ -302,6 +311,7 @@ class Session:
             Kind.PING: lambda: self.send(Kind.PONG),
             Kind.PONG: self._link.note_pong,
             Kind.TIMES: self._process.report_times,
+            Kind.LINKS: self._process.report_links,
             Kind.FAILED: self._on_failed,
             Kind.NOTED: self._link.note_informed,
             Kind.CREDIT: self._link.credit,
@@ -360,6 +370,8 @@ class Session:
             self.send(Kind.FAILED, **process.departure._asdict())
             return
         self.send(Kind.ROSTER, **process.roster.to_fields())
+        for report in process.quorum.reports():
+            self.send(Kind.LINKS, **report._asdict())
         self.send_ready()
 
     def _is_after_refusal(self) -> bool:

@@ -145,11 +145,11 @@ def train_at_site(
       key: The path of this site's private key. The default is NAME.key, next to the site file or in
         the current directory.
       listen: The local "HOST:PORT", if it differs from the site's address.
-      patience: The seconds to wait for a disconnected neighbour before continuing without it, if the
-        method allows that.
-      min_sites: With "tree-all-reduce", "all-reduce" or "diloco", the number of connected sites that may
-        continue once another has been away for `patience` seconds. It must be a majority. By default,
-        all sites are required.
+      patience: The seconds to wait for a neighbour that has failed, and with `min_sites` for any
+        disconnected neighbour.
+      min_sites: The number of connected sites that may continue once another has been away for
+        `patience` seconds. It must be a majority, and requires exact averages or a gossip method that
+        tolerates dropped messages. By default, all sites are required.
       serve: At a finished site, whether to offer the result to a neighbour that missed the end.
       checkpoint_every: The number of steps between checkpoints, or 0 to save by time only.
       checkpoint_minutes: The minutes between checkpoints, or 0 to disable the timer. A private run
@@ -436,7 +436,7 @@ def _run(
         with site.joined(own, task.for_sites):
             if stored is not None and change is not None:
                 # Local steps must not use a learning rate that the neighbours then refuse.
-                site.wait_for_agreement(task)
+                site.wait_for_agreement()
                 changes = [*stored.get("changes", []), change]
                 extended = _description.extended(stored, description, changes)
                 directory.write_json(_description.PROGRAM_FILE, extended)

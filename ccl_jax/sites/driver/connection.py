@@ -25,7 +25,7 @@ class Connection:
       flags: The flags from which this connection was made, which are saved for --resume.
       listen: The local HOST:PORT, if it differs from the site's address.
       patience_seconds: How long to wait for a disconnected neighbour, also in a check.
-      min_sites: The size of the smallest group that continues with exact averages; None waits.
+      min_sites: The size of the smallest group that continues without the others; None waits.
       site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
       proxy: The HTTP proxy through which this site dials.
       secure_sums: Whether all sums must be secure.

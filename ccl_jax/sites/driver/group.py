@@ -95,11 +95,9 @@ class Group(Neighbors):
     def __init__(
         self, node: Node, graph: nx.Graph, connection: Connection, note: Callable[[str], None]
     ) -> None:
-        super().__init__(node, graph, connection.patience_seconds, note)
+        super().__init__(node, graph, connection.patience_seconds, note, connection.min_sites)
         self._connection, self.is_secure = connection, connection.secure_sums
         self.membership, self.is_formed = Membership(), not self.is_secure
-        min_sites = connection.min_sites
-        self._gives_up, self._min_sites = min_sites is not None, int(min_sites or len(graph))
         self._view, self._has_changed_view = 0, False
 
     @property
@@ -280,26 +278,17 @@ class Group(Neighbors):
         raise Regroup
 
     @property
-    def _may_continue_without_sites(self) -> bool:
-        return self._gives_up
+    def _tolerates_absence(self) -> bool:
+        return True
 
     @property
     def _smallest_group(self) -> int:
-        """The smallest valid value of `min_sites`."""
-        majority = len(self.graph) // 2 + 1
+        majority = super()._smallest_group
         needs_floor = self.is_secure and not (self.trusts_peers or self.is_private)
         return max(majority, secure_sums.FEWEST_SITES) if needs_floor else majority
 
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))
-
-    def _advice_on_loss(self, neighbor: int) -> str:
-        majority = self._smallest_group
-        others = self.graph.subgraph(self.graph.nodes - {neighbor})
-        remaining = nx.node_connected_component(others, self._node.site)
-        if self._gives_up or len(remaining) < majority:
-            return ""
-        return f" To continue without it, restart the other sites with --min_sites={majority}."
 
     def _record_absence(self, neighbor: int) -> None:
         """Does nothing, because the history of the membership has all absences."""

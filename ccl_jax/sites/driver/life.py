@@ -83,11 +83,6 @@ class Site:
         safeguards: Safeguards,
         call: history.Call | None = None,
     ) -> None:
-        if connection.min_sites is not None and not has_common_state:
-            raise ValueError(
-                "--min_sites requires a method with exact averages: tree-all-reduce, all-reduce or "
-                "diloco. Remove --min_sites; most gossip methods continue without a lost site anyway."
-            )
         connection = dataclasses.replace(connection, secure_sums=safeguards.is_masked)
         self.refusal = None if connection.trusts_peers else safeguards.risk()
         self._safeguards = safeguards
@@ -117,7 +112,9 @@ class Site:
         if has_common_state:
             self.neighbors = Group(self.node, graph, connection, log.note)
         else:
-            self.neighbors = Neighbors(self.node, graph, connection.patience_seconds, log.note)
+            self.neighbors = Neighbors(
+                self.node, graph, connection.patience_seconds, log.note, connection.min_sites
+            )
         self.neighbors.is_private = safeguards.is_private
         self.neighbors.trusts_peers = connection.trusts_peers
 
@@ -140,12 +137,14 @@ class Site:
                 yield self._wait_for_start(prepare)
             else:
                 self._log.write(f"Resuming the run {self._roster.run_id}.")
-                yield prepare(self._record.roster)
+                task = prepare(self._record.roster)
+                self._check_min_sites(task)
+                yield task
 
-    def wait_for_agreement(self, task: Task) -> None:
+    def wait_for_agreement(self) -> None:
         """Waits inside `joined` until the neighbours that training needs have this site's settings."""
         if self._connection.min_sites is None:
-            self.neighbors.wait_until_connected(may_drop_neighbors(task))
+            self.neighbors.wait_until_connected()
 
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
@@ -272,6 +271,8 @@ class Site:
             own.check_joined(entries)
             with self._announcing_errors():
                 task = prepare(entries)
+            with failures.refusing():
+                self._check_min_sites(task)
             check = functools.partial(
                 contributions.check,
                 connection=self._connection,
@@ -291,6 +292,14 @@ class Site:
                 "a new run instead, stop all sites and pass a new --workdir at every site."
             )
         return task
+
+    def _check_min_sites(self, task: Task) -> None:
+        is_supported = isinstance(self.neighbors, Group) or may_drop_neighbors(task)
+        if self._connection.min_sites is not None and not is_supported:
+            raise ValueError(
+                "This method cannot continue without a site, because a dropped message would bias its "
+                "result. Remove --min_sites, or use exact averages or gossip without compression."
+            )
 
     def _check_batch_size(self, task: Task) -> None:
         """Reports or refuses a change of the site's batch size since its last start."""

@@ -1,13 +1,9 @@
 """The exchange of a real site, and what it does when a neighbour fails.
 
-A site waits for a neighbour as long as the two are connected, however slow the neighbour is. If the
-neighbour has been away for longer than the patience since it last completed a step, there are
-two cases:
-
-  * A method that tolerates dropped messages continues without the neighbour, and readmits it when it
-    returns. A site that has lost all of its neighbours waits instead, because it has probably been cut
-    off itself, and would otherwise run ahead of the others. Of two sites, either continues alone.
-  * Any other method waits, unless all sites hold the same state; see `group`.
+A site waits for a neighbour as long as the two are connected, however slow the neighbour is. By default,
+it also waits for one that is away. With --min_sites, a method that tolerates dropped messages continues
+without a neighbour that has been away for longer than the patience since it last completed a step, if
+the `quorum` holds. It readmits the neighbour when it returns. For exact averages, see `group`.
 
 A neighbour that has announced a failure needs its operator. A site that would have to wait for it saves,
 passes the failure on and exits: after the patience, or at once if a restart cannot help. A `Refusal`
@@ -23,7 +19,7 @@ import enum
 import functools
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import networkx as nx
@@ -106,6 +102,7 @@ class Neighbors(Exchange):
       graph: All sites and their links.
       patience_seconds: How long to wait for a disconnected neighbour.
       note: Shows a line to the user.
+      min_sites: The number of connected sites that continue without the others; None waits.
 
     Attributes:
       process: The state of the node.
@@ -123,10 +120,12 @@ class Neighbors(Exchange):
         graph: nx.Graph,
         patience_seconds: float,
         note: Callable[[str], None],
+        min_sites: int | None = None,
     ) -> None:
         super().__init__(graph, [node.site])
         self._node, self.process, self._note = node, node.process, note
         self.patience_seconds = patience_seconds
+        self._gives_up, self._min_sites = min_sites is not None, int(min_sites or len(graph))
         self._next = self._awaited = Key(START, 0)
         self._noted_at = 0.0
         self._noted_states: list[_LinkState] | None = None
@@ -161,7 +160,7 @@ class Neighbors(Exchange):
 
         Args:
           run: Values that must be equal at all sites.
-          rejoining: None if training must not continue without a neighbour.
+          rejoining: None if the method does not tolerate dropped messages.
         """
         self._rejoining = rejoining
         for link in self.links.values():
@@ -184,19 +183,13 @@ class Neighbors(Exchange):
         self._wait_until_ready()
         return max((link.requested_step for link in self.links.values()), default=START)
 
-    def wait_until_connected(self, may_continue: bool) -> None:
-        """Waits for a connection to every neighbour, which shows that their settings are equal.
-
-        If training `may_continue` without a site, the wait for it ends with the patience.
-        """
+    def wait_until_connected(self) -> None:
+        """Waits for a connection to every neighbour, which shows that their settings are equal."""
         self.begin_waiting()
         for neighbor, link in self.links.items():
             while link.outages.instance is None:
-                if may_continue and self._is_overdue(link) and not self._is_cut_off():
-                    break
                 self.check_before_start()
-                if not may_continue:
-                    self.check_for_failures()
+                self.check_for_failures()
                 self._report_wait(neighbor)
                 time.sleep(0.05)
 
@@ -383,14 +376,16 @@ class Neighbors(Exchange):
             return None
 
     def _after_invalid_message(self, link: Link, problem: str, failure: Failure) -> None:
-        if self._rejoining is None:
+        if not self._has_quorum(without=[link.name]):
             self.leave(failure)
         self._note(f"warning: {problem}. Continuing without it.")
         link.drop()
 
     def _may_drop_at_end(self) -> bool:
-        """Whether this is the last step of a method that can continue without a neighbour."""
-        return self._rejoining is not None and self._next.step + 1 in (self._steps, self.end_step)
+        """Whether this is the last step of gossip that may continue without a neighbour."""
+        if self._rejoining is None or not self._gives_up:
+            return False
+        return self._next.step + 1 in (self._steps, self.end_step)
 
     @property
     def _steps(self) -> int:
@@ -440,7 +435,8 @@ class Neighbors(Exchange):
             self._report_wait(neighbor)
 
     @property
-    def _may_continue_without_sites(self) -> bool:
+    def _tolerates_absence(self) -> bool:
+        """Whether the method could continue without a site."""
         return self._rejoining is not None
 
     def _has_failed(self, link: Link) -> bool:
@@ -449,7 +445,7 @@ class Neighbors(Exchange):
             return False
         if failure is self._earlier_failure:
             return link.outages.exceed(min(self.patience_seconds, _RETRY_SECONDS))
-        will_continue = self._may_continue_without_sites and self.patience_seconds < math.inf
+        will_continue = self._gives_up and self.patience_seconds < math.inf
         return self._is_overdue(link) or (failure.is_final and not will_continue)
 
     def _leave_because_of(self, link: Link) -> None:
@@ -474,14 +470,31 @@ class Neighbors(Exchange):
 
     def _advice_on_loss(self, neighbor: int) -> str:
         """Returns further sentences for the note on a neighbour that is away."""
-        return ""
+        if not self._tolerates_absence:
+            return ""
+        if self._gives_up:
+            return " To continue without it, enough sites must be connected, all with --min_sites."
+        majority = self._smallest_group
+        others = self.graph.subgraph(self.graph.nodes - {neighbor})
+        if len(nx.node_connected_component(others, self._node.site)) < majority:
+            return ""
+        return f" To continue without it, restart the other sites with --min_sites={majority}."
+
+    @property
+    def _smallest_group(self) -> int:
+        """The smallest valid value of `min_sites`."""
+        return len(self.graph) // 2 + 1
 
     def _review(self, neighbor: int) -> None:
         """Decides whether to give up on a neighbour."""
         link = self.links[neighbor]
+        if self._rejoining:
+            self._report_links()
         if link.is_dropped:
             return
-        if (link.has_gap or self._is_overdue(link)) and not self._may_drop_at_end():
+        is_missing = link.has_gap or self._is_overdue(link)
+        may_drop = is_missing and self._has_quorum()
+        if is_missing and not (may_drop and self._may_drop_at_end()):
             self._raise_if_neighbor_finished()
         if link.has_gap and self._rejoining:
             link.drop()  # It is readmitted for the next step.
@@ -492,7 +505,7 @@ class Neighbors(Exchange):
             )
             self.process.warn(f"warning: {problem}")
             session.refuse(problem)
-        elif self._is_overdue(link) and self._rejoining and not self._is_cut_off():
+        elif self._is_overdue(link) and may_drop:
             link.drop()
             self._note(
                 f"warning: {link.name} has been away for more than {self.patience_seconds:g} seconds "
@@ -502,7 +515,9 @@ class Neighbors(Exchange):
 
     def _readmit(self, link: Link, step: int) -> None:
         """Uses the link to a neighbour that has returned from `step` on, which may be after the end."""
-        if self._rejoining and link.is_dropped and link.next_to_send is not None and step != START:
+        # Without --min_sites, a neighbour that has lost messages misses only the current step.
+        is_expected = link.next_to_send is not None or not self._gives_up
+        if self._rejoining and link.is_dropped and is_expected and step != START:
             if step < self._steps:
                 self._note(f"{link.name} is connected again at step {step + 1}.")
             self._offer_model(link, step, self._rejoining.get_model())
@@ -521,8 +536,17 @@ class Neighbors(Exchange):
     def _is_overdue(self, link: Link) -> bool:
         return link.outages.exceed(self.patience_seconds)
 
-    def _is_cut_off(self) -> bool:
-        return len(self.graph) > 2 and not self.process.connections()
+    def _report_links(self) -> None:
+        used = [x.name for x in self.links.values() if x.connection and not x.is_dropped]
+        if fields := self.process.quorum.update(self.process.name, used, self._min_sites):
+            self.process.report_links(**fields)
+
+    def _has_quorum(self, without: Collection[str] = ()) -> bool:
+        """Whether gossip may continue with the sites that are connected now."""
+        if self._rejoining is None or not self._gives_up:
+            return False
+        self._report_links()
+        return self.process.quorum.holds(self.process.name, without)
 
     def _raise_if_ended(self) -> None:
         if signal := self.stop():
