@@ -21,6 +21,7 @@ CELLS = [
     for _, flag, *cells in ROWS
     for column, cell in zip(COLUMNS, cells, strict=True)
 ]
+PRIVATE = "--dp_epsilon=3"
 
 
 def read(file):
@@ -51,7 +52,9 @@ def run(tmp_path, registries):
         if command == "train":
             argv = [*of_site("a"), "--agents=2", "--devices=1", "--partition=iid"]
             return {cli.run_main(train.main, train.DEFAULTS, None, argv)}, tmp_path / folder / "a"
-        sites = [[*of_site(x)[1:], f"--sites={tmp_path}/sites.toml", f"--name={x}"] for x in "ab"]
+        # Two sites need consent, unless the run is private.
+        connection = [f"--sites={tmp_path}/sites.toml", f"--trust_peers={PRIVATE not in flags}"]
+        sites = [[*of_site(x)[1:], *connection, f"--name={x}"] for x in "ab"]
         return set(real_sites.exit_codes_in_threads(sites)), tmp_path / folder / "a"
 
     return run

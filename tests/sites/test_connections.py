@@ -39,7 +39,9 @@ class Sites:
     def node(
         self, site, entries=None, key=None, listen=None, settings=None, is_check=False, proxy=None
     ):
-        links = {other: Link(self.entries[other].name) for other in self.graph[site]}
+        links = {
+            other: Link(self.entries[other].name, is_trusted=True) for other in self.graph[site]
+        }
         roster = Roster(len(self.entries), lambda entry: True)
         process = Process(
             self.entries[site].name, settings or {}, roster, links, self.notes.append, is_check

@@ -1,4 +1,7 @@
-"""Differential privacy at real sites: secret noise, and no step that spends its budget twice."""
+"""Differential privacy at real sites: secret noise, and no step that spends its budget twice.
+
+The sites give no consent, so these tests also check that their messages are declared as private.
+"""
 
 import shutil
 
@@ -12,14 +15,21 @@ from ccl_jax.sites.driver import ending
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step.site_step import SiteStep
+from ccl_jax.sites.images import description
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
-from tests.support.digits_of_sites import COMMON
+from tests.support.digits_of_sites import COMMON, GOSSIP
 from tests.support.real_sites import flags_of
 
 pytest.importorskip("dp_accounting")
 
 PRIVATE = (*COMMON, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
+# The names of the sites, and their flags.
+SETUPS = {
+    "gossip": ("ab", (*PRIVATE, GOSSIP)),
+    "plain": ("ab", PRIVATE),
+    "masked": ("abc", PRIVATE),
+}
 
 
 def restart_after_a_crash(monkeypatch, loses_directory):
@@ -41,9 +51,9 @@ def sent(monkeypatch):
     """The site, name and content of every message."""
     messages, send = [], Neighbors.send
 
-    def record(self, name, outgoing):
+    def record(self, name, outgoing, *protection):
         messages.extend((edge[0], name, value) for edge, (_, value) in outgoing.items())
-        return send(self, name, outgoing)
+        return send(self, name, outgoing, *protection)
 
     monkeypatch.setattr(Neighbors, "send", record)
     return messages
@@ -62,9 +72,12 @@ def test_the_noise_of_real_sites_does_not_follow_from_the_seed(digits, tmp_path)
     assert not np.isclose(*kernels, rtol=0, atol=1e-7).any()
 
 
-@pytest.mark.parametrize("loses_directory", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_no_step_reads_the_images_twice(loses_directory, digits, tmp_path, monkeypatch):
-    data, take_step, steps_with_data = digits("ab"), SiteStep.__call__, []
+@pytest.mark.slow_except("gossip-False", "masked-False")
+@pytest.mark.parametrize("loses_directory", [False, True])
+@pytest.mark.parametrize("setup", SETUPS)
+def test_no_step_reads_the_images_twice(setup, loses_directory, digits, tmp_path, monkeypatch):
+    names, flags = SETUPS[setup]
+    data, take_step, steps_with_data = digits(names), SiteStep.__call__, []
 
     def crash_after_step_five(self, state, item):
         result = take_step(self, state, item)
@@ -76,18 +89,16 @@ def test_no_step_reads_the_images_twice(loses_directory, digits, tmp_path, monke
 
     monkeypatch.setattr(SiteStep, "__call__", crash_after_step_five)
     restart_after_a_crash(monkeypatch, loses_directory)
-    real_sites.write_site_file(tmp_path, "ab")
-    real_sites.run_in_threads([[*PRIVATE, *flags_of(name, data, tmp_path)] for name in "ab"])
+    real_sites.write_site_file(tmp_path, names)
+    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in names])
     assert len(set(steps_with_data)) == len(steps_with_data) >= 9
     assert steps_with_data[-1] == 11
 
 
 @pytest.mark.parametrize("shares", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, sent):
-    data, flags = (
-        digits("ab"),
-        [*PRIVATE, "--epochs=3", "--eval_every=1", f"--dp_share_scores={shares}"],
-    )
+    data, flags = digits("ab"), [*PRIVATE, GOSSIP, "--epochs=3", "--eval_every=1"]
+    flags += [f"--dp_share_scores={shares}", f"--trust_peers={shares}"]
     real_sites.write_site_file(tmp_path, "ab")
     real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
     a, b = (RunDirectory(tmp_path / name).summary() for name in "ab")
@@ -105,11 +116,21 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
 
 
+def test_sharing_scores_needs_consent(digits, tmp_path):
+    data, flags = digits("ab"), [*PRIVATE, "--dp_share_scores"]
+    real_sites.write_site_file(tmp_path, "ab")
+    with pytest.raises(ValueError, match=r"With --dp_share_scores, .* --trust_peers"):
+        real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
+
+
+@pytest.mark.slow_except("gossip-0-False", "gossip-0-True", "gossip-5-True", "masked-5-True")
 @pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
+@pytest.mark.parametrize("setup", SETUPS)
 def test_the_feature_mean_is_released_once(
-    crash_step, loses_directory, digits, tmp_path, monkeypatch
+    setup, crash_step, loses_directory, digits, tmp_path, monkeypatch
 ):
-    take_step, total, crashed, released = SiteStep.__call__, Neighbors.total, [], []
+    names, flags = SETUPS[setup]
+    take_step, total, crashed, released = SiteStep.__call__, description.total_of_all_sites, [], []
 
     def crash_once(self, state, item):
         if self._exchange.here == (1,) and int(state.step) == crash_step and not crashed:
@@ -117,18 +138,19 @@ def test_the_feature_mean_is_released_once(
             raise RuntimeError("crash")
         return take_step(self, state, item)
 
-    def record(self, name, values, **options):
-        if name == "feature mean" and 1 in values and values[1][0].any():
+    def record(exchange, name, values, *protection):
+        is_sent = isinstance(exchange, Neighbors)  # A site first rehearses alone.
+        if is_sent and name == "feature mean" and 1 in values and values[1][0].any():
             released.append(values[1][1].tolist())
-        return total(self, name, values, **options)
+        return total(exchange, name, values, *protection)
 
     monkeypatch.setattr(SiteStep, "__call__", crash_once)
-    monkeypatch.setattr(Neighbors, "total", record)
+    monkeypatch.setattr(description, "total_of_all_sites", record)
     restart_after_a_crash(monkeypatch, loses_directory)
-    data, model = digits("ab"), digits_of_sites.save_network(tmp_path / "network", seed=1)
-    flags = [*PRIVATE, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20"]
-    real_sites.write_site_file(tmp_path, "ab")
-    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in "ab"])
+    data, model = digits(names), digits_of_sites.save_network(tmp_path / "network", seed=1)
+    flags = [*flags, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20"]
+    real_sites.write_site_file(tmp_path, names)
+    real_sites.run_in_threads([[*flags, *flags_of(name, data, tmp_path)] for name in names])
     assert crashed and released == [[100, 1]]
     a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12)[".kept['centre']"] for x in "ab")
     assert a.any()
@@ -157,7 +179,9 @@ def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path,
 
 def test_a_site_that_missed_the_end_sees_only_its_own_scores(digits, tmp_path, monkeypatch):
     data, write_state = digits("ab"), SiteCheckpoints._write_state
-    flags = {name: [*PRIVATE, "--patience=60", *flags_of(name, data, tmp_path)] for name in "ab"}
+    flags = {
+        name: [*PRIVATE, GOSSIP, "--patience=60", *flags_of(name, data, tmp_path)] for name in "ab"
+    }
 
     def fail_at_b(self, place, arrays):
         if self.path.parent.name == "b" and arrays[".step"] == 12:

@@ -12,14 +12,15 @@ from ccl_jax.sites._transport.session import Session
 from ccl_jax.sites.driver.neighbors import Neighbors
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
-from tests.support.digits_of_sites import COMMON, MANY_STEPS, assert_same_run, simulate
+from tests.support.digits_of_sites import COMMON, GOSSIP, MANY_STEPS, assert_same_run, simulate
 from tests.support.main_methods import MAIN_METHODS
-from tests.support.real_sites import Processes, flags_of
+from tests.support.real_sites import Processes, flags_of, trusting_flags_of
 
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 COMPRESSED = ("--algorithm=choco-sgd", "--compression=top-k:0.3", "--gossip_rate=0.3")
 FINE_TUNED = (*CCL, "--train=last:1", "--model=hub:NETWORK")
 RUNS = {
+    "masked": (),
     **MAIN_METHODS,
     "dpa": ("--algorithm=dpa", *CCL),
     "relaysgd": ("--algorithm=relaysgd", "--topology=chain", *CCL),
@@ -43,6 +44,7 @@ RUNS = {
         "--lr=0.02",
     ),
 }
+WITHOUT_CONSENT = ("masked", "recommended", "tree-all-reduce")
 
 
 def with_network(flags, folder):
@@ -56,23 +58,25 @@ def summary_of(folder):
     return RunDirectory(folder).summary()
 
 
-@pytest.mark.slow_except("abcd-default", "abcd-ccl", "abcd-recommended")
-@pytest.mark.parametrize("flags", RUNS.values(), ids=RUNS)
+@pytest.mark.slow_except("abcd-masked", "abcd-default", "abcd-ccl", "abcd-recommended")
+@pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("names", ["abcd", "abcde"])
-def test_real_sites_equal_the_simulation(names, flags, digits, tmp_path):
-    data, flags = digits(names), [*with_network(flags, tmp_path), "--epochs=2", "--eval_every=1"]
+def test_real_sites_equal_the_simulation(names, run, digits, tmp_path):
+    data = digits(names)
+    flags = [*with_network(RUNS[run], tmp_path), "--epochs=2", "--eval_every=1"]
+    own_flags = flags_of if run in WITHOUT_CONSENT else trusting_flags_of
     assert simulate(data, tmp_path / "simulated", *flags) == 0
     real_sites.write_site_file(tmp_path, names)
-    real_sites.run_in_threads([[*COMMON, *flags, *flags_of(x, data, tmp_path)] for x in names])
+    real_sites.run_in_threads([[*COMMON, *flags, *own_flags(x, data, tmp_path)] for x in names])
     assert_same_run(tmp_path / "simulated", tmp_path, names)
     assert all(summary_of(tmp_path / name)["complete"] for name in names)
 
 
 def test_each_site_decides_whether_it_personalizes(digits, tmp_path):
-    data, flags = digits("abc"), ["--epochs=1"]
+    data, flags = digits("abc"), [GOSSIP, "--epochs=1"]
     assert simulate(data, tmp_path / "simulated", *flags, "--personalize") == 0
     real_sites.write_site_file(tmp_path, "abc")
-    by_site = [[*COMMON, *flags, *flags_of(x, data, tmp_path)] for x in "abc"]
+    by_site = [[*COMMON, *flags, *trusting_flags_of(x, data, tmp_path)] for x in "abc"]
     by_site[0].append("--personalize")
     real_sites.run_in_threads(by_site)
     assert "personalization" not in summary_of(tmp_path / "b")
@@ -89,7 +93,7 @@ def test_each_site_decides_whether_it_personalizes(digits, tmp_path):
 def test_a_finished_run_is_extended_from_its_directories_alone(digits, tmp_path, capsys):
     data, flags = digits("abc"), [*COMPRESSED, "--schedule=constant"]
     real_sites.write_site_file(tmp_path, "abc", graph='edges = [["c", "a"], ["b", "a"]]')
-    first = [[*COMMON, *flags, "--epochs=1", *flags_of(x, data, tmp_path)] for x in "abc"]
+    first = [[*COMMON, *flags, "--epochs=1", *trusting_flags_of(x, data, tmp_path)] for x in "abc"]
     real_sites.run_in_threads(first)
     real_sites.run_in_threads(
         [[f"--workdir={tmp_path / x}", "--resume", "--epochs=2"] for x in "abc"]
@@ -120,7 +124,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     data = digits("ab")
     real_sites.write_site_file(tmp_path, "ab")
     flags = [*COMMON, *with_network(FINE_TUNED, tmp_path), "--epochs=1", "--final_merge"]
-    real_sites.run_in_threads([[*flags, *flags_of(x, data, tmp_path)] for x in "ab"])
+    real_sites.run_in_threads([[*flags, *trusting_flags_of(x, data, tmp_path)] for x in "ab"])
 
     found = {names[x.label.name] if isinstance(x, frames.Chunk) else x.kind.name for x in sent}
     page = (Path(__file__).parents[2] / "docs/site_reference.md").read_text()
@@ -146,7 +150,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "best model",
         "result steps",
     }
-    only_otherwise |= {"sum over sites", "SUM", "public keys"}
+    only_otherwise |= {"sum over sites", "SUM", "public keys", "contributions"}
     only_otherwise |= set(re.findall(r"`(masked [^`]+)`", first_cells))
     found.add("ALIVE")  # A fast run can end before the first one.
     assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
@@ -189,7 +193,7 @@ def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
             "--patience=0.5",
             MANY_STEPS,
             "--epochs=16",
-            *flags_of(x, data, tmp_path),
+            *trusting_flags_of(x, data, tmp_path),
         ]
         for x in "abc"
     }
@@ -227,7 +231,7 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
     with Processes(tmp_path) as sites:
         for name in "abcd":
             flags = [*COMMON, *CCL, MANY_STEPS, "--patience=0.5", "--final_merge"]
-            sites.start(name, [*flags, *flags_of(name, data, tmp_path)])
+            sites.start(name, [*flags, *trusting_flags_of(name, data, tmp_path)])
         sites.wait_until(lambda: sites.step("a") >= 50)
         sites.kill("a")
         del sites.running["a"]
@@ -253,7 +257,7 @@ def test_restarts_within_the_patience_or_of_waiting_methods_lose_nothing(flags, 
 
         def start(names):
             for name in names:
-                sites.start(name, [*COMMON, *flags, *flags_of(name, data, tmp_path)])
+                sites.start(name, [*COMMON, *flags, *trusting_flags_of(name, data, tmp_path)])
 
         start("abc")
         # One site; two neighbours at once, of which one is interrupted; and all sites.
@@ -275,7 +279,10 @@ def test_restarts_within_the_patience_or_of_waiting_methods_lose_nothing(flags, 
 def test_a_waiting_method_explains_a_lost_directory(digits, tmp_path):
     data = digits("ab")
     real_sites.write_site_file(tmp_path, "ab")
-    flags = {x: [*COMMON, *COMPRESSED, "--epochs=1000", *flags_of(x, data, tmp_path)] for x in "ab"}
+    flags = {
+        x: [*COMMON, *COMPRESSED, "--epochs=1000", *trusting_flags_of(x, data, tmp_path)]
+        for x in "ab"
+    }
     with Processes(tmp_path) as sites:
         for name in "ab":
             sites.start(name, flags[name])

@@ -18,11 +18,11 @@ from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.images import site_runs
 from experiments import compare, export, predict, site
 from tests.support import digits_of_sites, real_sites
-from tests.support.digits_of_sites import COMMON, assert_same_run, simulate
-from tests.support.real_sites import Processes, flags_of
+from tests.support.digits_of_sites import COMMON, GOSSIP, assert_same_run, simulate
+from tests.support.real_sites import Processes, trusting_flags_of
 
 ROOT = Path(__file__).parents[2]
-SHORT = (*COMMON, "--epochs=2", "--batch_size=20", "--patience=0.2")
+SHORT = (*COMMON, GOSSIP, "--epochs=2", "--batch_size=20", "--patience=0.2")
 CHAIN = 'edges = [["a", "b"], ["b", "c"]]'
 
 
@@ -56,7 +56,9 @@ def original(tmp_path_factory):
         # A long patience, because a busy machine may connect slowly. The sites then leave at once.
         patch.setattr("ccl_jax.sites.driver.ending.Ending.stay.__defaults__", (True,))
         patch.setattr("ccl_jax.sites.driver.ending._FAREWELL_SECONDS", 0.2)
-        flags = [[*SHORT, "--patience=60", *flags_of(x, folder / "data", folder)] for x in "abc"]
+        flags = [
+            [*SHORT, "--patience=60", *trusting_flags_of(x, folder / "data", folder)] for x in "abc"
+        ]
         real_sites.run_in_threads(flags)
     return folder
 
@@ -67,7 +69,7 @@ def folder(original, tmp_path):
 
 
 def command(name, folder, *flags):
-    return [*SHORT, "--patience=60", *flags_of(name, folder / "data", folder), *flags]
+    return [*SHORT, "--patience=60", *trusting_flags_of(name, folder / "data", folder), *flags]
 
 
 def test_a_site_that_missed_the_end_fetches_the_consensus_model(folder, capsys):
@@ -102,9 +104,8 @@ def test_exports_are_named_for_the_model_that_they_hold(folder):
         return np.load(folder / name / f"export/{stem}.npz")["params/Dense_0/kernel"]
 
     sites_file = f"--sites={folder / 'sites.toml'}"
-    assert (
-        simulate(folder / "data", folder / "all", "--epochs=2", "--batch_size=20", sites_file) == 0
-    )
+    flags = (GOSSIP, "--epochs=2", "--batch_size=20", sites_file)
+    assert simulate(folder / "data", folder / "all", *flags) == 0
     kernels = Checkpoints(folder / "all/checkpoints").arrays(10)[".params['Dense_0']['kernel']"]
     np.testing.assert_array_equal(exported("a", "consensus"), exported("b", "consensus"))
     # The order of the sum differs.
@@ -171,7 +172,7 @@ def test_only_a_finished_run_is_served(folder, capsys):
 def test_the_check_finds_what_only_the_start_would(mistake, digits, tmp_path):
     data = digits("ab")
     real_sites.write_site_file(tmp_path, "ab")
-    flags = {x: [*COMMON, "--check", *flags_of(x, data, tmp_path)] for x in "ab"}
+    flags = {x: [*COMMON, "--check", *trusting_flags_of(x, data, tmp_path)] for x in "ab"}
     if mistake == "spelling":
         arrays = dict(np.load(data / "b.npz"))
         np.savez(data / "b.npz", **arrays | {"class_names": np.char.upper(arrays["class_names"])})
@@ -210,7 +211,11 @@ def unpack(release, tmp_path):
 
 
 def resume(name, folder):
-    return [*flags_of(name, folder / "data", folder), f"--key={folder / name}.key", "--resume"]
+    return [
+        *trusting_flags_of(name, folder / "data", folder),
+        f"--key={folder / name}.key",
+        "--resume",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -231,6 +236,13 @@ def test_a_stored_run_ends_as_it_did_in_its_release(release, consensus_loss, loc
         assert summary["local_loss_mean"] == pytest.approx(local_loss, abs=1e-4)
 
 
+def test_a_stored_run_without_masks_continues_only_with_consent(tmp_path):
+    stored = unpack("e3ae6277", tmp_path)
+    with pytest.raises(ValueError, match=r"a run that began without masks.*--trust_peers"):
+        real_sites.run_in_threads([[*resume(name, stored), "--notrust_peers"] for name in "abc"])
+    assert ccl_jax.load_run(stored / "b").step == 12
+
+
 def test_a_run_that_49ae896d_stored_refuses_changed_labels(tmp_path):
     stored = unpack("49ae896d", tmp_path)
     correct_one_label(stored / "data/a.npz")
@@ -240,9 +252,12 @@ def test_a_run_that_49ae896d_stored_refuses_changed_labels(tmp_path):
 
 @pytest.mark.slow
 def test_a_site_whose_last_checkpoint_fails_repeats_its_steps_exactly(digits, tmp_path):
-    data, settings = digits("abc"), ["--epochs=2", "--checkpoint_every=0"]
+    data, settings = digits("abc"), [GOSSIP, "--epochs=2", "--checkpoint_every=0"]
     real_sites.write_site_file(tmp_path, "abc", graph=CHAIN)
-    flags = {x: [*COMMON, *settings, "--patience=inf", *flags_of(x, data, tmp_path)] for x in "abc"}
+    flags = {
+        x: [*COMMON, *settings, "--patience=inf", *trusting_flags_of(x, data, tmp_path)]
+        for x in "abc"
+    }
     (tmp_path / "c").mkdir()
     (tmp_path / "c/checkpoints").write_text("A file in the place of the folder.")
     with Processes(tmp_path) as sites:

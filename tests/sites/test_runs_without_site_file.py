@@ -26,7 +26,9 @@ def unpack(archive, tmp_path):
 
 def resume(names, data, folder, *flags):
     real_sites.write_site_file(folder, names)
-    real_sites.run_in_threads([[*real_sites.flags_of(x, data, folder), *flags] for x in names])
+    real_sites.run_in_threads(
+        [[*real_sites.trusting_flags_of(x, data, folder), *flags] for x in names]
+    )
     return [RunDirectory(folder / name).summary() for name in names]
 
 

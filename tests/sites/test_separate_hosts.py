@@ -22,8 +22,8 @@ from ccl_jax.data import datasets, partition
 from ccl_jax.runs.directory import RunDirectory
 from experiments.benchmark import separate_hosts
 from tests.support import real_sites
-from tests.support.digits_of_sites import assert_same_run
-from tests.support.real_sites import Processes, flags_of
+from tests.support.digits_of_sites import GOSSIP, assert_same_run
+from tests.support.real_sites import Processes, trusting_flags_of
 
 needs_hosts = pytest.mark.skipif(
     not separate_hosts.is_supported(),
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.slow, needs_hosts]
 
 PORT = 9911
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
-DIGITS = ("--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
+DIGITS = (GOSSIP, "--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
 # Equality with the simulation does not depend on the model, and this one halves the time of a site.
 SMALL_MODEL = "--model=mlp"
 # These runs take many steps, so optimized code saves more time than its compilation costs.
@@ -85,7 +85,7 @@ class Ring(Processes):
 
     def start_sites(self, names, flags):
         for name in names:
-            own = flags_of(name, self.folder / "data", self.folder)
+            own = trusting_flags_of(name, self.folder / "data", self.folder)
             self.start(name, [*flags, *own], [*self.hosts[name].prefix, *OPTIMIZED])
 
     def simulate(self, flags):
@@ -187,7 +187,9 @@ def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path, mea
     """A round takes longer than the delay of a link, by an amount that depends on TCP and load."""
     gossip = seconds_per_round((), 1, tmp_path / "gossip")
     ccl = seconds_per_round(CCL, 2, tmp_path / "ccl")
-    tree = seconds_per_round(("--algorithm=tree-all-reduce",), 4, tmp_path / "tree")
+    tree = seconds_per_round(
+        ("--algorithm=tree-all-reduce", "--nosecure_sums"), 4, tmp_path / "tree"
+    )
     # One round more or less in any method would change its time per round by at least a fifth.
     if measure:
         assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)

@@ -41,6 +41,7 @@ def test_its_command_has_the_exit_codes_that_the_unit_expects(unit, tmp_path, mo
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     real_sites.write_site_file(tmp_path, ["berlin", "oslo"])
     small = ["--model=digits-cnn", "--image_size=8", "--epochs=100000", "--nofigures"]
+    small.append("--trust_peers")  # There are only two sites.
 
     def start(name):
         command = shlex.split(service["ExecStart"].replace("berlin", name))

@@ -224,7 +224,8 @@ def test_the_command_equals_its_simulation(name, digits, tmp_path, computed_leng
     assert computed_lengths == {3, 16}
     real_sites.write_site_file(tmp_path, "ab")
     a, b = (
-        [*digits_of_sites.COMMON, *flags, *real_sites.flags_of(x, data, tmp_path)] for x in "ab"
+        [*digits_of_sites.COMMON, *flags, *real_sites.trusting_flags_of(x, data, tmp_path)]
+        for x in "ab"
     )
     real_sites.run_in_threads([a, [*b, "--site_batch_size=3"]])
     digits_of_sites.assert_same_run(simulated, tmp_path, "ab")

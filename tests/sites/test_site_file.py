@@ -111,6 +111,7 @@ MISTAKES = {
     ),
     "connect": (lambda text: f'edges = [["oslo", "lyon"]]\n{text}', [*BERLIN, "--check"]),
     "lyon is unreachable at": (str, [*BERLIN, "--check", "--patience=0"]),
+    "pass --trust_peers at every site": (str, [*BERLIN, "--check", "--algorithm=dsgd"]),
 }
 
 

@@ -30,6 +30,7 @@ CASES = {
     "one neighbour and sign": {**CCL, **TOP_K, "compression": "sign", "cross_neighbors": 1},
     # SOAP amplifies rounding errors in proportion to its rate. test_real_sites.py uses the full rate.
     "recommended": recommended_preset.RELATIVE | {"lr": 0.003},
+    "masked": {"algorithm": "tree-all-reduce", "secure_sums": True},
     "two agents per site": {**CCL, "agents": 2, "topology": "circulant:1,3"},
     "sign": {**TOP_K, "compression": "sign"},
     "int8 from zero": {**TOP_K, "compression": "int8", "compression_start": "zero"},
@@ -73,13 +74,13 @@ CASES = {
 class Recording(Clocked):
     """Also counts the bytes of the payloads by name."""
 
-    def __init__(self, graph):
+    def __init__(self, graph, is_secure=False):
         super().__init__(graph)
-        self.bytes = collections.Counter()
+        self.is_secure, self.bytes = is_secure, collections.Counter()
 
-    def send(self, name, outgoing):
+    def send(self, name, outgoing, *protection):
         self.bytes[name] += sum(len(format.encode(x)) for format, x in outgoing.values())
-        return super().send(name, outgoing)
+        return super().send(name, outgoing, *protection)
 
 
 def prepare(data, **settings):
@@ -95,12 +96,16 @@ def prepare(data, **settings):
     return site_runs.build_for(config, own, known, False, description.make_plan(known))
 
 
-@pytest.mark.slow_except("qg-dsgdm-n", "ccl", "recommended", "compression and local steps")
+@pytest.mark.slow_except(
+    "qg-dsgdm-n", "ccl", "masked", "recommended", "compression and local steps"
+)
 @pytest.mark.parametrize("settings", CASES.values(), ids=CASES)
 def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(settings, digits):
     run = prepare(digits("abcd"), **settings)
     site_of_agent = run.data.sites.of_agents
-    exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
+    exchange = Recording(
+        graph_of_sites(run.network.topology, site_of_agent), run.config.secure_sums
+    )
     feed, found = trainer.make_feed(run), trainer.first_state(run)
     step, stacked_step = (
         SiteStep(make_program(run, feed), site_of_agent, exchange, found),

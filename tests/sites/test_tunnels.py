@@ -138,8 +138,14 @@ def test_a_site_without_a_direct_route_trains_through_squid_and_survives_a_cut(d
         as_nobody = [*gateway.prefix, "unshare", "--map-user=65534", "--map-group=65534"]
         with running_squid(f"{gateway.address}:3128", a.address, as_nobody) as access_log:
             for name, host in (("a", a), ("b", b)):
-                own = [*real_sites.flags_of(name, data, tmp_path), *flags[name], "--epochs=30"]
-                sites.start(name, [*digits_of_sites.COMMON, *own], host.prefix)
+                own = [
+                    *real_sites.trusting_flags_of(name, data, tmp_path),
+                    *flags[name],
+                    "--epochs=30",
+                ]
+                sites.start(
+                    name, [*digits_of_sites.COMMON, digits_of_sites.GOSSIP, *own], host.prefix
+                )
             sites.wait_until(lambda: b.bytes_sent > 100_000, 300)
             log = tmp_path / "b/site.log"
             before, b.is_cut, began = log.read_text().count("Disconnected"), True, time.monotonic()
@@ -159,7 +165,12 @@ def test_a_site_trains_through_squid_and_its_password_is_written_nowhere(
     data, (address,) = digits("ab"), free_addresses(1)
     real_sites.write_site_file(tmp_path, "ab", [address, None])
     a, b = (
-        [*digits_of_sites.COMMON, "--epochs=1", *real_sites.flags_of(x, data, tmp_path)]
+        [
+            *digits_of_sites.COMMON,
+            digits_of_sites.GOSSIP,
+            "--epochs=1",
+            *real_sites.trusting_flags_of(x, data, tmp_path),
+        ]
         for x in "ab"
     )
     flag = f"--proxy=http://anna:{ENCODED_PASSWORD}@{squid[0]}"

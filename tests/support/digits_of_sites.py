@@ -33,6 +33,7 @@ SITES = {
 TESTS = 10
 
 COMMON = ("--dataset=npz", "--model=mlp", "--noprogress", "--nofigures", "--checkpoint_every=1")
+GOSSIP = "--algorithm=qg-dsgdm-n"
 # 25 steps per epoch, for tests that interrupt a run at a certain step.
 MANY_STEPS = "--batch_size=4"
 

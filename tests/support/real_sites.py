@@ -45,6 +45,11 @@ def flags_of(name, data, folder):
     return [f"--sites={folder / 'sites.toml'}", *own]
 
 
+def trusting_flags_of(name, data, folder):
+    """Like `flags_of`, with the consent that gossip, compression and two sites need."""
+    return [*flags_of(name, data, folder), "--trust_peers"]
+
+
 def run_in_threads(flags_by_site):
     """Runs experiments.site for each list of flags, without the cost of importing JAX again."""
 

@@ -8,7 +8,7 @@ STEPS, EPOCHS = 24, 8
 PATIENCE_SECONDS = 0.25
 
 METHODS = {
-    "continues": {"lambda_m": 0.1, "lambda_d": 0.1},
+    "continues": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1},
     "waits": {"algorithm": "choco-sgd", "compression": "top-k:0.3", "gossip_rate": 0.3},
     "exact": {"algorithm": "tree-all-reduce"},
     "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0},
@@ -63,6 +63,10 @@ class Plan:
     @property
     def fewest_sites(self) -> int:
         return max(len(self.names) // 2 + 1, 3 * self.secure_sums)
+
+    @property
+    def needs_consent(self) -> bool:
+        return not self.secure_sums and self.method != "private"
 
 
 def draw(seed: int) -> Plan:

@@ -158,7 +158,11 @@ class ProgramSchedule(Schedule):
         if call.label:
             graph = ccl_jax.graphs.make(plan.topology, len(plan.names))
             result = ccl_jax.sum_over_sites(
-                summand(name, call), topology=graph, label=call.label, **place
+                summand(name, call),
+                topology=graph,
+                label=call.label,
+                trust_peers=len(plan.names) == 2,
+                **place,
             )
         else:
             try:
@@ -191,5 +195,6 @@ class ProgramSchedule(Schedule):
             progress=False,
             devices=1,
             serve=serve,
+            trust_peers=True,
             **place,
         )

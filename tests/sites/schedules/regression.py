@@ -11,7 +11,9 @@ from ccl_jax.data import feeds
 from ccl_jax.sites._transport import frames
 from tests.sites.schedules.plan import LOW_BIT_METHODS, STEPS
 
-BATCH_SIZE, MOMENTUM = 8, 0.8
+# With these sizes, any three sites satisfy the floor of a masked total.
+SIZES = {"a": 144, "b": 18, "c": 102, "d": 54, "e": 72}
+BATCH_SIZE, MOMENTUM = 48, 0.8
 
 # The steps per update with the feature "accumulates", and the step from which a site asks to stop.
 ACCUMULATED_STEPS, STOP_STEP = 5, 13
@@ -30,8 +32,7 @@ def learning_rate(step):
 def data_of(name, version):
     """The sites differ in size. Version 1 has a corrected target, and version 2 lacks an example."""
     random = np.random.default_rng(ord(name))
-    size = (24, 3, 17, 9, 12)["abcde".index(name)]
-    x = random.normal(size=(size, 3)).astype(np.float32)
+    x = random.normal(size=(SIZES[name], 3)).astype(np.float32)
     y = x @ random.normal(size=3).astype(np.float32)
     y[0] += version == 1
     return (x[:-1], y[:-1]) if version == 2 else (x, y)
@@ -47,7 +48,9 @@ def program(method, topology, sites, feature, secure_sums=False):
         "exact": exact,
         "private": exact
         | {
-            "privacy": ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=24)
+            "privacy": ccl_jax.privacy.Mechanism(
+                noise_multiplier=1.0, steps=STEPS, dataset_size=144
+            )
         },
         "int8": exact | {"compression": "int8"},
         "diloco": exact

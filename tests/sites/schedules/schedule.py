@@ -62,16 +62,16 @@ class Truth:
 
 def write_data(path: Path, name: str, version: int) -> None:
     """Version 1 has a corrected label, and version 2 lacks one image."""
-    images = np.random.default_rng(ord(name)).integers(0, 256, (30, 2, 2, 1), np.uint8)
-    labels = np.arange(30) % 2
+    images = np.random.default_rng(ord(name)).integers(0, 256, (36, 2, 2, 1), np.uint8)
+    labels = np.arange(36) % 2
     labels[6] ^= version == 1
-    end = 29 if version == 2 else 30
+    end = 35 if version == 2 else 36
     train = {"train_images": images[6:end], "train_labels": labels[6:end]}
     np.savez(path, test_images=images[:6], test_labels=labels[:6], **train)
 
 
 def settings_of(plan: Plan) -> dict:
-    common = {"dataset": "npz", "model": "mlp", "epochs": EPOCHS, "batch_size": 8, "eval_every": 4}
+    common = {"dataset": "npz", "model": "mlp", "epochs": EPOCHS, "batch_size": 10, "eval_every": 4}
     common |= {"quiet": True, "figures": False, "checkpoint_every": plan.checkpoint_every}
     common["secure_sums"] = plan.secure_sums
     return (
@@ -294,6 +294,7 @@ class Schedule:
         connecting = {"sites": str(self.folder / "sites.toml"), "name": name, "serve": is_serving}
         connecting |= {"key": str(self.folder / f"{name}.key"), "patience": self.plan.patience}
         connecting |= {"min_sites": self._min_sites} if self._min_sites else {}
+        connecting["trust_peers"] = self.plan.needs_consent
         life = self.lives[name] = Life(name, self.versions[name], is_serving)
 
         def run() -> None:
