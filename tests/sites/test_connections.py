@@ -48,8 +48,8 @@ class Sites:
         )
         return Node(entries or self.entries, site, key or self.keys[site], process, listen, proxy)
 
-    def neighbors(self, node, patience=60, rejoining=None):
-        neighbors = Neighbors(node, self.graph, patience, self.notes.append)
+    def neighbors(self, node, patience=60, rejoining=None, min_sites=None):
+        neighbors = Neighbors(node, self.graph, patience, self.notes.append, min_sites)
         neighbors.start({}, rejoining)
         return neighbors
 
@@ -271,8 +271,9 @@ def test_a_site_that_is_started_twice_is_named(monkeypatch):
 def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
     sites = Sites()
     with sites.node(0) as honest, sites.node(1) as faulty:
-        rejoining = Rejoining(10, 1, list) if tolerates_loss else None
-        receiver, sender = sites.neighbors(honest, rejoining=rejoining), sites.neighbors(faulty)
+        min_sites = 1 if tolerates_loss else None
+        receiver = sites.neighbors(honest, rejoining=Rejoining(10, 1, list), min_sites=min_sites)
+        sender = sites.neighbors(faulty)
         nan = np.full(3, np.nan, np.float32)
         sender.begin_step(0)
         sender.swap("x", {(1, 0): (Arrays((Spec.of(nan),)), [nan])}, {})
@@ -296,7 +297,7 @@ class Ring(Sites):
 
     def train(self, node, before_step=lambda neighbors, step: None):
         model = [np.array([node.site], np.float32)]
-        neighbors, step = self.neighbors(node, 0.2, Rejoining(60, 8, lambda: model)), 0
+        neighbors, step = self.neighbors(node, 0.2, Rejoining(60, 8, lambda: model), min_sites=3), 0
         while step < 60:
             before_step(neighbors, step)
             try:
@@ -348,7 +349,7 @@ def test_a_sum_is_repeated_if_a_site_is_lost_during_it():
         node.__exit__(None, None, None)
 
     def count_sites(node):
-        neighbors = ring.neighbors(node, 0.2, Rejoining(1, 8, list))
+        neighbors = ring.neighbors(node, 0.2, Rejoining(1, 8, list), min_sites=3)
         neighbors.begin_step(0)
         return int(neighbors.total("sites", {node.site: [np.array(1)]})[0])
 

@@ -191,6 +191,7 @@ def test_a_killed_site_rejoins_with_an_empty_directory(digits, tmp_path):
             *COMMON,
             *CCL,
             "--patience=0.5",
+            "--min_sites=2",
             MANY_STEPS,
             "--epochs=16",
             *trusting_flags_of(x, data, tmp_path),
@@ -230,7 +231,7 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
     real_sites.write_site_file(tmp_path, "abcd")
     with Processes(tmp_path) as sites:
         for name in "abcd":
-            flags = [*COMMON, *CCL, MANY_STEPS, "--patience=0.5", "--final_merge"]
+            flags = [*COMMON, *CCL, MANY_STEPS, "--patience=0.5", "--min_sites=3", "--final_merge"]
             sites.start(name, [*flags, *trusting_flags_of(name, data, tmp_path)])
         sites.wait_until(lambda: sites.step("a") >= 50)
         sites.kill("a")
@@ -248,9 +249,11 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "flags", [CCL, (*COMPRESSED, "--patience=0"), ("--algorithm=dsgt", "--patience=0")], ids=str
+    "flags",
+    [(*CCL, "--patience=0"), (*COMPRESSED, "--patience=0"), ("--algorithm=dsgt", "--patience=0")],
+    ids=str,
 )
-def test_restarts_within_the_patience_or_of_waiting_methods_lose_nothing(flags, digits, tmp_path):
+def test_restarts_lose_nothing(flags, digits, tmp_path):
     data, flags = digits("abc"), [*flags, MANY_STEPS, "--epochs=24", "--checkpoint_every=3"]
     real_sites.write_site_file(tmp_path, "abc")
     with Processes(tmp_path) as sites:

@@ -218,6 +218,8 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
         # Otherwise the run would end before the last restart.
         slow.write_text("2" if method == "continues" else "1")
     flags, moments = [*settings, "--patience=2", f"--slow_while={slow}"], random.Random(0)
+    if method == "continues":
+        flags.append("--min_sites=3")
     with Ring(tmp_path, 4, round_trip_ms=45, dials_out="c") as ring:
         ring.use_digits()
         ring.start_sites(ring.names, flags)
@@ -274,7 +276,7 @@ def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path, measure):
     slow = tmp_path / "slow"
     with Ring(tmp_path, 4, round_trip_ms=45) as ring:
         ring.use_digits()
-        ring.start_sites(ring.names, [*settings, f"--slow_while={slow}"])
+        ring.start_sites(ring.names, [*settings, "--min_sites=3", f"--slow_while={slow}"])
         ring.wait_until(lambda: ring.step("b"), 300)
         slow.write_text(str(step_seconds))  # Otherwise the others would finish during the cut.
         with cut(ring.hosts["b"]):
@@ -319,11 +321,11 @@ def test_five_sites_of_which_one_is_away_for_five_minutes(tmp_path):
     flags += ["--lambda_m=0.01", "--lambda_d=0.01", "--nofigures"]
     with Ring(tmp_path, 5, round_trip_ms=45, megabits=10) as ring:
         write_sites(tmp_path / "data", ring.names, dataset.train_images, dataset.train_labels)
-        ring.start_sites(ring.names, flags)
+        ring.start_sites(ring.names, [*flags, "--min_sites=4"])
         ring.wait_until(lambda: ring.step("a"), 600)
         ring.kill("a")
         time.sleep(300)
-        ring.start_sites("a", flags)
+        ring.start_sites("a", [*flags, "--min_sites=4"])
         ring.wait(3000)
         summaries, undisturbed = [ring.summary(x) for x in ring.names], ring.simulate(flags)
     print(f"\n{summaries[0]['absent_sites']} of {undisturbed['steps']} steps")

@@ -36,14 +36,14 @@ class Clocked(InMemory):
         self.clocks, self.bytes_by_site = collections.Counter(), collections.Counter()
         self.largest = 0
 
-    def send(self, name, outgoing):
+    def send(self, name, outgoing, *protection):
         assert all(self.graph.has_edge(*edge) for edge in outgoing)
         arrivals = {edge: self.clocks[edge[0]] + 1 for edge in outgoing}
         for (site, _), (format, value) in outgoing.items():
             size = len(format.encode(value))
             self.bytes_by_site[site] += size
             self.largest = max(self.largest, size)
-        receive = super().send(name, outgoing)
+        receive = super().send(name, outgoing, *protection)
 
         def timed(incoming):
             assert {edge[::-1] for edge in incoming} == outgoing.keys()

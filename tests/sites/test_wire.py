@@ -190,6 +190,7 @@ def test_fuzzed_control_frames_never_raise():
         (Kind.CREDIT, {"size": 8}),
         (Kind.FINISHED, {"step": 3, "slot": 1, "has_heard": True}),
         (Kind.SAVED, {"step": 3}),
+        (Kind.LINKS, {"site": "peer", "version": 1, "neighbors": ["own"], "min_sites": 2}),
         (Kind.BYE, {"signal": 15}),
     ]
     random, warnings = np.random.default_rng(2), []

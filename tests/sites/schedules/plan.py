@@ -70,6 +70,13 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
+    plan = _draw(seed)
+    if plan.method == "continues" and len(plan.names) > 2 and seed % 4:
+        plan.min_sites = plan.fewest_sites
+    return plan
+
+
+def _draw(seed: int) -> Plan:
     choice = random.Random(seed)
     if seed >= FIRST_SECURE_SEED:
         return _draw_with_secure_sums(choice)

@@ -42,7 +42,7 @@ def draw(seed: int) -> ProgramPlan:
     if runs and choice.random() < 0.25:
         number, patience = choice.choice(runs), PATIENCE_SECONDS
         # Sites that need a killed site wait for it, because they cannot know that it will not return.
-        is_survived = method == "continues" and (topology == "ring" or len(names) == 2)
+        is_survived = method == "continues" and topology == "ring"
         kind = choice.choice(DEPARTURES) if is_survived else "permanent exception"
         event = f"{number}: after step {calls[number].steps - 3}"
         # A restarted site would not know of the departure either.

@@ -195,6 +195,7 @@ class ProgramSchedule(Schedule):
             progress=False,
             devices=1,
             serve=serve,
+            min_sites=plan.fewest_sites if plan.method == "continues" else None,
             trust_peers=True,
             **place,
         )
