@@ -17,7 +17,7 @@ task reads this site's own --data_dir.
 
 For images, the default model is a linear classifier on a pretrained DINOv2 backbone. With
 --model=resnet8, or with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the
-number of agents per site.
+number of agents per site. By default, three or more sites average their gradients with masked sums.
 
 experiments.site_report measures whether each site benefits from training together, with the same
 defaults and split.
@@ -41,7 +41,7 @@ from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import identity
-from ccl_jax.sites.driver import absences, step_times
+from ccl_jax.sites.driver import absences, consent, step_times
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.images import (
     description,
@@ -51,6 +51,7 @@ from ccl_jax.sites.images import (
     site_images,
     site_runs,
 )
+from ccl_jax.training.secure_sums import FEWEST_SITES
 from experiments._support import (
     commands,
     connection_flags,
@@ -117,12 +118,14 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     file = connection_flags.read_site_file(given, connecting)
     if file is not None and file.topology is not None:
         given["topology"] = file.topology
+    if file is not None and consent.obstacles_to_masks(file.entries, (), is_wanted=None):
+        given.setdefault("secure_sums", False)
     if file is not None and not is_simulation:
         sharing.share_if_local([entry.address for entry in file.entries])
     config = dataclasses.replace(USUAL, **given)
     if is_simulation and not connecting.get("check"):
         names = file and [entry.name for entry in file.entries]
-        _simulate(config, given.keys(), names, connecting.get("site_batch_size"))
+        _simulate(config, given.keys(), names, connecting)
     elif config.seeds > 1:
         raise ValueError(
             "--seeds requires --simulate. At real sites, start one run per --seed, each with its own "
@@ -136,7 +139,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         if not connecting.get("check"):
             _data_dir(config)  # Report a missing flag before the backbone is downloaded.
         action = _print_check if connecting.get("check") else _train_with_site_file
-        config = _with_defaults(config, given.keys(), may_fall_back=False)
+        config = _with_defaults(config, given.keys(), len(file.entries), may_fall_back=False)
         action(config, connection, "epochs" not in given)
     elif config.resume:
         raise ValueError(
@@ -167,9 +170,11 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     return settings, was_simulation
 
 
-def _with_defaults(config: Config, given: Collection[str], may_fall_back: bool = True) -> Config:
+def _with_defaults(
+    config: Config, given: Collection[str], sites: int = FEWEST_SITES, may_fall_back: bool = True
+) -> Config:
     """Chooses the defaults; without the default backbone, trains from scratch if `may_fall_back`."""
-    chosen = site_runs.with_defaults(config, given)
+    chosen = site_runs.with_defaults(config, given, sites)
     if config.resume or chosen.model == config.model or "train" in given:
         return chosen
     try:
@@ -185,32 +190,40 @@ def _with_defaults(config: Config, given: Collection[str], may_fall_back: bool =
             "scratch instead, which is much less accurate on photographs. Pass --model=hub:FOLDER "
             "to use a local copy of a backbone."
         )
-        return config
+        return site_runs.with_defaults(config, {*given, "model"}, sites)
     return chosen
 
 
 def _simulate(
-    config: Config, given: Collection[str], names: Sequence[str] | None, site_batch_size: str | None
+    config: Config,
+    given: Collection[str],
+    names: Sequence[str] | None,
+    connecting: Mapping[str, Any],
 ) -> None:
     """Trains all sites in this process, once for each seed; `names` are those of a site file."""
     if config.seeds == 1:
-        _simulate_seed(config, given, names, site_batch_size)
+        _simulate_seed(config, given, names, connecting)
         return
     workdir = Path(config.workdir or preparation.new_workdir(config))
     if not config.resume:
         RunDirectory(workdir).check_free()
     flags = {name: getattr(config, name) for name in given}
-    if site_batch_size is not None:
-        flags["site_batch_size"] = site_batch_size
+    if "site_batch_size" in connecting:
+        flags["site_batch_size"] = connecting["site_batch_size"]
     saved_flags.save(workdir, flags)
+    first = RunDirectory(workdir / next(iter(sweep.by_seed(config))))
+    if config.resume and (first.path / "config.json").exists():
+        # The default method may have changed since the first seed was trained.
+        config = preparation.as_begun(
+            config, first, [x for x in site_runs.METHOD if x not in given]
+        )
+        given = {*given, *site_runs.METHOD}
     summaries = []
     with signals.resumable(console.resume_command(workdir)):
         for place, run in sweep.by_seed(config).items():
             started = (workdir / place / "config.json").exists()
             run = run.replace(workdir=str(workdir / place), resume=config.resume and started)
-            summaries.append(
-                _simulate_seed(run, given, names, site_batch_size, suggest_commands=False)
-            )
+            summaries.append(_simulate_seed(run, given, names, connecting, suggest_commands=False))
     hosts.tell(seeds_table([summaries]))
     hosts.tell("Accuracies are means over the sites, each tested on its own test images.")
     sweep.tell_personal(summaries)
@@ -221,13 +234,15 @@ def _simulate_seed(
     config: Config,
     given: Collection[str],
     expected_names: Sequence[str] | None,
-    site_batch_size: str | None,
+    connecting: Mapping[str, Any],
     suggest_commands: bool = True,
 ) -> dict[str, Any]:
     # Choosing the defaults may download the backbone, so a mistyped path is reported first.
     site_images.check_not_empty(config)
-    config = _with_defaults(config, given)
-    images = site_images.read_several(config)
+    for_reading = _with_defaults(config, given)
+    images = site_images.read_several(for_reading)
+    config = config.replace(model=for_reading.model)
+    config = site_runs.with_defaults(config, {*given, "model"}, len(images))
     found = [name if config.dataset == "folder" else Path(name).stem for name in images]
     if expected_names is not None and found != list(expected_names):
         raise ValueError(
@@ -236,23 +251,11 @@ def _simulate_seed(
         )
     names = [f"site {number} ({name})" for number, name in enumerate(images)]
     own = list(images.values())
-    sizes = site_batch_flag.of_simulation(site_batch_size, found, config)
-    return _train_here(config, own, names, "epochs" not in given, suggest_commands, sizes)
-
-
-def _train_here(
-    config: Config,
-    own: Sequence[Dataset],
-    names: Sequence[str],
-    choose_epochs: bool,
-    suggest_commands: bool = True,
-    batch_sizes: Mapping[int, int] | None = None,
-) -> dict[str, Any]:
-    """Simulates sites whose images have been read, prints the results, and returns the summary."""
-    known = dataclasses.replace(
-        description.agree(config, own, names), batch_sizes=batch_sizes or {}
-    )
-    run = site_runs.build_for(config, own, known, choose_epochs, description.make_plan(known))
+    sizes = site_batch_flag.of_simulation(connecting.get("site_batch_size"), found, config)
+    known = description.agree(config, own, names)
+    known = dataclasses.replace(known, batch_sizes=sizes, min_sites=connecting.get("min_sites"))
+    plan = description.make_plan(known)
+    run = site_runs.build_for(config, own, known, "epochs" not in given, plan)
     return _execute(run, own, lambda: simulation.simulate(run), suggest_commands)
 
 

@@ -1,7 +1,7 @@
 """The privacy settings of a run, and the combinations that the guarantee cannot cover."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from ccl_jax import losses, ranges
@@ -116,6 +116,8 @@ class RunSettings(Protocol):
 
     def feature_losses(self) -> tuple[tuple[str, float], ...]: ...
 
+    def hyperparameters(self) -> Mapping[str, object]: ...
+
 
 def check_settings(config: RunSettings) -> None:
     """Raises ValueError if a run would release something that its guarantee does not cover."""
@@ -170,14 +172,16 @@ def check_centring(config: RunSettings) -> None:
 
 def unmet_centring_requirement(config: RunSettings) -> str | None:
     """Returns a setting that private centring needs and a run lacks, or None."""
+    # The centred gradient is mapped to the stored parameters, which only a linear update preserves.
+    is_linear = (
+        config.algorithm.startswith(("tree-all-reduce", "dsgd", "qg-dsgdm"))
+        and config.hyperparameters().get("optimizer", "sgd") == "sgd"
+    )
     requirements = {
         "--train=head": config.train == HEAD,
         "full batches (--dp_sample_rate=1)": config.dp_sample_rate == 1,
         f"--augment=none or {FLIP_TURN}": config.augment in ("none", FLIP_TURN),
-        # The centred gradient is mapped to the stored parameters, which only a linear update preserves.
-        "an algorithm of the dsgd or qg-dsgdm family": config.algorithm.startswith(
-            ("dsgd", "qg-dsgdm")
-        ),
+        "tree-all-reduce with SGD, or an algorithm of the dsgd or qg-dsgdm family": is_linear,
         "--compression=none": config.compression == "none",
         "training without feature losses": not (config.lambda_m or config.feature_losses()),
     }

@@ -2,10 +2,13 @@
 
 from collections.abc import Collection
 
+from ccl_jax import algorithms
 from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.training.secure_sums import FEWEST_SITES
+
+_OPTIONS_OF_SGD = {"momentum", "nesterov", "weight_decay"}
 
 
 def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
@@ -17,16 +20,27 @@ def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
       sites: The number of sites.
     """
     exact = config.replace(algorithm=tree_all_reduce.NAME)
-    if "algorithm" not in given and _allows_masks(exact, max(sites, FEWEST_SITES)):
+    if "algorithm" not in given and (config.secure_sums or _suits_exact_sums(config, given, sites)):
         config = exact
     if "secure_sums" in given:
         return config
-    return config.replace(secure_sums=sites >= FEWEST_SITES and _allows_masks(config, sites))
+    can_mask = sites >= FEWEST_SITES and _is_valid(config.replace(secure_sums=True), sites)
+    return config.replace(secure_sums=can_mask)
 
 
-def _allows_masks(config: Config, sites: int) -> bool:
+def _suits_exact_sums(config: Config, given: Collection[str], sites: int) -> bool:
+    """Whether no setting needs gossip or excludes masks. Two sites get the same method as three."""
+    gossip_options = algorithms.get(config.algorithm).hyperparameters.keys() - _OPTIONS_OF_SGD
+    if "weights" in given or gossip_options & config.hyperparameters().keys():
+        return False
+    exact = config.replace(algorithm=tree_all_reduce.NAME)
+    masked = exact.replace(secure_sums=True, topology="ring")
+    return _is_valid(exact, sites) and _is_valid(masked, FEWEST_SITES)
+
+
+def _is_valid(config: Config, sites: int) -> bool:
     try:
-        preparation.check_method(config.replace(secure_sums=True, agents=config.agents * sites))
+        preparation.check_method(config.replace(agents=config.agents * sites))
     except ValueError:
         return False
     return True

@@ -16,6 +16,10 @@ from experiments._support.resolver import Layer
 
 # The help of the settings that `site_runs` chooses.
 _HELP = {
+    "algorithm": "method, as listed by `python -m experiments.methods`; default: tree-all-reduce, or "
+    "qg-dsgdm-n if another flag excludes masks",
+    "secure_sums": "mask each site's values, so that the other sites learn only their totals; default: "
+    "on with at least three sites, if the method allows it",
     "model": "hub:NAME or hub:FOLDER for a pretrained backbone, or a model to train from scratch, such "
     f"as resnet8; default: {site_runs.BACKBONE}, or resnet8 if a feature loss is set without --train",
     "train": "part of a pretrained model to train: head (a linear classifier), last:N (blocks), "

@@ -25,6 +25,7 @@ from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.sites.images import description, site_runs
 from ccl_jax.training import TrainState, evaluated_weights, evaluation
 from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.secure_sums import FEWEST_SITES
 from experiments.site_report._images import Images
 
 Variables = dict[str, Any]
@@ -57,14 +58,14 @@ class SubsetTrainer:
 
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
-        assert isinstance(run.dataset, Dataset) and isinstance(run.data.sites, description.Sites)
+        assert isinstance(run.dataset, Dataset)
         assert run.dataset.train_origins and run.dataset.test_origins
-        self._sites = run.data.sites
         # A dataset needs a test image, but the runs here are evaluated by `predict`. Without its
         # origin, it is not reported as a duplicate of itself among the training images.
         self._dataset = dataclasses.replace(
             run.dataset.select_test(np.arange(1)),
             test_origins=None,
+            users=None,
             train_images=images.pixels,
             train_labels=images.labels,
             train_origins=Origins.concatenate(
@@ -174,6 +175,8 @@ class SubsetTrainer:
         config = self._run.config.replace(agents=len(shards), seed=seed)
         if plain:
             config = site_runs.without_privacy(config, self._given)
+        if len(shards) < FEWEST_SITES:
+            config = config.replace(secure_sums=False)
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [
@@ -184,7 +187,14 @@ class SubsetTrainer:
         spread = spreads_samples(config)
         longest = max(map(len, shards)) if spread else min(map(len, shards))
         requested = min(config.batch_size, longest) if "batch_size" in self._given else 0
-        batch_size, _ = run_data.choose_batch_size(requested, partition, spread)
+        # Class weights and numbers of patients are computed from these shards, not from all sites.
+        sites = description.Sites(
+            tuple(description.Site("", (), len(shard), 0, agents=1) for shard in shards),
+            here=tuple(range(len(shards))),
+            is_masked=config.secure_sums,
+        )
+        config = config.replace(batch_size=requested)
+        batch_size, _ = description.choose_batch_size(config, partition, sites)
         config = config.replace(batch_size=batch_size)
         nowhere = np.zeros(len(self._images.labels), int)
         report = run_data.describe(partition, self._dataset, nowhere, nowhere)
@@ -195,8 +205,7 @@ class SubsetTrainer:
             report=report,
             batch_size=batch_size,
             groups=self._images.groups,
-            # Class weights and numbers of patients are computed from these shards, not from all sites.
-            sites=dataclasses.replace(self._sites, class_totals=None, patients=None),
+            sites=sites,
         )
         if "epochs" not in self._given:
             config = config.replace(epochs=site_runs.default_epochs(config, data))

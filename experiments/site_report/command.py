@@ -66,7 +66,7 @@ SETTINGS = (
         "class_weights",
         "label_smoothing",
     ),
-    *("algorithm", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
+    *("algorithm", "secure_sums", "momentum", "weight_decay", "gossip_rate", "hparam", "clip_norm"),
     *("lambda_m", "lambda_d", "cross_neighbors", "distance", "feature_loss"),
     *("lambda_warmup_epochs", "logit_adjustment"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
@@ -83,6 +83,11 @@ _DEFAULTS = site_runs.DEFAULTS.replace(eval_every=10**6, devices=1)
 _FEW_IMAGES, _DRAWS_FOR_FEW, _DRAWS = 1000, 5, 3
 # In place of a number of draws: all seeds use one split, as in the reports of earlier releases.
 _SAME_FOLDS = 0
+
+_NEEDS_CONSENT = (
+    "With these sites and settings, masks cannot hide a site's images from the others, so real sites "
+    "would each need --trust_peers."
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -212,10 +217,11 @@ def _is_frozen(config: Config) -> bool:
 
 def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ...]]:
     """Prepares the run that `experiments.site --simulate` would train; also returns the site names."""
-    config = site_runs.with_defaults(config, given)
+    for_reading = site_runs.with_defaults(config, given)
     if _shows_progress(config):
         print(f"Reading the images in {config.data_dir}", file=sys.stderr)
-    own = site_images.read_folder(config)
+    own = site_images.read_folder(for_reading)
+    config = site_runs.with_defaults(config, given, len(own))
     run = site_runs.build(config, list(own.values()), list(own), "epochs" not in given)
     return run, tuple(own)
 
@@ -299,6 +305,8 @@ def _write_report(
         parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
         parts += [_text.class_table(alone, together), _text.conclusion(rows)]
         parts.append(_text.personal_table(personal, run.privacy is not None))
+        if site_runs.needs_consent(run):
+            parts.append(_text.paragraph(_NEEDS_CONSENT))
         draw = functools.partial(_figure.sites, personal)
     if guarantee := final_models.guarantee(workdir):
         costs = _results.privacy_costs(images, predictions)

@@ -19,6 +19,7 @@ from ccl_jax.fine_tuning import activations
 from ccl_jax.models import load_pretrained
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.reporting.statistics import Difference
 from ccl_jax.sites.images import site_images, site_runs
@@ -435,7 +436,7 @@ def test_private_defaults():
     def chosen(sizes, **given):
         config = site_runs.with_defaults(site.USUAL.replace(**given), given)
         shards = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
-        data = types.SimpleNamespace(partition=Partition("sites", tuple(shards)), batch_size=20)
+        data = Data(None, Partition("sites", tuple(shards)), (), (), {}, batch_size=20)
         return config.dp_clip, config.dp_sample_rate, site_runs.default_epochs(config, data)
 
     # One Gaussian mechanism with epsilon 3 has a noise multiplier of 1.391.

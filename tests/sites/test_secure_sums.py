@@ -361,20 +361,11 @@ def test_a_state_that_cannot_be_averaged_is_refused():
         step(init(START, x[0], {"hash": np.uint32(0)}), (x, x[..., 0]))
 
 
-@pytest.mark.parametrize(
-    "flag, message",
-    [
-        ("--min_sites=2", "at least 3 sites must remain"),
-        ("--class_weights=balanced", "number of images per class"),
-    ],
-)
-def test_the_command_refuses_a_setting_that_would_reveal_a_site(
-    flag, message, digits, tmp_path, capsys
-):
+def test_the_command_refuses_a_setting_that_would_reveal_a_site(digits, tmp_path, capsys):
     real_sites.write_site_file(tmp_path, "abc")
     flags = [*digits_of_sites.COMMON, *real_sites.flags_of("a", digits("abc"), tmp_path)]
-    assert site.main(["site", *flags, "--preset=recommended", "--secure_sums", flag]) == 2
-    assert message in capsys.readouterr().err
+    assert site.main(["site", *flags, "--min_sites=2"]) == 2
+    assert "at least 3 sites must remain" in capsys.readouterr().err
 
 
 def test_a_run_cannot_be_resumed_without_the_option(tmp_path):

@@ -18,6 +18,7 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax.algorithms.diloco import DilocoState
+from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.network import CustomCompressor
 from ccl_jax.network.traffic import message_bytes
 from ccl_jax.privacy.centring import CENTRE
@@ -62,9 +63,16 @@ def checksum(state: TrainState) -> str:
     return fingerprints.digest(_common_model(state))
 
 
+def common_entries(state: TrainState) -> dict[str, PyTree]:
+    """Returns the entries of `state.kept` that all sites compute together at the start of a run."""
+    return {name: state.kept[name] for name in (CENTRE, CLASS_WEIGHTS) if name in state.kept}
+
+
 def is_replaceable(state: TrainState) -> bool:
     """Whether a site of a group loses nothing if it continues with a neighbour's state."""
-    has_own_parts = state.kept.keys() - {CENTRE} or jax.tree.leaves(state.memory.messages)
+    has_own_parts = state.kept.keys() - common_entries(state) or jax.tree.leaves(
+        state.memory.messages
+    )
     return not has_own_parts and not isinstance(state.algorithm, DilocoState)
 
 
@@ -234,8 +242,7 @@ def _format_of(state: TrainState) -> Arrays:
 
 def _transferred(state: TrainState) -> PyTree:
     """The other parts describe a site's own data or links."""
-    centre = {name: value for name, value in state.kept.items() if name == CENTRE}
-    return state.params, state.model_state, state.algorithm, centre
+    return state.params, state.model_state, state.algorithm, common_entries(state)
 
 
 def _of_first_agent(tree: PyTree) -> list[np.ndarray]:

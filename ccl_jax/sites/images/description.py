@@ -14,6 +14,7 @@ import jax
 import numpy as np
 
 from ccl_jax import randomness
+from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.data import feeds, partition, site_batches
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
@@ -29,10 +30,11 @@ from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.storage.stored_rules import spreads_samples
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites._transport.frames import has_fields, printable
-from ccl_jax.sites.driver import fingerprints
+from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites.driver import fingerprints, floor
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
-from ccl_jax.sites.images import disclosure, site_classes, site_images
+from ccl_jax.sites.images import disclosure, initial_classifier, site_classes, site_images
 from ccl_jax.sites.images.scoring import Evaluator
 from ccl_jax.training import evaluation, ridge, secure_sums
 
@@ -73,6 +75,8 @@ class Sites(DataLocation):
       keeps_scores: Whether a real site keeps its test scores to itself.
       repeats_start: Whether an earlier process of a real site may have sent its private sums already.
       batch_sizes: The values of --site_batch_size, by the number of a site in this process.
+      min_sites: The value of --min_sites, for which the default batch size allows.
+      is_masked: Whether the sites use secure sums.
     """
 
     all: tuple[Site, ...]
@@ -83,6 +87,8 @@ class Sites(DataLocation):
     keeps_scores: bool = False
     repeats_start: bool = False
     batch_sizes: Mapping[int, int] = dataclasses.field(default_factory=dict, hash=False)
+    min_sites: int | None = None
+    is_masked: bool = False
 
     shares_models: ClassVar[bool] = False
 
@@ -102,6 +108,10 @@ class Sites(DataLocation):
         """The agents of the sites in this process."""
         return np.flatnonzero(np.isin(self.of_agents, self.here))
 
+    def shard_sizes(self, held: partition.Partition) -> floor.ShardSizes:
+        """Returns, for each site, the number of training images of each of its agents."""
+        return [held.sizes[self.of_agents == site].tolist() for site in range(len(self.all))]
+
     def by_site(self, tree: PyTree) -> dict[int, PyTree]:
         """Splits leaves `[agents here, ...]` into NumPy leaves for each site in this process."""
         tree, site_of_row = jax.device_get(tree), self.of_agents[self.agents_here]
@@ -111,17 +121,30 @@ class Sites(DataLocation):
         self, features: np.ndarray, labels: np.ndarray, num_classes: int
     ) -> tuple[np.ndarray, np.ndarray]:
         """Each site computes sums over its own samples, and only their totals are shared."""
-        if (exchange := self.exchange) is None:
+        if (exchange := self.exchange) is None and not self.is_masked:
             return super().fit_classifier(features, labels, num_classes)
         images = np.array([self.all[site].images for site in self.here])
-        ends = np.cumsum(images)[:-1] * (len(labels) // images.sum())  # There may be several views.
+        views = len(labels) // images.sum()
+        ends = np.cumsum(images)[:-1] * views
         shards = list(zip(np.split(features, ends), np.split(labels, ends), strict=True))
 
         def total(parts: Sequence[np.ndarray]) -> np.ndarray:
+            if exchange is None:
+                return np.sum(parts, axis=0)
             by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
             return total_of_all_sites(exchange, "initial classifier", by_site)[0]
 
-        return ridge.fit_shards(shards, num_classes, total)
+        if not self.is_masked:
+            return ridge.fit_shards(shards, num_classes, total)
+        counts = [np.bincount(own, minlength=num_classes) // views for _, own in shards]
+        trusts_peers = exchange is not None and exchange.trusts_peers
+        chosen = initial_classifier.choose_classes(counts, total, trusts_peers)
+        if exchange is not None and not chosen.all():
+            hosts.note(
+                f"note: The initial classifier leaves out {np.sum(~chosen)} of {num_classes} classes, "
+                "because their sums could reveal a site's images. Training uses all images."
+            )
+        return initial_classifier.fit(shards, chosen, total)
 
     def add_private_sums(self, by_agent: Mapping[int, Sequence[np.ndarray]]) -> list[np.ndarray]:
         """A site that repeats the start adds zeros, because new noise would spend its budget twice."""
@@ -134,7 +157,7 @@ class Sites(DataLocation):
                 {agent: by_agent[agent] for agent in by_agent if self.of_agents[agent] == site}
             )
             by_site[site] = [np.zeros_like(x) for x in own] if self.repeats_start else own
-        return total_of_all_sites(self.exchange, "feature mean", by_site)
+        return total_of_all_sites(self.exchange, "feature mean", by_site, Protection.PRIVATE)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
@@ -203,14 +226,13 @@ def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites
 
 def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
     """Returns everything that a site tells all other sites about its images."""
-    disclosure.check_secure_sums(config)
     counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
     facts = {
         "classes": list(dataset.class_names),
         "images": len(dataset.train_labels),
         "tests": len(dataset.test_labels),
         "agents": config.agents,
-        "class_counts": counts.tolist() if config.class_weights == BALANCED else [],
+        "class_counts": counts.tolist() if disclosure.sends_class_counts(config) else [],
     }
     is_default = config.dp_epsilon is not None and config.dp_unit is None
     if config.dp_unit == PATIENT or (is_default and run_data.has_patients(dataset)):
@@ -252,13 +274,16 @@ def from_facts(
     patients = None
     if any("patients" in own for own in facts):  # Elsewhere, each image counts as a patient.
         patients = np.array([own.get("patients", own["images"]) for own in facts])
-    known = Sites(every, tuple(here), patients=patients)
+    known = Sites(every, tuple(here), patients=patients, is_masked=config.secure_sums)
     if len(known.class_names) < 2:
         raise ValueError(
             f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
             "classes: put the images of each class into a folder of their own."
         )
-    if config.class_weights != BALANCED:
+    if config.class_weights == BALANCED and config.secure_sums and len(here) < len(every):
+        # The step must be equal at all sites; see `balanced_weights`.
+        return dataclasses.replace(known, class_totals=np.ones(len(known.class_names), int))
+    if not disclosure.sends_class_counts(config):
         return known
     totals = dict.fromkeys(known.class_names, 0)
     for own in facts:
@@ -314,9 +339,7 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
         parts = divide_site(site.images, site.agents, config.seed, number)
         held += [part + starts[number] for part in parts]
     every = partition.Partition("sites", tuple(held))
-    batch_size, notes = run_data.choose_batch_size(
-        config.batch_size, every, spreads_samples(config)
-    )
+    batch_size, notes = choose_batch_size(config, every, sites)
     for size in sites.batch_sizes.values():
         check_site_batch_size(config.replace(batch_size=batch_size), size)
     dataset = _join(own, sites.class_names)
@@ -336,6 +359,27 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     return run_data.Data(
         dataset, every, (), (), report, tuple(notes), batch_size, sites, None, groups
     )
+
+
+def choose_batch_size(
+    config: Config, held: partition.Partition, sites: Sites
+) -> tuple[int, list[str]]:
+    """Like `run_data.choose_batch_size`, but the default also satisfies the `floor` of masked totals."""
+    usual, notes = run_data.choose_batch_size(config.batch_size, held, spreads_samples(config))
+    if config.batch_size and config.algorithm == tree_all_reduce.NAME:
+        return usual, []  # The note suggests a smaller size, which the floor may exclude.
+    if not config.secure_sums or config.dp_epsilon is not None:
+        return usual, notes
+    sizes = sites.shard_sizes(held)
+    absent = max(0, len(sizes) - (sites.min_sites or len(sizes)))
+    size = floor.batch_size_from(usual, sizes, absent) or floor.batch_size_from(usual, sizes)
+    if size is None or size == usual:
+        return usual, notes
+    note = (
+        f"batch_size is {size}, so that every masked total holds at least "
+        f"{floor.FEWEST_OTHER_EXAMPLES} images of other sites."
+    )
+    return size, [note]
 
 
 def check_site_batch_size(config: Config, size: int) -> None:
@@ -431,10 +475,7 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
     )
     table = text_table((*header, "consensus model"), rows)
     if sites.keeps_scores:
-        table += (
-            "\nTest scores stay at each site with --secure_sums, and with --dp_epsilon unless all "
-        )
-        table += "sites pass --dp_share_scores."
+        table += "\nEach site keeps its test scores to itself."
     return table
 
 

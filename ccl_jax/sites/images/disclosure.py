@@ -8,21 +8,12 @@ from ccl_jax.runs.storage.stored_rules import has_private_test_images
 
 def keeps_scores(config: Config) -> bool:
     """Whether real sites with these settings keep their test scores to themselves."""
-    return config.secure_sums or (has_private_test_images(config) and not config.dp_share_scores)
+    return (config.secure_sums or has_private_test_images(config)) and not config.dp_share_scores
 
 
-def check_secure_sums(config: Config) -> None:
-    """Raises ValueError if a run with secure sums would disclose values of single sites."""
-    if config.secure_sums and config.class_weights == BALANCED:
-        raise ValueError(
-            "--class_weights=balanced tells all sites each site's number of images per class, which "
-            "--secure_sums does not allow. Pass the weights yourself, as --class_weights=CLASS:WEIGHT."
-        )
-    if config.secure_sums and config.dp_share_scores:
-        raise ValueError(
-            "--dp_share_scores sends each site's test scores, which --secure_sums does not allow. "
-            "Remove --dp_share_scores."
-        )
+def sends_class_counts(config: Config) -> bool:
+    """Whether a site tells the others its own number of images per class."""
+    return config.class_weights == BALANCED and not config.secure_sums
 
 
 def describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
@@ -31,8 +22,10 @@ def describe_exchange(config: Config, network: Network, start_bytes: int) -> str
     text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.secure_sums:
         text += " All sums are masked, so the other sites learn only their totals."
-    if config.class_weights == BALANCED:
-        text += " All sites receive the number of images per class, for the class weights."
+    if sends_class_counts(config):
+        text += " All sites receive each site's number of images per class, for the class weights."
+    elif config.class_weights == BALANCED:
+        text += " For the class weights, the sites add up their numbers of images per class."
     if config.dp_centring:
         text += " To centre the features, each site shares a noisy sum of its features."
     elif start_bytes:

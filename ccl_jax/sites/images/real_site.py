@@ -24,7 +24,7 @@ from ccl_jax.sites.driver.run_identity import Entries, OwnData, SiteRecord
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.task import Summary
-from ccl_jax.sites.images import description, disclosure, preflight, site_runs
+from ccl_jax.sites.images import balanced_weights, description, disclosure, preflight, site_runs
 from ccl_jax.sites.images.task import ImageTask, tolerates_loss
 
 _FACT_NAMES = {
@@ -88,7 +88,9 @@ class LocalSite:
         facts = [entry["facts"] for entry in entries]
         with failures.refusing():
             known = description.from_facts(config, names, facts, here=[connection.site])
-        known = dataclasses.replace(known, keeps_scores=disclosure.keeps_scores(config))
+        known = dataclasses.replace(
+            known, keeps_scores=disclosure.keeps_scores(config), min_sites=connection.min_sites
+        )
         if (size := connection.site_batch_size) is not None:
             known = dataclasses.replace(known, batch_sizes={connection.site: size})
         plan = description.make_plan(known)
@@ -117,7 +119,7 @@ def prepared(
         site = make_site(config, dataset, connection, with_epochs, local.record, log)
         if local.resumed and (summary := trainer.read_result(local.resumed.config)) is not None:
             run = local.resumed
-            yield run, lambda: trainer.add_personal_models(run, site.finish_again(summary))
+            yield run, lambda: _add_personal_models(run, site.finish_again(summary))
             return
 
         def prepare(entries: Entries) -> ImageTask:
@@ -129,9 +131,15 @@ def prepared(
             def train() -> Summary:
                 summary = site.train(task)
                 links.close()
-                return trainer.add_personal_models(task.run, summary)
+                return _add_personal_models(task.run, summary)
 
             yield task.run, train
+
+
+def _add_personal_models(run: Run, summary: Summary) -> Summary:
+    if run.config.personalize and run.config.class_weights:
+        run = balanced_weights.weighted(run, summary["class_weights"])
+    return trainer.add_personal_models(run, summary)
 
 
 def serve(config: Config, connection: Connection) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.network import Network, Traffic
@@ -24,9 +25,9 @@ from ccl_jax.runs.trainer import ImageFitter
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import Program, SiteStep
-from ccl_jax.sites.images import scoring, smaller_batches
+from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
 from ccl_jax.sites.images.description import Sites
-from ccl_jax.training import gradient_noise, loop, merge
+from ccl_jax.training import gradient_noise, loop, merge, programs
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
 
@@ -52,13 +53,26 @@ def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:
     ) -> tuple[TrainState, StepMetrics]:
         at_site = dataclasses.replace(run.with_seen(run.seen), network=network)
         site_feed: Any = _FeedOfSite(feed, network.block().ids)
-        data_step = trainer.make_data_step(at_site, site_feed, rollbacks)
+        data_step = _make_data_step(at_site, site_feed, rollbacks)
         if run.config.on_divergence == "skip":
             data_step = skip_non_finite(data_step)
         return data_step(state, constants, item)
 
     sizes = smaller_batches.sizes_of(run)
     return Program(step, run.network, feed.constants, feed.item, batch_sizes=sizes)
+
+
+def _make_data_step(run: Run, feed: Feed, rollbacks: int) -> programs.Step:
+    """Like `trainer.make_data_step`, with the class weights of the state if it has any."""
+
+    def data_step(state: TrainState, constants: Any, item: Any) -> tuple[TrainState, StepMetrics]:
+        if (weights := state.kept.get(CLASS_WEIGHTS)) is None:
+            return trainer.make_data_step(run, feed, rollbacks)(state, constants, item)
+        weighted = balanced_weights.weighted(run, weights[0])
+        state, metrics = trainer.make_data_step(weighted, feed, rollbacks)(state, constants, item)
+        return state._replace(kept=state.kept | {CLASS_WEIGHTS: weights}), metrics
+
+    return data_step
 
 
 class _FeedOfSite:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax import algorithms, privacy
+from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
@@ -22,7 +23,10 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import own_images, run_data
 from ccl_jax.settings import AUTO
+from ccl_jax.sites import defaults
+from ccl_jax.sites.driver import floor
 from ccl_jax.sites.images import description
+from ccl_jax.training.secure_sums import FEWEST_SITES
 
 DEFAULTS = Config(
     dataset="folder",
@@ -62,8 +66,12 @@ _CENTRED = {
     "schedule": "late-decay",
 }
 
+METHOD = ("algorithm", "secure_sums")
+"""The settings that `defaults.with_masks` chooses."""
+
 # The settings that are chosen unless they are given. A resumed run keeps its own.
 _CHOSEN = (
+    *METHOD,
     "model",
     "train",
     "image_size",
@@ -77,11 +85,12 @@ _CHOSEN = (
 )
 
 
-def with_defaults(config: Config, given: Collection[str]) -> Config:
-    """Chooses the model and its hyperparameters, except for the settings named in `given`.
+def with_defaults(config: Config, given: Collection[str], sites: int = FEWEST_SITES) -> Config:
+    """Chooses the method, the model and its hyperparameters, except for the settings named in `given`.
 
     The default is a linear classifier on a pretrained backbone. Settings that only make sense for
-    training from scratch select ResNet-8 instead.
+    training from scratch select ResNet-8 instead. The model and the image size do not depend on the
+    number of `sites`, so the images can be read before it is known.
     """
     if config.resume and config.workdir:
         directory = RunDirectory(config.workdir)
@@ -89,6 +98,7 @@ def with_defaults(config: Config, given: Collection[str]) -> Config:
         free = [name for name in _CHOSEN if name not in given]
         return preparation.as_begun(config, directory, free)
 
+    config = defaults.with_masks(config, given, sites)
     choose = functools.partial(_choose, given)
     if "model" not in given and _suits_backbone(config, given):
         config = config.replace(model=BACKBONE)
@@ -160,6 +170,8 @@ def _has_feature_loss(config: Config) -> bool:
 
 
 def _has_weight_decay(config: Config) -> bool:
+    if config.algorithm == tree_all_reduce.NAME:
+        return config.hyperparameters().get("optimizer", "sgd") == "sgd"
     method = algorithms.get(config.algorithm)
     return "weight_decay" in method.hyperparameters
 
@@ -192,6 +204,16 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
     signal = int(sizes.max()) * math.sqrt(len(sizes)) / one_step.noise_multiplier
     steps = round(_PRIVATE_STEPS_PER_SIGNAL * signal)
     return min(max(steps, _FEWEST_PRIVATE_STEPS), own_images.STEPS)
+
+
+def needs_consent(run: preparation.Run) -> bool:
+    """Whether real sites would refuse this run without --trust_peers."""
+    config, sites = run.config, run.data.sites
+    assert isinstance(sites, description.Sites)
+    if config.dp_epsilon is not None:
+        return config.dp_share_scores
+    counts = floor.fewest_per_step(sites.shard_sizes(run.data.partition), config.batch_size)
+    return not (config.secure_sums and floor.holds(counts))
 
 
 def build(

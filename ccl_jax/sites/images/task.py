@@ -15,21 +15,22 @@ import jax
 import numpy as np
 
 from ccl_jax import algorithms, privacy, training, trees
+from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.devices import hosts
 from ccl_jax.losses import Batch
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import OutlineNetwork
-from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.runs.reporting import console
-from ccl_jax.sites.driver import bottleneck, fingerprints, floor, recovery
+from ccl_jax.runs.summary import Trained
+from ccl_jax.sites.driver import bottleneck, fingerprints, floor, recovery, replicas
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
-from ccl_jax.sites.images import scoring, smaller_batches
+from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
 from ccl_jax.sites.images.simulation import Training
 from ccl_jax.training import divergence, loop
 from ccl_jax.training.progress import Progress, Row, Totals
@@ -74,11 +75,12 @@ class ImageTask(Training, Task):
         self.checkpoint_minutes = config.checkpoint_minutes
         self.scores, self.keeps_scores = {}, self.sites.keeps_scores
         self._last_metrics: StepMetrics | None = None
+        self._class_weights = list(run.objective.class_weights)
         self.remedies = _remedies(run)
         self.shows_progress = config.progress and not config.quiet
         waiting = console.waiting if self.shows_progress else contextlib.nullcontext
         with jax.enable_x64(False), precision(config):
-            state = self._state_before_start()
+            state = balanced_weights.with_placeholder(self._state_before_start(), run)
             with waiting("compiling the training step"):
                 self.compile(self.place(state))
                 self.shared = {
@@ -97,6 +99,9 @@ class ImageTask(Training, Task):
         return SiteCheckpoints(
             run.directory.checkpoints, run.config.keep, agents=self.sites.agents_here
         )
+
+    def first_state(self) -> TrainState:
+        return balanced_weights.with_placeholder(super().first_state(), self.run)
 
     def place(self, state: TrainState) -> TrainState:
         return trees.map_stacked(lambda x: np.asarray(x)[self.sites.agents_here], state)
@@ -117,11 +122,16 @@ class ImageTask(Training, Task):
         self._report = report
         report.skip_to(progress)
         state, progress, self._summary = self._train(state, progress, saved, stop)
+        if CLASS_WEIGHTS in state.kept:  # The summary states the weights that training has used.
+            self._class_weights = np.asarray(state.kept[CLASS_WEIGHTS])[0].tolist()
         seconds = (self.seconds_compile, progress.seconds_training, progress.seconds_evaluation)
         return state, loop.Timing(*seconds, self.steps)
 
     def summary_entries(self) -> Summary:
         return self._summary
+
+    def describe_models(self, trained: Trained) -> Summary:
+        return {"class_weights": self._class_weights}
 
     # For the driver.
 
@@ -131,7 +141,11 @@ class ImageTask(Training, Task):
 
     def start(self, state: TrainState, is_repeated: bool) -> TrainState:
         self.sites = dataclasses.replace(self.sites, repeats_start=is_repeated)
-        return self.place(self.common_start()) if self.run.start_bytes else state
+        state = balanced_weights.with_shared_weights(state, self.run, self.exchange)
+        if not self.run.start_bytes:
+            return state
+        fitted = self.place(self.common_start())
+        return fitted._replace(kept=state.kept | fitted.kept)
 
     def items(self, step: int, epoch_offset: int) -> Iterator[PyTree]:
         done, position = divmod(step, self.feed.steps)
@@ -140,8 +154,7 @@ class ImageTask(Training, Task):
             position = 0
 
     def contribution(self, epoch_offset: int) -> Contribution:
-        sizes, sites = self.run.data.partition.sizes, self.sites.of_agents
-        shards = [sizes[sites == site].tolist() for site in range(len(self.names))]
+        shards = self.sites.shard_sizes(self.run.data.partition)
         fewest = floor.fewest_per_step(shards, self.run.config.batch_size)[self._site]
         most = self.site_batch_size * len(shards[self._site])
         return Contribution(shards[self._site], min(fewest, most), self.feed.steps == 1)
@@ -199,9 +212,8 @@ class ImageTask(Training, Task):
     ) -> tuple[TrainState, Progress]:
         model_state = dict(consensus)
         new = self.place(self._new_state(model_state.pop("params")))
-        centre = {name: value for name, value in state.kept.items() if name == CENTRE}
         stacked = trees.stack(model_state, len(self.sites.agents_here))
-        state = new._replace(model_state=stacked, kept=new.kept | centre)
+        state = new._replace(model_state=stacked, kept=new.kept | replicas.common_entries(state))
 
         scores = self.evaluator.own_scores(*self.models_of(state))
         measured = scoring.evaluate_scores(scores).summary()
