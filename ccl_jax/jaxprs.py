@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend import core
 
 Program = core.Jaxpr | core.ClosedJaxpr
@@ -102,3 +103,29 @@ def forwarded_arguments(jaxpr: Any) -> list[int | None]:
                 if source is not None:
                     positions[result] = position_of(equation.invars[source])
     return [position_of(atom) for atom in jaxpr.outvars]
+
+
+def contents(program: core.Jaxpr | core.ClosedJaxpr) -> Iterator[Any]:
+    """Yields everything that defines a program, without the names and addresses of Python objects."""
+    if isinstance(program, core.ClosedJaxpr):
+        yield from program.consts
+    jaxpr = getattr(program, "jaxpr", program)
+    numbers = {x: number for number, x in enumerate([*jaxpr.constvars, *jaxpr.invars])}
+
+    def operand(atom: Any) -> Any:
+        if isinstance(atom, core.Literal):
+            aval: Any = atom.aval
+            return atom.val if np.ndim(atom.val) else np.asarray(atom.val, aval.dtype)
+        return numbers[atom]
+
+    for equation in jaxpr.eqns:
+        yield equation.primitive.name
+        yield from map(operand, equation.invars)
+        for value in jax.tree.leaves({**equation.params, "name": None}):
+            if isinstance(value, core.Jaxpr | core.ClosedJaxpr):
+                yield from contents(value)
+            elif isinstance(value, int | float | str | np.integer | np.dtype):
+                yield str(value)
+        for result in equation.outvars:
+            numbers[result] = len(numbers)
+    yield from map(operand, jaxpr.outvars)

@@ -1,4 +1,4 @@
-"""Accepts the models that users pass, and warns about those that would be trained incorrectly."""
+"""Accepts the models that users pass, and checks for those that would be trained incorrectly."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +18,7 @@ PyTree = Any
 
 _CONVERTERS = {"flax.nnx": "from_nnx(module)", "equinox": "from_equinox(module)"}
 
-# A warning lists this many parameters.
+# A message lists this many parameters.
 _MOST_NAMED = 3
 
 
@@ -76,7 +76,7 @@ def unnormalized_name(model: FunctionalModel) -> str | None:
 def mode_problems(model: Any) -> Iterator[str]:
     """Yields a warning if a Linen module cannot be switched between training and evaluation."""
     module = model.module if isinstance(model, FunctionalModel) else _linen_module_of(model)
-    # Built-in models have no dropout, and `state_problems` reports their batch statistics.
+    # Built-in models have no dropout, and `check_params` refuses their batch statistics.
     if not isinstance(module, nn.Module) or not callable(module) or models.is_built_in(module):
         return
     name = type(module).__name__
@@ -110,26 +110,31 @@ def frozen_statistics_problems(statistics: list[str], is_frozen: modes.IsFrozen)
             return
 
 
-def state_problems(params: PyTree) -> Iterator[str]:
-    """Yields a warning if the parameters include Linen's batch statistics."""
+def check_params(params: PyTree) -> None:
+    """Raises ValueError if the parameters include Linen's batch statistics."""
     if isinstance(params, Mapping) and "params" in params and "batch_stats" in params:
-        yield (
+        raise ValueError(
             "params contains batch_stats, which would be trained by gradient descent like weights. "
             "Pass the results of ccl_jax.from_linen(module, variables) to make_train_step and init."
         )
 
 
-def decay_problems(forward: Callable[..., PyTree], params: PyTree, *args: PyTree) -> Iterator[str]:
-    """Yields a warning if weight decay would shrink parameters that never get a gradient."""
-    paths = [path for path, _ in jax.tree.leaves_with_path(params)]
-    has_gradient = zip(paths, reach_outputs(forward, params, *args), strict=True)
-    names = [f"params{jax.tree_util.keystr(path)}" for path, reaches in has_gradient if not reaches]
+def check_default_decay(forward: Callable[..., PyTree], params: PyTree, *args: PyTree) -> None:
+    """Raises ValueError if weight decay would shrink parameters that the model uses as constants."""
+    has_gradient = reach_outputs(forward, params, *args)
+    if all(has_gradient):
+        return
+    program = jax.make_jaxpr(forward)(params, *args).jaxpr
+    names = [
+        f"params{jax.tree_util.keystr(path)}"
+        for k, (path, _) in enumerate(jax.tree.leaves_with_path(params))
+        if not has_gradient[k] and any(jaxprs.results_depend_on(program, [program.invars[k]]))
+    ]
     if names:
         more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
-        yield (
-            f"No gradient reaches {', '.join(names[:_MOST_NAMED])}{more}, but the algorithm's weight "
-            "decay shrinks all parameters. To freeze parameters exactly, pass `trainable` to "
-            "make_train_step."
+        raise ValueError(
+            f"No gradient reaches {', '.join(names[:_MOST_NAMED])}{more}, but the algorithm's default "
+            "weight decay shrinks all parameters. Freeze them with `trainable`, or set --weight_decay."
         )
 
 

@@ -128,27 +128,25 @@ def _with_scalars(step: Step) -> Step:
 
 
 class _ScalarCheck:
-    """Warns once if a scalar of the state differs between the devices.
+    """Raises ValueError if a scalar of the state differs between the devices.
 
     Reading a value waits for its step, so only the steps 1, 2, 4, 8 and so on are checked.
     """
 
     def __init__(self) -> None:
         self._steps = 0
-        self._has_warned = False
 
     def __call__(self, scalars: dict[str, jax.Array]) -> None:
-        if self._has_warned or any(isinstance(x, jax.core.Tracer) for x in scalars.values()):
+        if any(isinstance(x, jax.core.Tracer) for x in scalars.values()):
             return
         self._steps += 1
         if self._steps.bit_count() > 1:
             return
         for path, values in jax.device_get(scalars).items():
             if len(np.unique(values)) > 1:
-                self._has_warned = True
-                _messages.warn(
-                    f"The scalar state{path} differs between devices, and only the first device's "
-                    "value is returned. Keep one value per agent, or compute it with ccl_jax.consensus."
+                raise ValueError(
+                    f"The scalar state{path} differs between devices, so it has no single value. Keep "
+                    "one value per agent, or compute it with ccl_jax.consensus."
                 )
 
 

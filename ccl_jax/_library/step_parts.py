@@ -342,7 +342,7 @@ def _fail_on_large_labels(state: TrainState, batch: needs.Batch, num_classes: in
     is_counted = batch.mask.astype(bool)
     is_invalid = (is_counted & (batch.labels >= num_classes)).any(axis=1)
     if not isinstance(is_invalid, jax.core.Tracer) and is_invalid.any():
-        _messages.warn(
+        raise ValueError(
             f"The batch has the label {batch.labels[is_counted].max()}, but the model has only "
             f"{num_classes} logits. Number the classes from 0, and use -1 for samples to ignore."
         )

@@ -37,7 +37,7 @@ def of_model(
     inputs: PyTree,
     agents: int,
 ) -> None:
-    """Issues the warnings that depend on the parameters. Only shapes and dtypes are used."""
+    """Checks the parameters, and issues warnings about them. Only shapes and dtypes are used."""
 
     def outputs_of(trained: PyTree, params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
         return layout.bind(model, params).train(trained, model_state, inputs, jax.random.key(0))[0]
@@ -46,14 +46,15 @@ def of_model(
         return custom_loss.features_and_logits(outputs_of(*arguments), frozenset())[0]
 
     trained = jax.eval_shape(layout.trained, variables[0])
-    problems = list(model_checks.state_problems(variables[0]))
-    problems += model_checks.evaluation_mode_problems(model.module, layout.is_frozen)
+    model_checks.check_params(variables[0])
+    is_default_decay = "weight_decay" not in choices.hyperparameters and not choices.is_resumed
+    if is_default_decay and choices.settings.get("weight_decay"):
+        model_checks.check_default_decay(outputs_of, trained, *variables, inputs)
+    problems = list(model_checks.evaluation_mode_problems(model.module, layout.is_frozen))
     problems += known_problems.slow_dtype(getattr(model.module, "dtype", None), lowering.platform())
     if statistics := batch_statistics.batch_statistics(layout.freeze(model), *variables, inputs):
         problems += model_checks.frozen_statistics_problems(statistics, layout.is_frozen)
         problems += known_problems.batch_statistics(choices, agents)
-    if choices.settings.get("weight_decay"):
-        problems += model_checks.decay_problems(outputs_of, trained, *variables, inputs)
     has_frozen = len(jax.tree.leaves(trained)) < len(jax.tree.leaves(variables[0]))
     uses_ccl = choices.lambda_m or choices.lambda_d
     if (

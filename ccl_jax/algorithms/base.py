@@ -206,6 +206,11 @@ class Method:
         return signatures.options(self.name, self.build, given=self.fixed)
 
     @property
+    def gossips(self) -> bool:
+        """Whether the method uses the mixing weights, as one without capabilities is assumed to."""
+        return self.capabilities is None or self.capabilities.how == "gossip"
+
+    @property
     def ignores_graph(self) -> bool:
         """Whether the method sends nothing, or sends between agents that need not be neighbours."""
         how = self.capabilities.how if self.capabilities else "gossip"

@@ -10,7 +10,6 @@ have a memory from step to step: it declares the first value and returns the nex
 
 import dataclasses
 import inspect
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -267,11 +266,9 @@ def masked_mean(values: jax.Array, mask: jax.Array) -> jax.Array:
       2.0
     """
     if values.ndim > mask.ndim:
-        # No error: programs may have given `[neighbors, batch]`, for the sum of their means.
-        warnings.warn(
-            f"masked_mean takes one value per sample, but got shape {values.shape}, so the mask "
-            "applies to the last axis. Sum or average over the features first.",
-            stacklevel=2,
+        raise ValueError(
+            f"masked_mean takes one value per sample, but got shape {values.shape}. Sum or average "
+            "over the other axes first."
         )
     if mask.dtype != bool:
         weights = mask.astype(trees.sum_type(values))

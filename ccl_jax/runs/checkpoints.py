@@ -13,12 +13,13 @@ import logging
 import os
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from signal import Signals
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import numpy as np
@@ -58,6 +59,13 @@ class Stopped(Exception):
     def __reduce__(self) -> tuple[Any, ...]:
         # By default unpickling would call the class with the message in place of a signal.
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
+
+
+class Snapshot(NamedTuple):
+    """A checkpoint in host memory."""
+
+    arrays: dict[str, np.ndarray]
+    progress: Progress
 
 
 class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
@@ -113,10 +121,21 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
     def best(self) -> int | None:
         """The step of the saved epoch with the best consensus model; None without any."""
         whole = [step for step in self._complete() if step not in self._damaged]
-        key, sign = f"consensus_{self._metric.name}", self._metric.sign
-        scores = {step: (self.row(step) or {}).get(key) for step in whole}
-        known = {step: sign * x for step, x in scores.items() if x is not None and np.isfinite(x)}
-        return max(known, key=lambda step: (known[step], step), default=None)
+        scores = {step: self._score(self.row(step) or {}) for step in whole}
+        known = [step for step in whole if scores[step] > -np.inf]
+        return max(known, key=lambda step: (scores[step], step), default=None)
+
+    def is_best(self, progress: Progress) -> bool:
+        """Whether an epoch has just ended with a better consensus model than all earlier epochs."""
+        if progress.position or not progress.rows:
+            return False
+        *earlier, last = map(self._score, progress.rows)
+        return last > max(earlier, default=-np.inf)
+
+    def _score(self, row: Row) -> float:
+        """Higher is better; an epoch without a finite value has the lowest score."""
+        value = row.get(f"consensus_{self._metric.name}")
+        return self._metric.sign * value if value is not None and np.isfinite(value) else -np.inf
 
     def row(self, step: int) -> Row | None:
         """The metrics of the epoch that ended at a checkpoint; None within an epoch."""
@@ -134,11 +153,18 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         """
         with hosts.together():
             self.wait()
-        state = hosts.whole(state)
-        arrays = {name: np.array(x) for name, x in _by_name(state).items()}
+        if snapshot := self.snapshot(state, progress):
+            self.write(snapshot)
+
+    def snapshot(self, state: TrainState, progress: Progress) -> Snapshot | None:
+        """Copies a state to the host. All processes must call it, and only the first gets a result."""
+        arrays = {name: np.array(x) for name, x in _by_name(hosts.whole(state)).items()}
         finite = all(np.isfinite(x).all() for n, x in arrays.items() if n.startswith(".params"))
-        if finite and hosts.is_first():
-            self._pending = self._worker.submit(self._write, arrays, progress)
+        return Snapshot(arrays, progress) if finite and hosts.is_first() else None
+
+    def write(self, snapshot: Snapshot) -> None:
+        """Starts to write a snapshot in the background; `wait` must have been called before."""
+        self._pending = self._worker.submit(self._write, *snapshot)
 
     def drop(self, step: int) -> None:
         """Removes a checkpoint from which no way leads on. With several processes all must call it."""
@@ -207,8 +233,8 @@ class Checkpoints(contextlib.AbstractContextManager["Checkpoints"]):
         if (file := folder / _OF_SITE).exists():
             with np.load(file) as found:
                 return dict(found)
-        with _orbax() as reader:
-            return reader.restore(folder / "state")
+        with _orbax() as reader, _plain_path(folder) as place:
+            return reader.restore(place / "state")
 
     def consensus(self, step: int) -> list[np.ndarray] | None:
         """The leaves of the consensus model that a real site has stored in a checkpoint, or None."""
@@ -311,7 +337,8 @@ class Autosave:
     """Decides when to save; `due` and `on_progress` of `loop.fit`.
 
     That is after every so many `epochs` and `minutes`, 0 for never, after the last epoch, and when
-    `stop` returns the number of a signal, which is 0 for none.
+    `stop` returns the number of a signal, which is 0 for none. The best epoch between two saves is
+    held in memory and written with the second, because early in a run every epoch is the best.
     """
 
     def __init__(
@@ -326,6 +353,7 @@ class Autosave:
         self._seconds, self._stop = 60 * minutes, stop
         self._saved = time.monotonic()
         self._agreed: tuple[int, ...] = (0, 0)
+        self._best: Snapshot | None = None
 
     def due(self) -> Callable[[], bool]:
         """Whether a signal has come or time is up; see `loop.fit`."""
@@ -348,12 +376,24 @@ class Autosave:
         # epoch they have just agreed to call this.
         signal, late = hosts.largest(*self._wishes()) if ended else self._agreed
         due = ended > 0 and self._epochs > 0 and ended % self._epochs == 0
+        if is_best := self._checkpoints.is_best(progress):
+            self._best = None
         if signal or due or late or ended == self._last_epoch:
+            self._write_best()
             self._checkpoints.save(state, progress)
             self._saved = time.monotonic()
+        elif is_best:
+            self._best = self._checkpoints.snapshot(state, progress)
         if signal:
             self._checkpoints.wait()
             raise Stopped(signal, progress.step)
+
+    def _write_best(self) -> None:
+        with hosts.together():
+            self._checkpoints.wait()
+        if self._best is not None:
+            self._checkpoints.write(self._best)
+            self._best = None
 
 
 @contextlib.contextmanager
@@ -381,13 +421,24 @@ def _orbax() -> "ocp.Checkpointer":
     return ocp.Checkpointer(handler, multiprocessing_options=options)
 
 
+@contextlib.contextmanager
+def _plain_path(folder: Path) -> Iterator[Path]:
+    """Yields a link to a folder. Orbax loses arrays below a path with a backslash or brackets."""
+    with tempfile.TemporaryDirectory() as temporary:
+        link = Path(temporary, "checkpoint")
+        link.symlink_to(folder.absolute())
+        yield link
+
+
 def save_tree(path: Path, tree: Any) -> None:
     """Writes a tree of arrays as a directory of orbax, where none is; an OSError if that fails."""
     import orbax.checkpoint as ocp
 
     try:
-        with _quiet(), _orbax() as writer:
-            writer.save(path.absolute(), args=ocp.args.StandardSave(tree))
+        with tempfile.TemporaryDirectory(dir=path.parent, prefix=".partial") as partial:
+            with _quiet(), _orbax() as writer, _plain_path(Path(partial)) as place:
+                writer.save(place / "tree", args=ocp.args.StandardSave(tree))
+            Path(partial, "tree").rename(path)
     # What a full disk raises depends on which of orbax's layers notices it.
     except (OSError, ValueError, RuntimeError) as error:
         raise OSError(_last_words(error)) from error

@@ -58,8 +58,8 @@ def load_run(
 
     Args:
       directory: The run directory. The run does not need to be finished.
-      checkpoint: "last", "best" or a step number. The best one has the highest consensus accuracy, or
-        the best value of a task's first metric.
+      checkpoint: "last", "best" or a step number. The best one is the evaluated epoch with the highest
+        consensus accuracy, or the best value of a task's first metric.
       model: The Linen or NNX module, if `train` was given one. Only its structure is used.
       personal: Whether the agents have their personal models, from a run with `personalize`. These are
         never differentially private.
@@ -98,11 +98,11 @@ def _load(files: RunDirectory, checkpoint: str | int, model: Any) -> LoadedRun:
     config = _config(files, files.settings())
     saved = Checkpoints(files.checkpoints, metric=config.metrics()[0])
     step = saved.choose(checkpoint)
+    if checkpoint == "best":
+        _warn_about_better_epoch(files, config.metrics()[0], saved.row(step))
     if config.task is not None:
         if model is not None:
             raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
-        if checkpoint == "best":
-            _warn_about_better_epoch(files, config.metrics()[0], saved.row(step))
         with jax.enable_x64(False):
             return _load_task(files, config, saved, step)
     info = _info(files, config)
@@ -126,13 +126,14 @@ def _load(files: RunDirectory, checkpoint: str | int, model: Any) -> LoadedRun:
 
 
 def _warn_about_better_epoch(files: RunDirectory, metric: Metric, loaded: Row | None) -> None:
+    """A run that has not finished, or that an earlier release trained, may lack its best epoch."""
     key = f"consensus_{metric.name}"
     rows = [row for row in files.read_metrics() if row.get(key) is not None]
     best = max(rows, key=lambda row: metric.sign * row[key], default=None)
     if best and loaded and metric.sign * (best[key] - loaded[key]) > 0:
         _messages.warn(
             f"The best checkpoint is that of epoch {loaded['epoch']}. Epoch {best['epoch']} had a "
-            f"better {key}, but was not saved. To save every epoch, train with --checkpoint_every=1."
+            f"better {key}, but has no checkpoint."
         )
 
 

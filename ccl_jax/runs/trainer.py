@@ -40,6 +40,7 @@ from ccl_jax.runs.preparation import (
     in_memory,
     known_problems,
     more_epochs,
+    object_checksums,
     precision,
     provenance,
     python_objects,
@@ -238,7 +239,7 @@ def open_directory(run: Run, stack: contextlib.ExitStack) -> None:
             run.directory.claim()
         stack.enter_context(run.directory.lock(hosts.note))
         if not run.config.resume:
-            made = provenance.made_with() | run.checksums
+            made = provenance.made_with() | run.checksums | object_checksums.of(run)
             run.directory.create(dataclasses.asdict(run.config) | {"made_with": made})
             stack.push(functools.partial(_free_if_failed, run.directory))
     with hosts.together():
@@ -263,10 +264,11 @@ def go_on(run: Run) -> dict[str, Any] | None:
     """With `resume`, says how the run goes on; returns its summary if it has ended already."""
     if not run.config.resume:
         return None
+    with hosts.together():
+        object_checksums.check_unchanged(run)
+        provenance.check_unchanged(run.directory, run.checksums, run.class_counts)
     if (summary := read_result(run.config)) is not None:
         return summary
-    with hosts.together():
-        provenance.check_unchanged(run.directory, run.checksums, run.class_counts)
     if more := more_epochs(run.directory, run.config):
         epochs = run.config.epochs
         hosts.note(

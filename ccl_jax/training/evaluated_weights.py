@@ -11,7 +11,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import _messages
 from ccl_jax.algorithms import Algorithm
 
 PyTree = Any
@@ -35,6 +34,20 @@ def is_schedule_free(state: Named) -> bool:
     return bool(_optimizers(state))
 
 
+def check_state(params: PyTree, algorithm_state: PyTree) -> None:
+    """Raises ValueError before training if the evaluated weights could not be computed after it."""
+    state = named(algorithm_state)
+    for optimizer in _optimizers(state):
+        # An optimizer of `optax.partition` may have no parameters, and then has no z.
+        has_z = any(name.startswith(f"{optimizer}.z") for name in state)
+        leaves = jax.tree.leaves_with_path(params)
+        if has_z and all(_z_of(state, optimizer, *leaf) is None for leaf in leaves):
+            raise ValueError(
+                "The state of the schedule-free optimizer does not have the structure of the "
+                "parameters, so their average cannot be computed. Remove wrappers such as optax.flatten."
+            )
+
+
 def to_average(params: PyTree, state: Named) -> PyTree:
     """Returns x for the parameters of schedule-free optimizers, and all others unchanged."""
     return _convert(lambda y, b1, z: (y - (1 - b1) * z) / b1, params, state)
@@ -51,27 +64,21 @@ def _optimizers(state: Named) -> list[str]:
     return [path for path in paths if f"{path}.b1" in state]
 
 
+def _z_of(state: Named, optimizer: str, path: Any, leaf: jax.Array) -> jax.Array | None:
+    """Returns an optimizer's z for one parameter. With `optax.partition`, it may have none."""
+    z = state.get(f"{optimizer}.z{jax.tree_util.keystr(path)}")
+    return z if z is not None and z.shape in (leaf.shape, leaf.shape[1:]) else None
+
+
 def _convert(formula: Callable[..., jax.Array], params: PyTree, state: Named) -> PyTree:
-    optimizers, used = _optimizers(state), set()
+    optimizers = _optimizers(state)
 
     def convert(path: Any, leaf: jax.Array) -> jax.Array:
-        # With `optax.partition`, an optimizer's state covers only some of the parameters.
         for optimizer in optimizers:
-            z = state.get(f"{optimizer}.z{jax.tree_util.keystr(path)}")
-            if z is not None and z.shape in (leaf.shape, leaf.shape[1:]):
-                used.add(optimizer)
+            if (z := _z_of(state, optimizer, path, leaf)) is not None:
                 b1 = state[f"{optimizer}.b1"].ravel()[0]
                 z = jnp.broadcast_to(z, leaf.shape)  # The agents may share one optimizer state.
                 return formula(leaf, b1.astype(leaf.dtype), z.astype(leaf.dtype))
         return leaf
 
-    converted = jax.tree.map_with_path(convert, params)
-    # An optimizer of `optax.partition` may have no parameters, and then has no z.
-    unused = tuple(f"{optimizer}.z" for optimizer in optimizers if optimizer not in used)
-    if any(name.startswith(unused) for name in state):
-        _messages.warn(
-            "The state of the schedule-free optimizer does not have the structure of the parameters, so "
-            "its training weights are evaluated instead of their average. Remove wrappers such as "
-            "optax.flatten."
-        )
-    return converted
+    return jax.tree.map_with_path(convert, params)

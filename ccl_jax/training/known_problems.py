@@ -59,6 +59,7 @@ class Choices:
       clip_norm: The largest norm of a gradient, or None.
       sam_rho: The radius of sharpness-aware minimization.
       logit_adjustment: The strength of logit adjustment.
+      is_resumed: Whether the choices belong to a stored run, which cannot change them.
     """
 
     algorithm: str | None
@@ -74,6 +75,7 @@ class Choices:
     clip_norm: float | None
     sam_rho: float
     logit_adjustment: float = 0.0
+    is_resumed: bool = False
 
     @property
     def capabilities(self) -> Capabilities:

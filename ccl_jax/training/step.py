@@ -29,6 +29,7 @@ from ccl_jax.network import Memory, Network, OutlineNetwork, Round, Traffic
 from ccl_jax.network.round import StepInputs
 from ccl_jax.training import (
     batch_statistics,
+    evaluated_weights,
     example_weights,
     logit_adjustment,
     private_step,
@@ -217,6 +218,7 @@ def _start_state(
     comm = Round(network, 0, inputs=StepInputs(matrix_axes=matrix_axes))
     algorithm_state = algorithm.init(params, comm)
     contracts.check_start(algorithm_state, agents)
+    evaluated_weights.check_state(params, algorithm_state)
 
     kept = {}
     if objective.weights:

@@ -12,6 +12,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ccl_jax import algorithms
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.privacy import EARLIER_DEFAULTS
 from ccl_jax.runs import preparation
@@ -85,7 +86,7 @@ def _with_gossip_defaults(config: Config) -> Config:
     # Invalid settings are reported when the plan is checked.
     with contextlib.suppress(ValueError):
         is_open = config.weights == AUTO
-        if is_open and (config.topology == "ring" or not preparation.uses_weights(config)):
+        if is_open and (config.topology == "ring" or not algorithms.get(config.algorithm).gossips):
             config = config.replace(weights="uniform")
         # The identity must not depend on a file, which a report may lack.
         if config.weights != AUTO or "file:" in config.topology:

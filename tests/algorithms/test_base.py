@@ -200,7 +200,7 @@ def test_every_graph_that_a_refusal_recommends_is_accepted(graph):
     recommended = {}
     for name, method in algorithms.REGISTRY.items():
         try:
-            method.check(graphs.make(graph, 8, stochastic=method.stochastic))
+            method.check(graphs.make(graph, 8, weights="uniform", stochastic=method.stochastic))
         except ValueError as error:
             advice = str(error).partition("does not provide. Use ")[2]
             recommended[name] = re.findall(

@@ -93,4 +93,4 @@ def test_refuses():
     with pytest.raises(ValueError, match="beer has no hyperparameter momentum"):
         algorithms.create("beer", momentum=0.5)
     with pytest.raises(ValueError, match="needs a doubly stochastic mixing matrix"):
-        algorithms.get("beer").check(graphs.make("star", 5))
+        algorithms.get("beer").check(graphs.make("star", 5, weights="uniform"))

@@ -26,7 +26,7 @@ def test_accepts_an_odd_ring_and_refuses_other_graphs():
     with pytest.raises(ValueError, match="static graph"):
         check(graphs.make("random-matching:4", 6))
     with pytest.raises(ValueError, match="doubly stochastic"):
-        check(graphs.make("star", 5))
+        check(graphs.make("star", 5, weights="uniform"))
 
 
 @pytest.mark.parametrize("name", ["d2", "edm"])

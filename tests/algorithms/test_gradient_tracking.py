@@ -55,7 +55,7 @@ def test_needs_doubly_stochastic_mixing(name):
     method.check(graphs.make("star", 5, weights="metropolis"))
     advice = r"Use --weights=metropolis, another graph \(ring\) or another algorithm"
     with pytest.raises(ValueError, match=advice):
-        method.check(graphs.make("star", 5))
+        method.check(graphs.make("star", 5, weights="uniform"))
     # Metropolis weights are not defined for a directed graph.
     directed = graphs.from_matrix("directed", [[0.5, 0.5, 0], [0, 0.5, 0.5], [0.4, 0.3, 0.3]])
     with pytest.raises(ValueError, match=r"Use another graph \(ring"):

@@ -199,12 +199,12 @@ def test_lines_of_one_length_that_can_be_no_weights(tmp_path):
 def test_a_plus_sign_in_the_path_of_a_file(tmp_path):
     path = tmp_path / "a+b.txt"
     path.write_text("0 1\n1 2\n")
-    parts = [graphs.make(name, 3).weights for name in (f"file:{path}", "ring", f"file:{path}")]
+    parts = [graphs.make(name, 3).adjacency for name in (f"file:{path}", "ring", f"file:{path}")]
     graph = graphs.make(f"alternating:file:{path}+ring+file:{path}", 3)
-    np.testing.assert_array_equal(graph.weights, np.concatenate(parts))
+    np.testing.assert_array_equal(graph.adjacency, np.concatenate(parts))
     (tmp_path / "c+ring").write_text("0 1\n1 2\n")  # taken for two: by keyword it is one
     graph = graphs.make("alternating", 3, graphs=[f"file:{tmp_path}/c+ring", "ring"])
-    np.testing.assert_array_equal(graph.weights, np.concatenate(parts[:2]))
+    np.testing.assert_array_equal(graph.adjacency, np.concatenate(parts[:2]))
 
 
 def test_a_file_below_the_home_folder(tmp_path, monkeypatch):

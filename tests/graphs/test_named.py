@@ -141,7 +141,7 @@ def test_options_by_keyword_equal_options_in_the_name():
 @pytest.mark.parametrize(("name", "agents"), EXAMPLES)
 @pytest.mark.parametrize("stochastic", ["row", "column"])
 def test_every_graph_is_connected_and_stochastic(name, agents, stochastic):
-    graph = graphs.make(name, agents, stochastic=stochastic)
+    graph = graphs.make(name, agents, weights="uniform", stochastic=stochastic)
     assert graph.connected and graph.stochastic == stochastic
     np.testing.assert_allclose(graph.weights.sum(axis=2 if stochastic == "row" else 1), 1)
     if graphs.GRAPHS[name.partition(":")[0]].weighs:
@@ -202,7 +202,9 @@ def test_from_networkx_sorts_nodes_and_keeps_directions():
 def test_from_networkx_counts_parallel_edges_and_ignores_attributes():
     multi = nx.MultiGraph([(0, 1), (0, 1), (1, 2)])
     nx.set_edge_attributes(multi, 7.0, "weight")
-    np.testing.assert_allclose(graphs.from_networkx(multi).weights[0, 0], [1 / 3, 2 / 3, 0])
+    np.testing.assert_allclose(
+        graphs.from_networkx(multi, weights="uniform").weights[0, 0], [1 / 3, 2 / 3, 0]
+    )
 
 
 def test_from_networkx_refuses_an_empty_graph():
@@ -344,7 +346,7 @@ def test_metropolis_needs_an_undirected_graph():
 
 
 def test_describe_by_hand():
-    facts = graphs.describe(graphs.make("star", 4))
+    facts = graphs.describe(graphs.make("star", 4, weights="uniform"))
     # W has rows (1,1,1,1)/4 and (1/2 for the hub, 1/2 for itself): eigenvalues 1, 1/2, 1/2, -1/4.
     assert facts == {
         "name": "star",

@@ -49,7 +49,7 @@ def test_random_regular_changes_every_round():
 def test_alternating_takes_turns():
     graph = graphs.make("alternating:torus:2x4+one-peer-exponential+star", 8)
     parts = ["torus:2x4", "one-peer-exponential", "star"]
-    wanted = np.concatenate([graphs.make(part, 8).weights for part in parts])
+    wanted = np.concatenate([graphs.make(part, 8, weights="uniform").weights for part in parts])
     np.testing.assert_array_equal(graph.weights, wanted)
 
 
@@ -64,7 +64,7 @@ def test_edges_come_and_go_with_their_probability():
     assert (graph.adjacency <= base).all()
     # 32 edges x 400 rounds: the standard deviation of the mean is 0.004.
     assert graph.adjacency.sum() / (400 * base.sum()) == pytest.approx(0.3, abs=0.016)
-    assert not graphs.make("edges-come-and-go:ring:0.5", 16).doubly_stochastic
+    assert not graphs.make("edges-come-and-go:ring:0.5", 16, weights="uniform").doubly_stochastic
 
 
 def test_edges_come_and_go_stays_with_probability_one():

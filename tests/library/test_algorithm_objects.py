@@ -4,7 +4,6 @@ import re
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import pytest
 
 import ccl_jax
@@ -15,12 +14,12 @@ from ccl_jax.training import known_problems
 RING = graphs.make("ring", 4)
 
 
-def trace(algorithm, topology=RING, params=None, **options):
+def trace(algorithm, topology=RING, **options):
     init, step = ccl_jax.make_train_step(
         lambda p, x: (x, x @ p[0]), topology, algorithm, learning_rate=0.1, **options
     )
     batch = jnp.ones((topology.agents, 1, 2)), jnp.zeros((topology.agents, 1), int)
-    jax.eval_shape(lambda: step(init(params or [jnp.eye(2)], batch[0][0]), batch))
+    jax.eval_shape(lambda: step(init([jnp.eye(2)], batch[0][0]), batch))
 
 
 @pytest.mark.parametrize(
@@ -50,7 +49,6 @@ def test_an_error_for_the_name_is_also_an_error_for_the_object(name, options):
     [
         ("decentlam", {"compression": "top-k:0.1"}, 'compression="int8"'),
         ("ed", {"compression": "top-k:0.1"}, "likely to diverge"),
-        ("tree-all-reduce", {"params": [np.eye(2), np.ones(1)]}, "weight decay shrinks"),
         ("tree-all-reduce", {"sam_rho": 0.1}, "With SAM"),
     ],
 )

@@ -184,7 +184,10 @@ def trace(batch=BATCH, params=PARAMS, **settings):
         (lambda: build(algorithm=algorithms.create("dsgd"), gossip_rate=0.5), "already built"),
         (lambda: build(algorithm="relaysgd"), "a tree"),
         (lambda: build(algorithm="exact-diffusion", faults=ccl_jax.Faults(drop=0.1)), "faults"),
-        (lambda: build(algorithm="sgp", topology=graphs.make("star", 4)), "stochastic='column'"),
+        (
+            lambda: build(algorithm="sgp", topology=graphs.make("star", 4, weights="uniform")),
+            "stochastic='column'",
+        ),
         (lambda: build(model=nn.Dense(3)), "from_linen"),
         (lambda: build(model=nnx.Dropout(0.5)), "from_nnx"),
         (lambda: build(lambda_m=-1.0), "lambda_m"),

@@ -94,11 +94,11 @@ def test_linen_modes_under_other_names(module):
 
 
 def test_a_bare_apply_of_a_module_with_modes_and_statistics_is_reported():
-    with pytest.warns(UserWarning) as caught:
+    with (
+        pytest.warns(UserWarning, match="without its argument training.*from_linen") as caught,
+        pytest.raises(ValueError, match=r"batch_stats.*from_linen"),
+    ):
         train(Training().apply, variables(), steps=1)
-    mode, statistics = (str(warning.message) for warning in caught)
-    assert "without its argument training" in mode and "from_linen" in mode
-    assert "batch_stats" in statistics and "from_linen" in statistics
     assert {warning.filename for warning in caught} == {__file__}
 
 
@@ -207,11 +207,11 @@ def test_a_wrong_mask_is_explained(trainable, message):
         train(apply_fn, PARAMS, trainable=trainable)
 
 
-def test_weight_decay_of_a_parameter_without_gradient_is_reported():
+def test_weight_decay_of_a_parameter_without_gradient_is_refused():
     def stopped(params, inputs):
         return apply_fn(params | {"hidden": jax.lax.stop_gradient(params["hidden"])}, inputs)
 
-    with pytest.warns(UserWarning, match=r"reaches params\['hidden'\], but.*`trainable`"):
+    with pytest.raises(ValueError, match=r"reaches params\['hidden'\], but.*`trainable`"):
         train(jax.jit(stopped), PARAMS, steps=1)
     train(stopped, PARAMS, steps=1, learning_rate=0.1, hyperparameters={"weight_decay": 0.0})
 
@@ -285,7 +285,7 @@ def test_training_does_not_continue_on_a_label_without_a_logit():
     state, _ = train(apply_fn, PARAMS, batch=batch, steps=1)
     assert np.isnan(state.params["head"]).all(axis=(1, 2)).tolist() == [False, True, False]
     init, step = ccl_jax.make_train_step(apply_fn, RING, optax.sgd(0.1))
-    with pytest.warns(UserWarning, match="label 3, but the model has only 3 logits"):
+    with pytest.raises(ValueError, match="label 3, but the model has only 3 logits"):
         step(init(PARAMS, X[0]), batch)
 
 
@@ -298,10 +298,10 @@ def test_the_last_batch_is_padded_with_distinct_samples_of_the_same_agent():
 
 
 @pytest.mark.parametrize("spmd", ["shard_map", "pmap"])
-def test_scalars_that_differ_between_devices_are_reported(spmd):
+def test_scalars_that_differ_between_devices_are_refused(spmd):
     state, batch = (jnp.zeros(4), jnp.float32(0)), jnp.arange(4.0)
     local_mean = lambda state, batch: ((state[0], batch.mean()), batch)
-    with pytest.warns(UserWarning, match=r"state\[1\] differs between devices"):
+    with pytest.raises(ValueError, match=r"state\[1\] differs between devices"):
         ccl_jax.shard_step(local_mean, 2, spmd=spmd)(state, batch)
     global_mean = lambda state, batch: ((state[0], ccl_jax.consensus(batch)), batch)
     assert ccl_jax.shard_step(global_mean, 2, spmd=spmd)(state, batch)[0][1] == 1.5

@@ -45,11 +45,10 @@ def test_masked_mean_is_over_what_is_there(mask, expected):
     assert losses.masked_mean(jnp.array([1.0, 4.0, 4.0]), jnp.array(mask)) == expected
 
 
-def test_masked_mean_warns_of_more_than_one_value_a_sample():
-    """With as many features as samples it goes along the wrong axis; over neighbours it may be meant."""
+def test_masked_mean_refuses_more_than_one_value_per_sample():
     values = jnp.asarray([[1.0, 2.0, 9.0], [3.0, 4.0, 9.0]])
-    with pytest.warns(UserWarning, match=r"one value per sample, but got shape \(2, 3\)"):
-        assert losses.masked_mean(values, jnp.asarray([True, True, False])) == 5.0
+    with pytest.raises(ValueError, match=r"one value per sample, but got shape \(2, 3\)"):
+        losses.masked_mean(values, jnp.asarray([True, True, False]))
 
 
 def test_losses_are_imported_after_what_they_use():

@@ -105,7 +105,7 @@ def test_every_method_sends_what_it_should(name, lambdas):
 def test_on_a_star_the_hub_pays_for_all(name, models):
     if name == "dsgt":
         with pytest.raises(ValueError, match="doubly stochastic"):
-            algorithms.get(name).check(graphs.make("star", 4))
+            algorithms.get(name).check(graphs.make("star", 4, weights="uniform"))
     got = sent(name, "star", 4)
     np.testing.assert_array_equal(got[0], (models * P + SUMS) * np.array([3, 1, 1, 1]))
 

@@ -246,3 +246,11 @@ def test_checkpoints_hold_text_and_arrays_only(tmp_path):
     for file in (p for p in tmp_path.rglob("*") if p.is_file()):
         assert not file.read_bytes().startswith(b"\x80"), file  # a pickle's first byte
     json.loads((tmp_path / "1" / "progress.json").read_text())
+
+
+@pytest.mark.parametrize("name", ["runs\\mine", "run[1]", "all*", "gs:/run", "a.__lock"])
+def test_any_folder_can_hold_checkpoints(name, tmp_path):
+    arrays = saved(tmp_path / name, [1]).arrays(1)
+    expected = saved(tmp_path / "plain", [1]).arrays(1)
+    np.testing.assert_equal(arrays, expected)
+    assert len(list(tmp_path.iterdir())) == 2

@@ -43,6 +43,7 @@ OTHERS = {
         },
         "another split (labels or partition)",
     ),
+    "pixels": ({"images": IMAGES ^ 1}, "another set of inputs"),
     "graph": ({"graph": "0 1\n1 2\n2 3\n"}, "another graph (or other weights)"),
 }
 
@@ -58,7 +59,7 @@ def test_others_are_refused_and_nothing_is_written(case, begun, capsys):
     assert before == {file: file.read_bytes() for file in run.rglob("*") if file.is_file()}
 
 
-def test_other_images_are_told_of_and_the_same_are_not(begun, capsys, monkeypatch):
+def test_a_finished_run_returns_its_result_only_for_the_same_images(begun, capsys, monkeypatch):
     run, resume = begun
     agreed = []
     monkeypatch.setattr(hosts, "agree", agreed.append)
@@ -66,13 +67,13 @@ def test_other_images_are_told_of_and_the_same_are_not(begun, capsys, monkeypatc
     assert set(started) == {"split", "graph", "images"}
     other = IMAGES.copy()
     other[0, 0, 0] ^= 1
-    assert resume(images=other) == 0
+    assert resume() == 0
     # What several processes would compare: the run, and the checkpoint that each goes on from.
     settings, checkpoint = agreed
     assert settings["lr"] == 0.05 and settings["split"] == started["split"]
     assert "quiet" not in settings and "data_dir" not in settings
     assert list(checkpoint.values()) == [3]
-    error = capsys.readouterr().err
-    assert f"was started: images {started['images']} -> " in error
-    assert resume() == 0  # It has ended: what it was made of does not matter.
+    assert resume(images=other) == 2
+    assert "another set of inputs" in capsys.readouterr().err
+    assert resume() == 0
     assert "has already finished" in capsys.readouterr().err

@@ -5,7 +5,6 @@ import pytest
 from ccl_jax import algorithms
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import known_problems, make_topology, prepare
-from tests.support.messages import assert_mentions
 
 
 @pytest.mark.parametrize(
@@ -70,10 +69,9 @@ def test_a_weight_decay_that_overshoots_is_said(weight_decay, said):
     assert len(notes) == said and all("far below 10." in note for note in notes)
 
 
-def test_a_folder_beside_a_dataset_without_files_is_said():
-    (note,) = known_problems.of(Config(data_dir="photos"))
-    assert_mentions(note, "ignored", "digits", "--dataset=folder")
-    assert known_problems.of(Config(dataset="folder", data_dir="photos")) == []
+def test_a_folder_is_not_replaced_by_the_default_dataset(tmp_path):
+    with pytest.raises(ValueError, match='dataset="folder"'):
+        prepare(Config(data_dir=str(tmp_path)))
 
 
 @pytest.mark.parametrize(

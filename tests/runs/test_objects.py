@@ -128,6 +128,24 @@ def test_an_nnx_module_is_trained_resumed_loaded_and_updated():
         ccl_jax.train(result.run.config.replace(resume=True), data)
 
 
+def test_a_stored_run_refuses_other_objects():
+    config, data = CONFIG.replace(workdir="run"), (VECTORS, LABELS)
+
+    def train(config, width=2, optimizer=optax.sgd, rate=0.1):
+        model = nn.Sequential([nn.Dense(width), lambda x: (x, x[:, :2])])
+        return ccl_jax.train(config, data, model=model, optimizer=optimizer(rate))
+
+    steps = train(config)["steps"]
+    for epochs in (2, 4):  # The finished run, and its extension.
+        resumed = config.replace(resume=True, epochs=epochs)
+        for changes in ({"optimizer": optax.sign_sgd}, {"rate": 0.2}):
+            with pytest.raises(ValueError, match="another optimizer"):
+                train(resumed, **changes)
+        with pytest.raises(ValueError, match="another model"):
+            train(resumed, width=3)
+    assert train(resumed)["steps"] == 2 * steps
+
+
 def test_a_registered_nnx_class_trains_and_predict_asks_for_images(capsys):
     models.register("nnx-net")(NnxNet)
     result = ccl_jax.train(CONFIG.replace(model="nnx-net", workdir="run"), (PIXELS, LABELS))

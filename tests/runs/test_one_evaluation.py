@@ -176,8 +176,8 @@ def test_a_sharded_step_is_evaluated_like_its_original(spmd):
     assert not np.allclose(weights["Dense_1"]["kernel"], state.params["Dense_1"]["kernel"])
 
 
-def test_a_flattened_schedule_free_optimizer_causes_a_warning():
+def test_a_flattened_schedule_free_optimizer_is_refused_before_training():
     optimizer = optax.flatten(optax.contrib.schedule_free_sgd(0.5))
-    init, step = ccl_jax.make_train_step(lambda w, x: (x, x @ w), RING, optimizer)
-    with pytest.warns(UserWarning, match="training weights are evaluated"):
-        ccl_jax.evaluation_params(step, init(np.eye(2, dtype=np.float32), np.ones((1, 2), "f4")))
+    init, _ = ccl_jax.make_train_step(lambda w, x: (x, x @ w), RING, optimizer)
+    with pytest.raises(ValueError, match=r"optax\.flatten"):
+        init(np.eye(2, dtype=np.float32), np.ones((1, 2), "f4"))

@@ -97,9 +97,10 @@ def test_a_finished_run_gets_the_same_personal_models_later(tmp_path, capsys):
     )
     assert predict.main(["predict", f"--run={tmp_path}", "--agent=personal"]) == 2
 
-    ccl_jax.train(config.replace(resume=True, epochs=2))
-    with pytest.raises(ValueError, match=f"belong to step {run.step}"):
-        ccl_jax.load_run(tmp_path, personal=True)
+    assert "personalization" in ccl_jax.train(config.replace(resume=True, epochs=2))
+    assert ccl_jax.load_run(tmp_path, personal=True).step == 2 * run.step
+    with pytest.raises(ValueError, match=f"belong to step {2 * run.step}"):
+        ccl_jax.load_run(tmp_path, run.step, personal=True)
 
 
 def test_a_private_run_never_calls_a_personal_model_private(task, tmp_path, capsys):

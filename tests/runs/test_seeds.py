@@ -242,7 +242,10 @@ def test_all_runs_are_checked_before_the_first_one_trains(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path)
     good = tiny_main.DEFAULTS.replace(dataset="digits")
     with pytest.raises(ValueError, match="d2: the algorithm needs"):
-        sweep.train_all(good, {"good": good, "bad": good.replace(algorithm="d2", topology="star")})
+        sweep.train_all(
+            good,
+            {"good": good, "bad": good.replace(algorithm="d2", topology="star", weights="uniform")},
+        )
     with pytest.raises(ValueError, match="nowhere"):
         sweep.train_all(own := good.replace(dataset="folder", data_dir="nowhere"), {"a": own})
     assert os.listdir() == []

@@ -167,14 +167,18 @@ def test_a_client_on_which_the_model_fails_is_not_omitted(register, tmp_path, ca
     assert capsys.readouterr().err.count("size is recorded as undefined: Too large.") == 1
 
 
-def test_loading_the_best_checkpoint_reports_a_better_epoch_that_was_not_saved(register, tmp_path):
+def test_the_best_checkpoint_is_the_best_epoch(register, tmp_path):
     metric = ccl_jax.Metric(
         "error", higher_is_better=True
     )  # The first epoch has the highest error.
-    config = register(metrics=[metric]).replace(lr=0.01, epochs=3, workdir=str(tmp_path))
+    config = register(metrics=[metric]).replace(
+        lr=0.01, epochs=3, schedule="constant", workdir=str(tmp_path)
+    )
     ccl_jax.train(config)
-    with pytest.warns(UserWarning, match="Epoch 1 had a better consensus_error"):
-        ccl_jax.load_run(tmp_path, "best")
+    first = ccl_jax.train(config.replace(epochs=1, workdir=None), save=False)
+    best = ccl_jax.load_run(tmp_path, "best")
+    assert best.row["epoch"] == 1 and ccl_jax.load_run(tmp_path).row["epoch"] == 3
+    jax.tree.map(np.testing.assert_array_equal, best.agents["params"], first.params)
 
 
 def test_tables_keep_their_columns_and_boolean_labels_are_classes(register):

@@ -9,7 +9,7 @@ provenance                  versions and checksums, which a resumed run must mat
 known_problems              warnings about settings that train badly
 """
 
-from ccl_jax.runs.preparation._defaults import uses_weights, with_gossip_defaults
+from ccl_jax.runs.preparation._defaults import with_gossip_defaults
 from ccl_jax.runs.preparation._speeds import may_name_clients
 from ccl_jax.runs.preparation._workdir import as_begun, check_directory, more_epochs, new_workdir
 from ccl_jax.runs.preparation.building import (

@@ -22,6 +22,7 @@ def of(config: Config) -> known_problems.Choices:
         clip_norm=config.clip_norm,
         sam_rho=config.sam_rho,
         logit_adjustment=config.logit_adjustment,
+        is_resumed=config.resume,
     )
 
 

@@ -5,7 +5,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import _choices
-from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.preparation.python_objects import Objects, weights_for
 from ccl_jax.settings import AUTO
 from ccl_jax.training import default_rate, known_problems
 
@@ -17,8 +17,9 @@ def complete(config: Config, directory: RunDirectory, objects: Objects) -> Confi
     """
     if config.resume and (directory.path / "config.json").exists():
         return config
-    if not uses_weights(config):
-        return config.replace(weights="uniform") if config.weights == AUTO else config
+    _check_data_dir(config)
+    if not (method := algorithms.get(config.algorithm)).gossips:
+        return config.replace(weights=weights_for(config, method))
     topology = objects.topology or make_topology(config)
     chosen = with_gossip_defaults(config, topology)
     if config.gossip_rate is None:
@@ -28,22 +29,26 @@ def complete(config: Config, directory: RunDirectory, objects: Objects) -> Confi
     return chosen
 
 
+def _check_data_dir(config: Config) -> None:
+    """The default dataset must not take the place of a user's own files."""
+    is_used = config.task is not None or config.domain
+    if config.data_dir is not None and not is_used and config.dataset == Config.dataset:
+        raise ValueError(
+            f"--data_dir has no effect with the dataset {config.dataset}, which is built in. To train "
+            "on your own images, pass --dataset=folder."
+        )
+
+
 def make_topology(config: Config) -> Topology:
     """Returns the communication graph of a run."""
-    is_unused = config.weights == AUTO and not uses_weights(config)
+    method = algorithms.get(config.algorithm)
     return graphs.make(
         config.topology,
         config.agents,
-        weights="uniform" if is_unused else config.weights,
-        stochastic=algorithms.get(config.algorithm).stochastic,
+        weights=weights_for(config, method),
+        stochastic=method.stochastic,
         seed=config.seed,
     )
-
-
-def uses_weights(config: Config) -> bool:
-    """Whether the algorithm gossips. One that declares no capabilities is assumed to."""
-    capabilities = algorithms.get(config.algorithm).capabilities
-    return capabilities is None or capabilities.how == "gossip"
 
 
 def with_gossip_defaults(config: Config, topology: Topology | None) -> Config:

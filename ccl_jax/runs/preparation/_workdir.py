@@ -10,6 +10,7 @@ from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation.model_kinds import kind_of
+from ccl_jax.runs.storage import personal_file
 
 # Settings that are chosen when a run begins, each with the value that requests this.
 _CHOSEN = {
@@ -42,6 +43,8 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
         return kind.pin(config)
     chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
     config = as_begun(config, directory, chosen)
+    if (directory.path / personal_file.NAME).exists():  # An extension must renew these models.
+        config = config.replace(personalize=True)
     more = more_epochs(directory, config)
     if more and config.final_merge:
         raise ValueError(

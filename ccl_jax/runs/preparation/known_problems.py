@@ -9,7 +9,6 @@ import jax
 
 from ccl_jax import models
 from ccl_jax.algorithms import Algorithm
-from ccl_jax.data import datasets
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import finetuning, pretrained
@@ -30,7 +29,7 @@ _SKEWED = 0.25
 def of(config: Config, algorithm: Algorithm | None = None) -> list[str]:
     """Returns the warnings for a run with these settings, one line each."""
     choices = _choices.of(config).following(algorithm)
-    return [*_of_data_and_checkpoints(config, choices), *known_problems.of_settings(choices)]
+    return [*_of_fine_tuning(config, choices), *known_problems.of_settings(choices)]
 
 
 def of_graph(config: Config, algorithm: Algorithm, topology: Topology) -> list[str]:
@@ -121,17 +120,7 @@ def _has_batch_statistics(run: Run) -> bool:
     return bool(batch_statistics.batch_statistics(as_functional(run.model), *variables, images))
 
 
-def _of_data_and_checkpoints(config: Config, choices: known_problems.Choices) -> Iterator[str]:
-    has_images = config.task is None
-    if (
-        has_images
-        and config.data_dir is not None
-        and datasets.look_up_source(config.dataset).packaged
-    ):
-        yield (
-            f"--data_dir is ignored for {config.dataset}. To train on your own images, pass "
-            "--dataset=folder."
-        )
+def _of_fine_tuning(config: Config, choices: known_problems.Choices) -> Iterator[str]:
     if config.train == finetuning.HEAD and (config.lambda_m or config.lambda_d):
         yield f"With --train=head, {known_problems.FROZEN_FEATURES} Use --train=last:1."
     usual = finetuning.learning_rate(config.train)

@@ -24,7 +24,7 @@ import numpy as np
 
 from ccl_jax import _plain_layers, algorithms, graphs, losses, models, tasks
 from ccl_jax.data import datasets, fetch
-from ccl_jax.data.dataset import Dataset
+from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.launcher import without_password
@@ -77,7 +77,12 @@ _FIXED = {
     "split": "split (labels or partition)",
     "graph": "graph (or other weights)",
     "links": "table of links",
+    "images": "set of inputs",
+    "sampled_images": "set of images",
 }
+
+# A streamed dataset is too large to read before training, so its checksum covers this many images.
+_SAMPLED_IMAGES = 64
 
 # Settings of which each of several processes may have its own.
 _OF_A_PROCESS = (
@@ -146,7 +151,7 @@ def git_commit(checkout: Path) -> str | None:
 def checksums(
     config: Config, data: Data, topology: Topology, weights: str | None = None
 ) -> dict[str, dict[str, str]]:
-    """Checksums of what a run trains on, `data` (images but streamed ones), and of a user's own code.
+    """Checksums of what a run trains on, `data`, and of a user's own code.
 
     That of the `weights` of a pretrained network is known already.
     """
@@ -169,10 +174,20 @@ def checksums(
         arrays["links"] = (links.latency_ms, links.bandwidth_mbps)
     if isinstance(dataset, Dataset):
         arrays["images"] = (dataset.train_images, dataset.test_images)
+    elif isinstance(dataset, StreamedDataset):
+        arrays["sampled_images"] = (*_sample_of(dataset.train), *_sample_of(dataset.test))
     short = {name: _digest_of_all(found)[:12] for name, found in arrays.items()} | of_task
     short |= {"weights": weights[:12]} if weights else {}
     cells = {"own_cells": found} if (found := cell_checksums(config)) else {}
     return {"data": short, "own_code": extension_checksums(config), **cells}
+
+
+def _sample_of(store: ImageStore) -> Iterator[np.ndarray]:
+    """Yields the bytes of evenly spaced images."""
+    count = len(store.labels)
+    for index in range(0, count, max(1, count // _SAMPLED_IMAGES)):
+        with contextlib.suppress(OSError, ValueError):  # Training reports unreadable images.
+            yield np.frombuffer(store.read(index), np.uint8)
 
 
 def _arrays_of_graph(topology: Topology) -> Iterator[np.ndarray]:
@@ -216,10 +231,9 @@ def shared_settings(config: Config) -> dict[str, Any]:
 def check_unchanged(
     directory: RunDirectory, checksums: dict[str, dict[str, str]], counts: np.ndarray
 ) -> None:
-    """Makes sure that a run can go on, and tells what may keep it from being equal to the bit.
+    """Raises ValueError if the data, the graph or the pretrained model of a stored run have changed.
 
-    That can be other versions, code, devices or images: another decoder has others by a little. Another
-    split, graph or pretrained network is a ValueError.
+    Other versions, code or devices only cause a warning.
     """
     before, path = directory.made_with(), directory.path
     now, then = checksums["data"], before.get("data", {})
@@ -231,8 +245,8 @@ def check_unchanged(
     changed = [_FIXED[name] for name in _FIXED if then.get(name, now.get(name)) != now.get(name)]
     if changed:
         raise ValueError(
-            f"{path} was started with another {' and another '.join(changed)}, so its input files "
-            "have changed. Restore the original files, or start a new run."
+            f"{path} was started with another {' and another '.join(changed)}, so its inputs have "
+            "changed. Restore the original inputs, or start a new run with --init_from."
         )
     if different := differences(before, made_with() | checksums):
         hosts.note(f"warning: changed since {path} was started: {', '.join(different)}")
@@ -341,7 +355,7 @@ def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
     def told(made: Mapping[str, Any]) -> dict[str, Any]:
         found: dict[str, Any] = {}
-        for name in before.keys() & made.keys() - {"command"}:
+        for name in before.keys() & made.keys() - {"command", "objects"}:
             parts = made[name] if isinstance(made[name], dict) else {name: made[name]}
             if name == "jax_settings":  # Earlier versions tell more of them.
                 parts = {key: value for key, value in parts.items() if key in NUMERIC_SETTINGS}

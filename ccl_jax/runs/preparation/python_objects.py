@@ -204,14 +204,23 @@ def _as_schedule(schedule: Any) -> optax.Schedule:
     return learning_rate
 
 
+def weights_for(config: Config, method: algorithms.Method) -> str:
+    """Returns the setting `weights`. A method that does not use them records the plainest ones."""
+    return "uniform" if config.weights == Config.weights and not method.gossips else config.weights
+
+
 def _as_topology(config: Config, topology: Any) -> Topology:
     """Converts a networkx graph, with the weights that the settings name, or a mixing matrix."""
     method = algorithms.get(config.algorithm)
     if isinstance(topology, nx.Graph):
-        graph = graphs.from_networkx(topology, weights=config.weights, stochastic=method.stochastic)
+        weights = weights_for(config, method)
+        graph = graphs.from_networkx(topology, weights=weights, stochastic=method.stochastic)
     else:
         graph = _topology_for(method, topology)
-        if config.weights != (graph.default_weights or "uniform"):  # As a stored run records them.
+        if config.weights not in (
+            graph.default_weights,
+            "uniform",
+        ):  # As a stored run records them.
             _check_unset(config, "topology", ("weights",), "Set the weights in the matrix")
     if config.agents not in (Config.agents, graph.agents):
         raise ValueError(

@@ -38,8 +38,8 @@ class NoCheckpoints(Checkpoints):
     def __init__(self) -> None:
         super().__init__(NOWHERE)
 
-    def save(self, state: TrainState, progress: Progress) -> None:
-        pass
+    def snapshot(self, state: TrainState, progress: Progress) -> None:
+        return None
 
 
 def settings_that_need_files(config: Config) -> list[str]:

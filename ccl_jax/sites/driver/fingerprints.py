@@ -17,9 +17,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend import core
 
-from ccl_jax import lowering, models, trees
+from ccl_jax import jaxprs, lowering, models, trees
 from ccl_jax.graphs import SparseRounds
 from ccl_jax.sites._transport import comparison, labels
 from ccl_jax.sites.driver import reductions
@@ -100,33 +99,7 @@ def with_shapes(function: Callable[..., Any], *arguments: PyTree) -> tuple[Finge
         # The wrapper prevents the use of a cached trace, whose constants may have changed since.
         trace = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)
         program, shapes = trace(*arguments)
-    return of_values(_contents(program)), shapes
-
-
-def _contents(program: core.Jaxpr | core.ClosedJaxpr) -> Iterator[Any]:
-    """Yields everything that defines a program, without the names and addresses of Python objects."""
-    if isinstance(program, core.ClosedJaxpr):
-        yield from program.consts
-    jaxpr = getattr(program, "jaxpr", program)
-    numbers = {x: number for number, x in enumerate([*jaxpr.constvars, *jaxpr.invars])}
-
-    def operand(atom: Any) -> Any:
-        if isinstance(atom, core.Literal):
-            aval: Any = atom.aval
-            return atom.val if np.ndim(atom.val) else np.asarray(atom.val, aval.dtype)
-        return numbers[atom]
-
-    for equation in jaxpr.eqns:
-        yield equation.primitive.name
-        yield from map(operand, equation.invars)
-        for value in jax.tree.leaves({**equation.params, "name": None}):
-            if isinstance(value, core.Jaxpr | core.ClosedJaxpr):
-                yield from _contents(value)
-            elif isinstance(value, int | float | str | np.integer | np.dtype):
-                yield str(value)
-        for result in equation.outvars:
-            numbers[result] = len(numbers)
-    yield from map(operand, jaxpr.outvars)
+    return of_values(jaxprs.contents(program)), shapes
 
 
 def of_values(values: Iterable[Any]) -> Fingerprint:

@@ -1,0 +1,70 @@
+"""Checksums of the model, optimizer and schedule that `train` was given as Python objects.
+
+The objects cannot be stored, so a resumed run compares the operations and constants that they trace.
+"""
+
+import hashlib
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from ccl_jax import jaxprs, lowering, models
+from ccl_jax._library.parameters import Layout
+from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation._run import Run
+
+PyTree = Any
+
+# The same object can trace other operations after one of these has changed.
+_TRACED_WITH = ("ccl_jax", "jax", "flax", "optax", "jax_settings")
+
+
+def of(run: Run) -> dict[str, dict[str, str]]:
+    """Returns the entry "objects" of `made_with`, or {} for a run without these objects."""
+    objects, checksums = run.objects, {}
+    if objects.schedule is not None:
+        checksums["schedule"] = _checksum(objects.schedule, jax.ShapeDtypeStruct((), jnp.int32))
+    if objects.model is not None or objects.optimizer is not None:
+        model, variables, inputs = run.workload.model_to_trace()
+        if objects.model is not None:
+            checksums["model"] = _checksum(model.forward, variables, inputs)
+        if objects.optimizer is not None:
+            trainable = run.task.parts.trainable if run.task else None
+            params = jax.eval_shape(Layout(variables[0], trainable).trained, variables[0])
+            checksums["optimizer"] = _checksum(_first_update(objects.optimizer), params)
+    return {"objects": checksums} if checksums else {}
+
+
+def check_unchanged(run: Run) -> None:
+    """Raises ValueError if an object differs from the one with which the stored run began."""
+    before, now = run.directory.made_with(), provenance.made_with()
+    if "objects" not in before or any(before[name] != now[name] for name in _TRACED_WITH):
+        return
+    checksums = of(run).get("objects", {})
+    if changed := [name for name, then in before["objects"].items() if checksums.get(name) != then]:
+        raise ValueError(
+            f"{run.directory.path} was started with another {' and another '.join(changed)}. Pass "
+            "the original, or start a new run from its model with --init_from."
+        )
+
+
+def _first_update(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
+    update = optax.with_extra_args_support(optimizer).update
+    return lambda params: update(params, optimizer.init(params), params, value=jnp.ones(()))
+
+
+def _checksum(function: Callable[..., Any], *shapes: PyTree) -> str:
+    """Returns the same checksum on every kind of device."""
+    with lowering.compiled_for("cpu"), models.plain_layers(), jax.numpy_dtype_promotion("standard"):
+        # The wrapper prevents the use of a cached trace, whose constants may have changed since.
+        program = jax.make_jaxpr(lambda *arguments: function(*arguments))(*shapes)
+    checksum = hashlib.sha256()
+    for part in jaxprs.contents(program):
+        is_key = isinstance(part, jax.Array) and jnp.issubdtype(part.dtype, jax.dtypes.prng_key)
+        checksum.update(np.asarray(jax.random.key_data(part) if is_key else part).tobytes())
+    checksum.update(str([x.shape for x in jax.tree.leaves(shapes)]).encode())
+    return checksum.hexdigest()[:12]
