@@ -131,7 +131,7 @@ def own(registries):
     ],
 )
 def test_options_may_be_what_their_defaults_may_be(own, given):
-    base.make("own", **given)
+    base.create("own", **given)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_options_may_be_what_their_defaults_may_be(own, given):
 )
 def test_options_of_another_kind_are_refused(own, given, says):
     with pytest.raises(ValueError, match=f"^{re.escape(says)}$"):
-        base.make("own", **given)
+        base.create("own", **given)
 
 
 def test_one_check_of_the_graph_needs_no_tuple(registries):
