@@ -8,7 +8,8 @@ import dataclasses
 import functools
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -27,8 +28,10 @@ from ccl_jax.runs.preparation import building, provenance, run_data, task_data
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import personal_file, site_task_file
 from ccl_jax.runs.trainer import TaskFitter
-from ccl_jax.sites.arrays import OrderedData, SiteResult, sum_over_sites, train_at_site
-from ccl_jax.sites.driver import run_identity
+from ccl_jax.sites import defaults
+from ccl_jax.sites._transport import site_file
+from ccl_jax.sites.arrays import OrderedData, SiteResult, TaskValues, sum_over_sites, train_at_site
+from ccl_jax.sites.driver import consent, floor, run_identity, stored_sums
 from ccl_jax.training import private_step
 from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
@@ -36,14 +39,23 @@ from ccl_jax.training.scorer import Variables
 PyTree = Any
 
 # The arguments of `train_at_site` that `sum_over_sites` has as well.
-_OF_SUMS = ("sites", "name", "key", "listen", "patience", "proxy")
+_OF_SUMS = ("sites", "name", "key", "listen", "patience", "proxy", "trust_peers")
+
+_NUMBERS = "numbers-of-examples"
+_TOO_FEW_FOR_CLASS_SIZES = (
+    "The sites have too few examples for --class_weights=balanced, whose totals could reveal the labels "
+    f"of one site. Pass the weights as --class_weights=CLASS:WEIGHT, or {consent.CONSENT}."
+)
 
 
-def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -> Row:
+def train(
+    config: Config, given: Collection[str], names: Sequence[str], connection: Mapping[str, Any]
+) -> Row:
     """Trains to the end of the run, and evaluates the models on this site's test examples.
 
     Args:
       config: The settings of the same run as a simulation, with one agent per site.
+      given: The names of the settings that the user has chosen.
       names: The names of all sites, in sorted order.
       connection: The arguments of `train_at_site` that describe this site, such as `sites` and `name`.
 
@@ -51,17 +63,25 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
       The scores, which stay at this site.
     """
     directory, number = RunDirectory(config.workdir or ""), names.index(connection["name"])
-    fitter = _prepare(_with_begun_privacy(config, directory), directory, names, connection)
+    has_begun = (directory.path / run_identity.SITE_FILE).exists()
+    if has_begun and site_task_file.exists(directory):
+        stored = site_task_file.read(directory).settings
+        config = config.replace(**_begun_settings(config, given, stored))
+    else:
+        config = defaults.with_masks(config.replace(agents=1), given, len(names))
+        config = config.replace(agents=len(names))
+    is_batch_size_open = not has_begun and "batch_size" not in given
+    fitter = _prepare(config, directory, names, connection, is_batch_size_open)
     run = fitter.run
     for note in trainer.notes(run):
         hosts.note(f"note: {note}")
     # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
-    if not (directory.path / run_identity.SITE_FILE).exists():
+    if not has_begun:
         _write_description(fitter, connection["name"], number)
     params, model_state = fitter.initial_variables()
     with jax.enable_x64(False), preparation.precision(config):
         result = train_at_site(
-            fitter.parts.step,
+            dataclasses.replace(fitter.parts, wants_masks=config.secure_sums).step,
             params,
             _ordered_data(fitter, number),
             model_state=model_state,
@@ -79,18 +99,22 @@ def train(config: Config, names: Sequence[str], connection: Mapping[str, Any]) -
         return _evaluate_and_save(fitter, result, number)
 
 
-def _with_begun_privacy(config: Config, directory: RunDirectory) -> Config:
-    """A run that has begun keeps its unit and its delta, unless others are passed."""
-    has_begun = (directory.path / run_identity.SITE_FILE).exists()
-    if config.dp_epsilon is None or not has_begun or not site_task_file.exists(directory):
-        return config
-    stored = site_task_file.read(directory).settings
-    free = [name for name in ("dp_unit", "dp_delta") if getattr(config, name) is None]
-    return config.replace(**{name: stored[name] for name in free})
+def _begun_settings(
+    config: Config, given: Collection[str], stored: Mapping[str, Any]
+) -> dict[str, Any]:
+    """A run that has begun keeps the settings that were chosen for it, unless others are passed."""
+    chosen = ["algorithm", "secure_sums", "batch_size"]
+    if config.dp_epsilon is not None:
+        chosen += ["dp_unit", "dp_delta"]
+    return {name: stored[name] for name in chosen if name not in given}
 
 
 def _prepare(
-    config: Config, directory: RunDirectory, names: Sequence[str], connection: Mapping[str, Any]
+    config: Config,
+    directory: RunDirectory,
+    names: Sequence[str],
+    connection: Mapping[str, Any],
+    is_batch_size_open: bool,
 ) -> TaskFitter:
     """Reads and checks this site's examples, and builds the run together with the other sites."""
     preparation.check_settings(config)
@@ -101,13 +125,17 @@ def _prepare(
         sum_over_sites,
         topology=preparation.make_topology(config),
         workdir=directory.path,
-        secure_sums=config.secure_sums,
         **{name: connection[name] for name in _OF_SUMS if name in connection},
     )
-    name = connection["name"]
-    site = tasks.Site(
-        name, names.index(name), lambda values, call: total(values, label=f"task-{call + 1}")
-    )
+    entries, name = site_file.read(Path(connection["sites"])).entries, connection["name"]
+    of_method = preparation.obstacles_to_masks(config)
+    obstacles = consent.obstacles_to_masks(entries, of_method, config.secure_sums)
+    risk = consent.Safeguards(obstacles, is_private=config.dp_epsilon is not None).risk()
+
+    def sum_of_task(values: PyTree, call: int) -> PyTree:
+        return total(TaskValues(values, risk), label=f"task-{call + 1}")
+
+    site = tasks.Site(name, names.index(name), sum_of_task)
     try:
         dataset = run_data.read_task(config, site)
     except ValueError as error:
@@ -120,37 +148,66 @@ def _prepare(
             f"The data of the site {name} include the client {foreign[0]}, which is another site, so "
             "its examples would count twice. Pass a --data_dir with only this site's examples."
         )
-    divide = functools.partial(
-        _divide, site.number, functools.partial(total, label="numbers-of-examples")
-    )
+    absent = len(names) - (connection.get("min_sites") or len(names))
+
+    def divide(
+        config: Config, dataset: tasks.TaskDataset, num_classes: int | None
+    ) -> task_data.DividedTask:
+        numbers = _count(config, dataset, num_classes, site.number, total, risk)
+        if is_batch_size_open and config.secure_sums and config.dp_epsilon is None:
+            config = _with_floor(config, numbers["examples"], absent)
+        return _divide(config, dataset, site.number, numbers)
+
     run = building.build_task(config, directory, dataset, parallel.Plan(1), Objects(), divide)
     return TaskFitter(run.with_secret_noise())
 
 
-def _divide(
-    site: int,
-    total: Callable[..., PyTree],
+def _count(
     config: Config,
     dataset: tasks.TaskDataset,
     num_classes: int | None,
-) -> task_data.DividedTask:
-    """Returns the data of all sites, of which the others are known only by their sizes."""
+    site: int,
+    total: Callable[..., PyTree],
+    risk: str | None,
+) -> dict[str, np.ndarray]:
+    """Returns each site's "examples" and "protected" units, and the known sizes of the "classes"."""
     own, is_here = np.arange(dataset.train.size), np.arange(config.agents) == site
-    values = {
+    sizes = {
         "examples": is_here * len(own),
         "protected": is_here * task_data.count_protected(config, dataset, own),
     }
-    own_counts = task_data.class_counts(dataset.train, own, num_classes)
-    if config.class_weights == BALANCED:  # Otherwise, the sizes of the classes stay here.
-        values["classes"] = own_counts
-    totals = total(values)
+    classes = {"classes": task_data.class_counts(dataset.train, own, num_classes)}
+    if config.class_weights != BALANCED:  # The sizes of the classes stay here.
+        return total(TaskValues(sizes, risk, is_public=True), label=_NUMBERS) | classes
+    if stored_sums.read(RunDirectory(config.workdir or ""), _NUMBERS) is None:
+        examples = total(TaskValues(sizes["examples"], risk, is_public=True), label="sizes")
+        risk = risk or (None if floor.holds(examples.tolist()) else _TOO_FEW_FOR_CLASS_SIZES)
+    return total(TaskValues(sizes | classes, risk), label=_NUMBERS)
 
+
+def _with_floor(config: Config, examples: np.ndarray, absent: int) -> Config:
+    """Raises the default batch size if a masked total would otherwise hold too few examples."""
+    size = floor.batch_size_from(config.batch_size, examples[:, None].tolist(), absent)
+    if size is None or size == config.batch_size:
+        return config
+    hosts.note(
+        f"note: batch_size is {size}, so that every masked total holds at least "
+        f"{floor.FEWEST_OTHER_EXAMPLES} examples of other sites."
+    )
+    return config.replace(batch_size=size)
+
+
+def _divide(
+    config: Config, dataset: tasks.TaskDataset, site: int, totals: Mapping[str, np.ndarray]
+) -> task_data.DividedTask:
+    """Returns the data of all sites, of which the others are known only by their sizes."""
+    is_here = np.arange(config.agents) == site
     others = np.where(is_here, 0, totals["examples"])
-    starts = np.where(is_here, 0, len(own) + np.cumsum(others) - others)
+    starts = np.where(is_here, 0, dataset.train.size + np.cumsum(others) - others)
     pairs = zip(starts, totals["examples"], strict=True)
     shards = Partition("sites", tuple(np.arange(x, x + size, dtype=np.int32) for x, size in pairs))
     # Only the sum of these rows is used.
-    counts = np.outer(is_here, totals.get("classes", own_counts))
+    counts = np.outer(is_here, totals["classes"])
     batch_size, _ = run_data.choose_batch_size(config.batch_size, shards)
     config = config.replace(batch_size=batch_size)
     return task_data.divided(config, dataset, shards, counts, totals["protected"])

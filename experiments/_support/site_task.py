@@ -49,7 +49,9 @@ def run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None)
     size = site_batch_flag.of_real_site(connecting.get("site_batch_size"))
     directory = Path(config.workdir or "")
     try:
-        scores = site_tasks.train(config, names, connecting | {"site_batch_size": size})
+        scores = site_tasks.train(
+            config, given.keys(), names, connecting | {"site_batch_size": size}
+        )
     except Stopped as stopped:
         stopped.args = (str(stopped).replace("Repeat the call", "Repeat the command"),)
         raise
