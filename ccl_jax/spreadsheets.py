@@ -9,6 +9,8 @@ from xml.etree import ElementTree
 
 import python_calamine
 
+from ccl_jax import _sheet_sizes
+
 SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 """Apple's .numbers cannot be read, and gets an error that asks for a CSV file."""
 
@@ -19,6 +21,7 @@ _DAMAGE = (
     python_calamine.CalamineError,
     OSError,
     KeyError,
+    ValueError,
     zipfile.BadZipFile,
     ElementTree.ParseError,
 )
@@ -66,14 +69,19 @@ def read(path: pathlib.Path) -> list[Sheet]:
     """Returns the sheets of a workbook that are not empty.
 
     Raises:
-      ValueError: The file cannot be read.
+      ValueError: The file cannot be read, or a sheet is too large.
     """
     sheets = []
     try:
+        if zipfile.is_zipfile(path):
+            _sheet_sizes.check_archive(path)
         with python_calamine.CalamineWorkbook.from_path(path) as book:
             uncomputed = _uncomputed_formulas(path) if path.suffix.lower() == ".xlsx" else {}
             for name in book.sheet_names:
                 sheet = book.get_sheet_by_name(name)
+                if sheet.end is not None and path.suffix.lower() == ".xls":
+                    # This format is limited to 17 million cells, and needs several bytes per value.
+                    _sheet_sizes.check(sheet.end[0] + 1, sheet.end[1] + 1, path.stat().st_size // 4)
                 if sheet.height:
                     values = sheet.to_python(skip_empty_area=False)
                     cells = [list(map(_cell_text, row)) for row in values]
@@ -124,7 +132,4 @@ def _uncomputed_cells(sheet: bytes, is_stale: bool) -> list[Position]:
 def _position(reference: str) -> Position:
     """Converts a reference such as AB12."""
     letters = reference.rstrip("0123456789")
-    column = 0
-    for letter in letters:
-        column = 26 * column + ord(letter) - ord("A") + 1
-    return int(reference[len(letters) :]) - 1, column - 1
+    return int(reference[len(letters) :]) - 1, _sheet_sizes.column_number(letters) - 1

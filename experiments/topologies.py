@@ -35,6 +35,9 @@ NODE, EDGE = plots.COLORS[0], plots.COLORS[-1]
 SPREAD = ("star", "tree", "hypercube", "dyck", "true-dyck", "petersen")
 SPREAD += ("networkx", "file", "directed-file")
 
+# A larger graph would be a blot, and drawing it would take minutes.
+_MAX_DRAWN_AGENTS, _MAX_DRAWN_EDGES = 500, 5_000
+
 
 def define_flags() -> flags.FlagValues:
     """The flags of this main, in a set of their own."""
@@ -95,6 +98,15 @@ def draw(topologies: Sequence[Topology], path: str | pathlib.Path) -> None:
 
 
 def _draw_round(ax: Axes, topology: Topology, r: int) -> None:
+    degrees, name = topology.sparse.incoming.degrees[r], plots.text(topology.name, 34)
+    title = f"{name}\nround 0 of {topology.rounds}"
+    if topology.rounds == 1:
+        span = " to ".join(map(str, sorted({degrees.min(), degrees.max()})))
+        title = f"{name}\nN = {topology.agents}, degree {span}, gap {topology.spectral_gap:.3f}"
+    ax.set_title(f"\nround {r}" if r else title, fontsize=7.5)
+    if topology.agents > _MAX_DRAWN_AGENTS or degrees.sum() > _MAX_DRAWN_EDGES:
+        ax.text(0.5, 0.5, "too large to draw", ha="center", fontsize=7.5)
+        return
     received = topology.sparse.adjacency[r] > 0
     directed = (received != received.T).any()
     graph = nx.from_numpy_array(received.T, create_using=nx.DiGraph if directed else nx.Graph)
@@ -119,13 +131,6 @@ def _draw_round(ax: Axes, topology: Topology, r: int) -> None:
         font_size=4.5 if size > 50 else 3.6,
         font_color="white",
     )
-    name, facts = plots.text(topology.name, 34), graphs.describe(topology)
-    title = f"{name}\nround 0 of {topology.rounds}"
-    if topology.rounds == 1:
-        degrees = " to ".join(map(str, sorted({facts["degree_min"], facts["degree_max"]})))
-        gap = topology.spectral_gap
-        title = f"{name}\nN = {topology.agents}, degree {degrees}, gap {gap:.3f}"
-    ax.set_title(f"\nround {r}" if r else title, fontsize=7.5)
     ax.set_aspect("equal", adjustable="datalim")
     ax.margins(0.16)
 

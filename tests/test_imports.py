@@ -60,7 +60,7 @@ def test_each_layer_of_sites_imports_only_the_layers_below_it():
             module.removeprefix("ccl_jax.") for module in found if not module.startswith(prefix)
         }
 
-    assert imported_by("_transport") == set()
+    assert imported_by("_transport") == {"limits"}
     storage = ("runs.checkpoints", "runs.directory", "runs.storage", "runs.signals")
     higher = {
         x for x in imported_by("driver") if x.startswith(("sites", "runs", "data", "fine_tuning"))

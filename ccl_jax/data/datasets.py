@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax import _messages, signatures
+from ccl_jax import _messages, limits, signatures
 from ccl_jax.data import fetch, images
 from ccl_jax.data._downsampling import downsample
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
@@ -138,6 +138,7 @@ def register(name: str, **known: Any) -> Callable[..., Any]:
     """
 
     def enter(load: Callable[[Request], Dataset | StreamedDataset]) -> Callable[..., Any]:
+        limits.check_name("dataset", name)
         there = {key: source.load for key, source in REGISTRY.items()}
         check_free("dataset", name, load.__module__, there)
         signatures.check_callable(f"the loader of dataset {name}", load, "request")
@@ -419,10 +420,6 @@ def with_own_constants(dataset: Dataset, place: object = None) -> Dataset:
     )
 
 
-MOST_FILES = 50_000
-"""Of sets with more files none are compared, as that would take minutes."""
-
-
 def overlap_note(place: object, shared: int, test: Sized) -> tuple[str, ...]:
     """What to tell a user of a set whose test images are in part training images, too; else ()."""
     if not shared:
@@ -441,14 +438,21 @@ def shared_images(train: np.ndarray, test: np.ndarray) -> int:
 
 
 def shared_files(train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]) -> int:
-    """Number of test files that are among the training files, byte by byte; 0 for too many files."""
-    if len(train) + len(test) > MOST_FILES:
-        return 0
-    size = lambda path: path.stat().st_size
-    # Only files of equal sizes are read.
-    possible = set(map(size, train)) & set(map(size, test))
-    known = {fetch.sha256(path) for path in train if size(path) in possible}
-    return sum(size(path) in possible and fetch.sha256(path) in known for path in test)
+    """Number of test files that are among the training files, byte by byte."""
+    # Each test reads more of a file than the one before, and only files that still match get the next.
+    for fingerprint in (lambda path: path.stat().st_size, _hash_of_middle, fetch.sha256):
+        of_train, of_test = (list(map(fingerprint, paths)) for paths in (train, test))
+        common = set(of_train) & set(of_test)
+        train = [path for path, key in zip(train, of_train, strict=True) if key in common]
+        test = [path for path, key in zip(test, of_test, strict=True) if key in common]
+    return len(test)
+
+
+def _hash_of_middle(path: pathlib.Path) -> int:
+    """Different images often begin alike, with their header and their background."""
+    with path.open("rb") as file:
+        file.seek(path.stat().st_size // 2)
+        return hash(file.read(1024))
 
 
 # The built-in datasets register themselves, like those of a user.

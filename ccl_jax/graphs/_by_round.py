@@ -6,6 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from ccl_jax.graphs._sparse import SparseRounds
+
 
 class ByRound:
     """Decorates a generator of the rounds' matrices. A call returns them as one array.
@@ -14,15 +16,15 @@ class ByRound:
       generate: The generator function, which `graphs.make` calls instead.
     """
 
-    def __init__(self, generate: Callable[..., Iterator[np.ndarray]]) -> None:
+    def __init__(self, generate: Callable[..., Iterator[SparseRounds]]) -> None:
         functools.update_wrapper(self, generate)
         self.generate = generate
 
     def __call__(self, *args: Any, **kwargs: Any) -> np.ndarray:
-        return np.stack(list(self.generate(*args, **kwargs)))
+        return np.concatenate([matrix.to_dense() for matrix in self.generate(*args, **kwargs)])
 
 
-def generator_of(build: Callable[..., Any]) -> Callable[..., Iterator[np.ndarray]] | None:
+def generator_of(build: Callable[..., Any]) -> Callable[..., Iterator[SparseRounds]] | None:
     """Returns the generator function behind a `ByRound` builder, or None for any other builder."""
     if isinstance(build, functools.partial) and isinstance(build.func, ByRound):
         return functools.partial(build.func.generate, *build.args, **build.keywords)
@@ -35,6 +37,8 @@ def is_list_of_matrices(given: Any) -> bool:
     return is_list and getattr(given[0], "ndim", None) == 2
 
 
-def to_array(given: Any) -> np.ndarray:
-    """Like `np.asarray`, but it also accepts a sparse matrix of SciPy, which is slow to import."""
-    return np.asarray(given.toarray() if hasattr(given, "toarray") else given)
+def to_array(given: Any) -> Any:
+    """Like `np.asarray`, but it keeps a sparse matrix of SciPy, which is slow to import."""
+    if hasattr(given, "tocoo"):
+        return given if given.ndim == 2 else given.toarray()
+    return np.asarray(given)

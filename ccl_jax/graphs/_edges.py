@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax.graphs._sparse import SparseRounds
+from ccl_jax.graphs._sparse import SparseRounds, places
 
 _PADDING = -1
 
@@ -42,10 +42,10 @@ class SparseEdges:
     @classmethod
     def from_tables(cls, edges: Edges) -> Self:
         """Removes the padding of the tables of all rounds."""
-        rounds, agents, places = coordinates = np.nonzero(edges.mask)
+        rounds, agents, columns = coordinates = np.nonzero(edges.mask)
         values = np.stack([edges.peers[coordinates], edges.slots[coordinates]], axis=1)
         shape = edges.mask.shape
-        return cls(SparseRounds.from_entries(shape, (rounds, agents, places), values, _PADDING))
+        return cls(SparseRounds.from_entries(shape, (rounds, agents, columns), values, _PADDING))
 
     @property
     def degrees(self) -> np.ndarray:
@@ -94,29 +94,19 @@ def link(counts: SparseRounds) -> tuple[SparseEdges, SparseEdges]:
     """
     rounds, receivers, senders = (np.repeat(x, counts.values) for x in counts.coordinates)
     agents = counts.shape[1]
-    at_receiver = _places(rounds * agents + receivers)
-    at_sender = _places(rounds * agents + senders)
+    at_receiver = places(rounds * agents + receivers)
+    at_sender = places(rounds * agents + senders)
 
-    def direction(own: np.ndarray, places: np.ndarray, *peers_and_slots: np.ndarray) -> SparseEdges:
+    def direction(own: np.ndarray, place: np.ndarray, *peers_and_slots: np.ndarray) -> SparseEdges:
         # Without any edge, there is still one column, so that no table has an axis of size 0.
-        shape = (len(counts), agents, int(places.max(initial=0)) + 1)
+        shape = (len(counts), agents, int(place.max(initial=0)) + 1)
         values = np.stack(peers_and_slots, axis=1).astype(np.int32)
-        return SparseEdges(
-            SparseRounds.from_entries(shape, (rounds, own, places), values, _PADDING)
-        )
+        return SparseEdges(SparseRounds.from_entries(shape, (rounds, own, place), values, _PADDING))
 
     return (
         direction(receivers, at_receiver, senders, at_sender),
         direction(senders, at_sender, receivers, at_receiver),
     )
-
-
-def _places(groups: np.ndarray) -> np.ndarray:
-    """Returns for each element the number of earlier elements with the same value."""
-    order = np.argsort(groups, kind="stable")
-    places = np.empty_like(order)
-    places[order] = np.arange(len(groups)) - np.searchsorted(groups[order], groups[order])
-    return places
 
 
 def _unpack(table: Any, ids: Any, where: Callable[..., Any] = np.where) -> Edges:

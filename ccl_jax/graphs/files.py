@@ -12,6 +12,7 @@ import os
 import pathlib
 import re
 import shlex
+import zipfile
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
@@ -19,6 +20,9 @@ import networkx as nx
 import numpy as np
 import scipy.io
 from scipy import sparse
+
+from ccl_jax import limits
+from ccl_jax.graphs._sparse import check_agents
 
 FORMS = "an edge list, adjacency list, adjacency matrix, GML, GraphML, GEXF, Pajek or graph6"
 
@@ -57,7 +61,13 @@ def read(path: str, agents: int, directed: bool = False) -> nx.Graph:
     """
     name = f"graph file {path}"
     try:
-        content = pathlib.Path(os.path.expanduser(path)).read_bytes()
+        file = pathlib.Path(os.path.expanduser(path))
+        if file.stat().st_size > limits.GRAPH_FILE_BYTES:
+            raise ValueError(
+                f"{name} is larger than the limit of {limits.GRAPH_FILE_BYTES // 10**9} GB. Save the "
+                "graph as an edge list."
+            )
+        content = file.read_bytes()
     except OSError as error:
         raise ValueError(
             f"{name} cannot be read ({error.strerror}). Pass the path of a file with {FORMS}."
@@ -118,7 +128,7 @@ def _pajek(content: bytes) -> nx.Graph:
 
 def _json(content: bytes) -> nx.Graph:
     """Node-link data, whose edges networkx called links before 3.4."""
-    data = json.loads(content)
+    data = limits.parse(json.loads, content)
     graph = nx.DiGraph() if data.get("directed") else nx.Graph()
     graph.add_nodes_from(node["id"] for node in data["nodes"])
     edges = data["links"] if "links" in data else data["edges"]
@@ -126,7 +136,30 @@ def _json(content: bytes) -> nx.Graph:
     return graph
 
 
+def _npy(content: bytes) -> np.ndarray:
+    limits.check_npy(io.BytesIO(content), len(content), "its header")
+    return np.load(io.BytesIO(content), allow_pickle=False)
+
+
+def _matrix_market(content: bytes) -> np.ndarray | sparse.sparray:
+    entries = scipy.io.mminfo(io.BytesIO(content))[2]
+    if entries > 2 * len(content):  # A symmetric matrix stores only half of its entries.
+        raise ValueError(f"it declares {entries:,} entries, but has only {len(content):,} bytes")
+    return scipy.io.mmread(io.BytesIO(content), spmatrix=False)
+
+
+def _sparse6(content: bytes) -> nx.Graph:
+    """A few bytes can declare billions of nodes, which networkx would create."""
+    digits = [byte - 63 for byte in content.strip().partition(b":")[2][:8]]
+    check_agents("a graph", nx.readwrite.graph6.data_to_n(digits)[0])
+    return nx.from_sparse6_bytes(content.strip())
+
+
 def _npz(content: bytes) -> np.ndarray | sparse.sparray:
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        for shape in limits.check_npz(archive).values():
+            if len(shape) > 1:
+                check_agents("a dense matrix", max(shape), limits.DENSE_AGENTS)
     with np.load(io.BytesIO(content), allow_pickle=False) as arrays:
         if "format" in arrays:  # Only SciPy writes it, whatever the kind of matrix.
             return sparse.load_npz(io.BytesIO(content))
@@ -138,16 +171,16 @@ _Found: TypeAlias = nx.Graph | np.ndarray | sparse.sparray
 
 # Each form, how it begins, and its parser.
 _MARKED: tuple[tuple[str, bytes, Callable[[bytes], _Found]], ...] = (
-    ("NumPy array", rb"\x93NUMPY", lambda x: np.load(io.BytesIO(x), allow_pickle=False)),
+    ("NumPy array", rb"\x93NUMPY", _npy),
     ("single-matrix NumPy", rb"PK\x03\x04", _npz),
-    ("Matrix Market", rb"%%MatrixMarket", lambda x: scipy.io.mmread(io.BytesIO(x), spmatrix=False)),
+    ("Matrix Market", rb"%%MatrixMarket", _matrix_market),
     ("GEXF", rb"(?s)\s*(<\?.{0,200})?<gexf", lambda x: nx.read_gexf(io.BytesIO(x))),
     ("GraphML", rb"\s*<", lambda x: nx.read_graphml(io.BytesIO(x))),
     ("Pajek", rb"(?i)\s*(%[^\n]*\n\s*)*\*(network|vertices)", _pajek),
     ("node-link JSON", rb"\s*\{", _json),
     ("GML", rb"([^\n]*\n){0,9}?\s*graph\s*\[", _gml),
     ("graph6", rb"(>>graph6<<)?[?-~]+\s*$", lambda x: nx.from_graph6_bytes(x.strip())),
-    ("sparse6", rb"(>>sparse6<<)?:[?-~]+\s*$", lambda x: nx.from_sparse6_bytes(x.strip())),
+    ("sparse6", rb"(>>sparse6<<)?:[?-~]+\s*$", _sparse6),
 )
 
 
@@ -163,14 +196,19 @@ def _of_matrix(
         raise ValueError(
             f"{name} has a matrix of {size}, but {agents} agents need {agents} x {agents}."
         )
-    matrix = matrix if isinstance(matrix, np.ndarray) else matrix.toarray()
-    others = ~np.eye(agents, dtype=bool)
-    if not np.isin(matrix[others], (0, 1)).all():
+    if isinstance(matrix, np.ndarray):
+        rows, columns = np.nonzero(matrix)
+        values = matrix[rows, columns]
+    else:
+        rows, columns, values = sparse.find(matrix)
+    others = rows != columns
+    if not np.isin(values[others], (1,)).all():
         raise ValueError(
             f"{name} has a matrix with entries other than 0 and 1. Write 1 for each edge, or pass "
             "mixing weights to ccl_jax.graphs.from_matrix."
         )
-    graph = nx.from_numpy_array(others & (matrix != 0), create_using=nx.DiGraph)
+    graph = nx.empty_graph(agents, nx.DiGraph)
+    graph.add_edges_from(zip(rows[others].tolist(), columns[others].tolist(), strict=True))
     return graph if names is None else nx.relabel_nodes(graph, dict(enumerate(names)))
 
 
@@ -302,16 +340,17 @@ def _one_line_each(rows: list[Row], agents: int) -> list[Row]:
 
     Other lists stay as they are.
     """
-    joined, rest = {}, rows
-    while rest and len(rest[0].cells) == 2 and rest[0].cells[0] not in joined:
-        head, degree = rest[0].cells
+    joined, start = {}, 0
+    while start < len(rows) and len(rows[start].cells) == 2 and rows[start].cells[0] not in joined:
+        head, degree = rows[start].cells
         count = int(degree) if re.fullmatch(r"\d{1,9}", degree) else len(rows)
-        neighbors = [row.cells[0] for row in rest[1 : count + 1] if len(row.cells) == 1]
+        following = rows[start + 1 : start + count + 1]
+        neighbors = [row.cells[0] for row in following if len(row.cells) == 1]
         if len(neighbors) < count:
             break
-        joined[head] = rest[0]._replace(cells=[head, *neighbors])
-        rest = rest[count + 1 :]
-    if not rest and len(joined) == agents < len(rows):
+        joined[head] = rows[start]._replace(cells=[head, *neighbors])
+        start += count + 1
+    if start == len(rows) and len(joined) == agents < len(rows):
         return list(joined.values())
     # One that has lost lines would be read as another graph.
     begun = any(len(row.cells) > 1 for row in joined.values())

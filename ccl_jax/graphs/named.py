@@ -17,10 +17,10 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax import _messages
-from ccl_jax.graphs import _by_round, over_time, static, topology, weighted_over_time
-from ccl_jax.graphs._sparse import SparseRounds
+from ccl_jax.graphs import _by_round, _distances, over_time, static, topology, weighted_over_time
+from ccl_jax.graphs._sparse import SparseRounds, check_agents
 from ccl_jax.graphs.topology import Stochastic, Topology
-from ccl_jax.graphs.weights import WEIGHTS
+from ccl_jax.graphs.weights import WEIGHTS, halve_step
 from ccl_jax.names import check_free, look_up, look_up_own
 
 
@@ -96,7 +96,7 @@ def _names(text: str) -> dict[str, Any]:
     return {"graphs": names}
 
 
-def _directed_file(agents: int, path: str) -> np.ndarray:
+def _directed_file(agents: int, path: str) -> SparseRounds:
     return static.from_file(agents, path, directed=True)
 
 
@@ -286,7 +286,7 @@ def make(
             "or use --weights=lazy."
         )
     if weights == "lazy":
-        built = ((matrix + np.eye(agents)) / 2 for matrix in built)
+        built = map(halve_step, built)
     graph = topology.from_rounds(name, built, stochastic)
     _check_connected(name, graph.sparse.adjacency)
     return topology.record_weights(graph, weights, "uniform")
@@ -321,7 +321,8 @@ def from_networkx(
     """
     if len(graph) == 0:
         raise ValueError(f"{name}: the graph has no nodes. It needs at least one agent.")
-    return _topology(name, [static.edge_counts(graph)], weights, stochastic)
+    check_agents(f"topology {name}", len(graph))
+    return _topology(name, [static.sparse_counts(graph)], weights, stochastic)
 
 
 def describe(graph: Topology) -> dict[str, Any]:
@@ -335,6 +336,9 @@ def describe(graph: Topology) -> dict[str, Any]:
       `degree_mean` and `degree_max`, the in-degrees over all agents and rounds; `edges`, the mean number
       per round; `spectral_gap` of a whole period; `smallest_eigenvalue` of any round; and `diameter`,
       the number of rounds until every agent has influenced every other, or None if that never happens.
+
+    Raises:
+      ValueError: If the graph has more than 10,000 agents.
 
     Example:
       >>> facts = ccl_jax.graphs.describe(ccl_jax.graphs.make("ring", 8))
@@ -354,7 +358,7 @@ def describe(graph: Topology) -> dict[str, Any]:
         "doubly_stochastic": graph.doubly_stochastic,
         "spectral_gap": graph.spectral_gap,
         "smallest_eigenvalue": graph.smallest_eigenvalue,
-        "diameter": _rounds_until_all_know(graph),
+        "diameter": _distances.diameter(graph.sparse.adjacency) if graph.connected else None,
     }
 
 
@@ -366,7 +370,7 @@ def _edge_counts(name: str, agents: int, seed: int, **options: Any) -> SparseRou
             f"topology {name} defines its own weights, so it cannot be combined with other graphs. "
             "Use a graph without weights, such as ring."
         )
-    return SparseRounds.from_matrices(_build(name, agents, seed, **options))
+    return SparseRounds.concatenate(name, _build(name, agents, seed, **options))
 
 
 def _dense_edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.ndarray:
@@ -374,10 +378,11 @@ def _dense_edge_counts(name: str, agents: int, seed: int, **options: Any) -> np.
     return _edge_counts(name, agents, seed, **options).to_dense()
 
 
-def _build(name: str, agents: int, seed: int, **options: Any) -> Iterator[np.ndarray]:
+def _build(name: str, agents: int, seed: int, **options: Any) -> Iterator[SparseRounds]:
     """Returns the edge counts of each round, or its mixing matrix if the graph has its own weights."""
     if agents < 1:
         raise ValueError(f"a graph needs at least 1 agent, got {agents}.")
+    check_agents(f"topology {name}", agents)
     key, colon, text = name.partition(":")
     if key in _SYNONYMS and key not in GRAPHS:
         raise ValueError(f"unknown topology {key!r}: did you mean {_SYNONYMS[key]!r}?")
@@ -409,26 +414,28 @@ def _build(name: str, agents: int, seed: int, **options: Any) -> Iterator[np.nda
             raise ValueError(f"topology {name!r} needs {option}; {how}")
     given = {key: value for key, value in given.items() if key in parameters}
     made = (generate or entry.build)(agents, **given, **options)
-    return (_checked(matrix, key, agents) for matrix in _square_matrices(made, key, agents))
+    return (_checked(matrix, key) for matrix in _square_matrices(made, key, agents))
 
 
-def _square_matrices(made: Any, key: str, agents: int) -> Iterator[np.ndarray]:
-    """Yields the matrices `[agents, agents]` that the builder of a graph has returned or yields."""
+def _square_matrices(made: Any, key: str, agents: int) -> Iterator[SparseRounds]:
+    """Yields the matrices that the builder of a graph has returned or yields."""
     is_empty = True
     has_parts = isinstance(made, Iterator) or _by_round.is_list_of_matrices(made)
     for part in made if has_parts else [made]:
+        is_empty = False
+        if isinstance(part, SparseRounds):
+            yield part
+            continue
         try:
             built = _by_round.to_array(part)
         except ValueError:  # Rows of several lengths.
             built = np.array(None)
-        built = built[None] if built.ndim == 2 else built
-        square = built.ndim == 3 and built.shape[1:] == (agents, agents) and len(built) > 0
-        if not square or built.dtype.kind not in "biuf":
+        shape = (1, *built.shape) if built.ndim == 2 else built.shape
+        if shape[1:] != (agents, agents) or shape[0] == 0 or built.dtype.kind not in "biuf":
             is_array = hasattr(part, "dtype") and hasattr(part, "shape")
             form = f"{part.dtype}{list(part.shape)}" if is_array else type(part).__name__
             raise _wrong_result(key, form, agents)
-        is_empty = False
-        yield from built
+        yield from map(SparseRounds.from_matrix, [built] if built.ndim == 2 else built)
     if is_empty:
         raise _wrong_result(key, "an empty generator", agents)
 
@@ -441,30 +448,31 @@ def _wrong_result(key: str, form: str, agents: int) -> ValueError:
     )
 
 
-def _checked(built: np.ndarray, key: str, agents: int) -> np.ndarray:
+def _checked(built: SparseRounds, key: str) -> SparseRounds:
     """Returns one round's edge counts as integers without a diagonal, or its own weights unchanged."""
     if GRAPHS[key].weighs:
         return built
-    counted = (built >= 0) & (built == np.floor(built)) & np.isfinite(built)
+    values = built.values
+    counted = (values >= 0) & (values == np.floor(values)) & np.isfinite(values)
     if not counted.all():
         raise ValueError(
-            f"The builder of topology {key} returns {built[~counted][0]:g}; it must return whole "
+            f"The builder of topology {key} returns {values[~counted][0]:g}; it must return whole "
             "numbers of edges, or mixing weights if it is registered with weighs=True."
         )
-    return built.astype(int) * (1 - np.eye(agents, dtype=int))
+    return built.with_values(values.astype(int)).without_diagonal()
 
 
 def _topology(
-    name: str, built: Iterable[np.ndarray], weights: str, stochastic: Stochastic
+    name: str, built: Iterable[SparseRounds], weights: str, stochastic: Stochastic
 ) -> Topology:
     """Weighs edge counts and lists the neighbours, after checking that the graph is connected."""
     if stochastic not in ("row", "column"):
         raise ValueError(f"stochastic is {stochastic!r}; it must be 'row' or 'column'")
-    counts = SparseRounds.from_matrices(built)
+    counts = SparseRounds.concatenate(name, built)
     _check_connected(name, counts)
     used = _default_weights(counts, stochastic) if weights == "auto" else weights
     weigh = look_up("weights", used, WEIGHTS)
-    matrices = SparseRounds.from_matrices(weigh(count[None], stochastic)[0] for count in counts)
+    matrices = SparseRounds.concatenate(name, (weigh(x, stochastic) for x in counts.split()))
     graph = topology.from_counts(name, counts, matrices, stochastic)
     return topology.record_weights(graph, weights, used)
 
@@ -480,23 +488,11 @@ def _default_weights(counts: SparseRounds, stochastic: Stochastic) -> str:
 
 def _check_connected(name: str, counts: SparseRounds) -> None:
     """Over all rounds together, there must be a way from everyone to everyone."""
-    sends = nx.from_numpy_array(counts.sum(axis=0).T > 0, create_using=nx.DiGraph)
-    parts = sorted(map(len, nx.strongly_connected_components(sends)), reverse=True)
-    if len(parts) > 1:
+    if not _distances.is_connected(counts):
+        parts = _distances.component_sizes(counts)
         sizes = ", ".join(map(str, parts[:8])) + (", ..." if len(parts) > 8 else "")
         raise ValueError(
             f"topology {name} is disconnected: it has {len(parts)} components of {sizes} agents. "
             "The graph must be strongly connected. Add edges or rounds, or try another --seed for "
             "a random graph."
         )
-
-
-def _rounds_until_all_know(graph: Topology) -> int | None:
-    if not graph.connected:
-        return None
-    knows = np.eye(graph.agents, dtype=bool)
-    t = 0
-    while not knows.all():
-        knows = knows | ((graph.sparse.adjacency[t % graph.rounds] > 0) @ knows)
-        t += 1
-    return t

@@ -20,9 +20,10 @@ from typing import Any, Literal, NamedTuple
 import jax
 import numpy as np
 
-from ccl_jax.graphs import _by_round
+from ccl_jax import limits
+from ccl_jax.graphs import _by_round, _distances, _spectra
 from ccl_jax.graphs._edges import Edges, SparseEdges, link
-from ccl_jax.graphs._sparse import SparseRounds
+from ccl_jax.graphs._sparse import SparseRounds, check_agents
 
 Stochastic = Literal["row", "column"]
 
@@ -87,6 +88,8 @@ class Topology:
         """Computes a dense field that `from_sparse` has omitted."""
         if name not in SparseForm._fields:
             return object.__getattribute__(self, name)  # It raises the usual AttributeError.
+        if name == "weights":
+            check_agents(f"the dense weights of {self.name}", self.agents, limits.DENSE_AGENTS)
         return vars(self).setdefault(name, getattr(self.sparse, name).to_dense())
 
     @functools.cached_property
@@ -96,7 +99,7 @@ class Topology:
         :meta private:
         """
         return SparseForm(
-            SparseRounds.from_matrices(np.asarray(self.weights)),
+            _join(self.name, np.asarray(self.weights)),
             SparseEdges.from_tables(self.incoming),
             SparseEdges.from_tables(self.outgoing),
         )
@@ -140,29 +143,32 @@ class Topology:
     @functools.cached_property
     def adjacency(self) -> np.ndarray:
         """`[rounds, agents, agents]` int: how many edges lead from j (last axis) to i."""
+        check_agents(f"the dense adjacency of {self.name}", self.agents, limits.DENSE_AGENTS)
         return self.sparse.adjacency.to_dense()
 
     @functools.cached_property
     def connected(self) -> bool:
         """Whether the union of all rounds is strongly connected."""
-        reach = (self.sparse.adjacency.sum(axis=0) > 0) | np.eye(self.agents, dtype=bool)
-        for _ in range(max(1, int(np.ceil(np.log2(max(2, self.agents)))))):
-            reach = (reach.astype(np.float64) @ reach.astype(np.float64)) > 0
-        return bool(reach.all())
+        return _distances.is_connected(self.sparse.adjacency)
 
     @functools.cached_property
     def spectral_gap(self) -> float:
-        """1 minus the second largest eigenvalue modulus of W (of the product over all rounds)."""
-        if self.agents == 1:
-            return 1.0
-        product = functools.reduce(lambda done, w: w @ done, self.sparse.weights)
-        moduli = np.sort(np.abs(np.linalg.eigvals(product)))
-        return float(1 - moduli[-2])
+        """1 minus the second largest eigenvalue modulus of W (of the product over all rounds).
+
+        It is an estimate if `rounds * agents**3` exceeds a billion, as is `smallest_eigenvalue`.
+        """
+        check_agents(f"the eigenvalues of topology {self.name}", self.agents, limits.DENSE_AGENTS)
+        return _spectra.spectral_gap(self.sparse.weights, by_columns=self.stochastic == "column")
 
     @functools.cached_property
     def smallest_eigenvalue(self) -> float:
         """The smallest real part of an eigenvalue of W, over all rounds. D2 needs over -1/3."""
-        return float(min(np.linalg.eigvals(w).real.min() for w in self.sparse.weights))
+        check_agents(f"the eigenvalues of topology {self.name}", self.agents, limits.DENSE_AGENTS)
+        return _spectra.smallest_eigenvalue(self.sparse.weights)
+
+
+def _join(name: str, matrices: Iterable[np.ndarray]) -> SparseRounds:
+    return SparseRounds.concatenate(name, map(SparseRounds.from_matrix, matrices))
 
 
 def from_sparse(name: str, sparse: SparseForm, stochastic: Stochastic) -> Topology:
@@ -246,7 +252,7 @@ def from_neighbors(
     listed = Edges(neighbors, np.zeros_like(neighbors), present)
     counts = SparseEdges.from_tables(listed).counts
     matrices = _weights_on_edges(name, counts, weights, stochastic)
-    return from_counts(name, counts, SparseRounds.from_matrices(matrices), stochastic)
+    return from_counts(name, counts, _join(name, matrices), stochastic)
 
 
 def _weights_on_edges(
@@ -256,6 +262,7 @@ def _weights_on_edges(
     rounds, agents, _ = counts.shape
     if weights is not None:
         weights = _real(name, weights)
+        weights = weights.toarray() if hasattr(weights, "toarray") else weights
         if weights.shape not in [(agents, agents), counts.shape]:
             raise ValueError(
                 f"{name}: mixing weights have shape {weights.shape}; with this neighbour table they "
@@ -298,23 +305,13 @@ def from_matrix(name: str, weights: Any, *, stochastic: Stochastic = "row") -> T
     """
     if not _by_round.is_list_of_matrices(weights):
         weights = _real(name, weights)
-        weights = weights[None] if weights.ndim == 2 else weights
-        _check_shape(name, weights.shape)
-    return from_rounds(name, weights, stochastic)
+        _check_shape(name, (1, *weights.shape) if weights.ndim == 2 else weights.shape)
+        weights = [weights] if weights.ndim == 2 else weights
+    return from_rounds(name, _sparse_rounds(name, weights), stochastic)
 
 
-def from_rounds(name: str, weights: Iterable[Any], stochastic: Stochastic) -> Topology:
-    """Like `from_matrix`, for one or more matrices that are read one at a time."""
-    matrices = SparseRounds.from_matrices(_normalized(name, weights, stochastic))
-    rounds, receivers, senders = matrices.coordinates
-    is_edge = (matrices.values != 0) & (receivers != senders)
-    edges = rounds[is_edge], receivers[is_edge], senders[is_edge]
-    counts = SparseRounds.from_entries(matrices.shape, edges, np.ones(is_edge.sum(), np.int32))
-    return from_counts(name, counts, matrices, stochastic)
-
-
-def _normalized(name: str, weights: Iterable[Any], stochastic: Stochastic) -> Iterator[np.ndarray]:
-    """Checks the mixing matrix of each round, and yields it as float64."""
+def _sparse_rounds(name: str, weights: Iterable[Any]) -> Iterator[SparseRounds]:
+    """Checks the shape and type of each round's mixing matrix."""
     first_shape = None
     for number, given in enumerate(weights):
         matrix = _real(name, given)
@@ -325,11 +322,31 @@ def _normalized(name: str, weights: Iterable[Any], stochastic: Stochastic) -> It
                 f"in round {number}. Use the same agents in all rounds."
             )
         _check_shape(name, (number + 1, *matrix.shape))
-        _check_weights(name, SparseRounds.from_matrices([matrix]), stochastic, first_round=number)
-        # Weights of a few digits, as 0.33333, would shrink models in every exchange. Others stay as they
-        # are to the bit: a run that is resumed knows its graph by a checksum.
-        sums = matrix.sum(axis=1 if stochastic == "row" else 0, keepdims=True)
-        yield np.where(np.abs(sums - 1) > 1e-12, matrix / sums, matrix)
+        check_agents(f"topology {name}", matrix.shape[0])
+        yield SparseRounds.from_matrix(matrix)
+
+
+def from_rounds(name: str, weights: Iterable[SparseRounds], stochastic: Stochastic) -> Topology:
+    """Like `from_matrix`, for sparse rounds that are read one at a time."""
+    normalized = (_normalized(name, w, stochastic, number) for number, w in enumerate(weights))
+    matrices = SparseRounds.concatenate(name, normalized)
+    edges = matrices.without_diagonal()
+    counts = edges.with_values(np.ones(len(edges.values), np.int32))
+    return from_counts(name, counts, matrices, stochastic)
+
+
+def _normalized(
+    name: str, matrix: SparseRounds, stochastic: Stochastic, number: int
+) -> SparseRounds:
+    """Checks the mixing matrix of one round, and returns it as float64."""
+    matrix = matrix.with_values(matrix.values.astype(np.float64))
+    _check_weights(name, matrix, stochastic, first_round=number)
+    # Weights of a few digits, as 0.33333, would shrink models in every exchange. Others stay as they
+    # are to the bit: a run that is resumed knows its graph by a checksum.
+    _, rows, columns = matrix.coordinates
+    sums = matrix.dense_row_sums()[rows] if stochastic == "row" else matrix.sum(1)[0, columns]
+    is_off = np.abs(sums - 1) > 1e-12
+    return matrix.with_values(np.where(is_off, matrix.values / sums, matrix.values))
 
 
 def own_column(rounds: int, agents: int) -> np.ndarray:
@@ -337,7 +354,7 @@ def own_column(rounds: int, agents: int) -> np.ndarray:
     return np.broadcast_to(np.arange(agents, dtype=np.int32)[None, :, None], (rounds, agents, 1))
 
 
-def _array(name: str, what: str, values: Any) -> np.ndarray:
+def _array(name: str, what: str, values: Any) -> Any:
     """What was given, as an array."""
     try:
         return _by_round.to_array(values)
@@ -347,7 +364,7 @@ def _array(name: str, what: str, values: Any) -> np.ndarray:
         ) from error
 
 
-def _real(name: str, weights: Any) -> np.ndarray:
+def _real(name: str, weights: Any) -> Any:
     """Mixing weights as float64; complex ones would lose a part, texts would be read."""
     weights = _array(name, "the mixing matrix", weights)
     if weights.dtype.kind not in "biuf":
@@ -355,7 +372,7 @@ def _real(name: str, weights: Any) -> np.ndarray:
             f"{name}: mixing weights are {weights.dtype} {weights.shape}; they must be real numbers "
             "[agents, agents] or [rounds, agents, agents]"
         )
-    return weights.astype(np.float64)
+    return weights.astype(np.float64, copy=False)
 
 
 def _check_shape(name: str, shape: tuple[int, ...]) -> None:

@@ -1,6 +1,6 @@
 """Graphs over time that come with their own mixing weights, all doubly stochastic.
 
-Builders yield a float64 mixing matrix `[agents, agents]` for each round, or return one if the graph is
+Builders yield a sparse float64 mixing matrix for each round, or return one if the graph is
 static. Entry (i, j) is the weight that i gives to j. The network repeats them after the last round.
 
 Base-(k+1) and Simple Base-(k+1): Takezawa et al., NeurIPS 2023, https://arxiv.org/abs/2305.11420. At
@@ -9,17 +9,22 @@ EquiStatic and EquiDyn: Song et al., NeurIPS 2022, https://arxiv.org/abs/2210.07
 1..n-1 is one directed ring; a few random ones mix at a rate that does not depend on n.
 """
 
+import collections
 import math
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from ccl_jax.graphs._by_round import ByRound
+from ccl_jax.graphs._sparse import SparseRounds, check_size, from_pairs
 from ccl_jax.graphs.over_time import ROUNDS
+
+Weights = dict[tuple[int, int], float]
+"""Entries of a mixing matrix, by row and column."""
 
 
 @ByRound
-def base(agents: int, k: int) -> Iterator[np.ndarray]:
+def base(agents: int, k: int) -> Iterator[SparseRounds]:
     """Base-(k+1): the (k+1)-smooth part of the agents' number is mixed by itself, if that is shorter.
 
     Args:
@@ -29,6 +34,7 @@ def base(agents: int, k: int) -> Iterator[np.ndarray]:
     Raises:
       ValueError: k is below 1.
     """
+    k = min(k, agents)
     simple_rounds = _count_simple_rounds(agents, k)
     smooth = math.gcd(agents, math.prod(b ** _log(b, agents) for b in range(2, k + 2)))
     rest = agents // smooth
@@ -36,8 +42,21 @@ def base(agents: int, k: int) -> Iterator[np.ndarray]:
     if simple_rounds < _count_simple_rounds(rest, k) + len(across):
         yield from simple_base.generate(agents, k)
     else:
-        yield from (np.kron(np.eye(smooth), w) for w in simple_base.generate(rest, k))
-        yield from (np.kron(w, np.eye(rest)) for w in _matrices(across, smooth))
+        yield from (_kron(_identity(smooth), w) for w in simple_base.generate(rest, k))
+        yield from (_kron(w, _identity(rest)) for w in _matrices(across, smooth))
+
+
+def _identity(agents: int) -> SparseRounds:
+    return from_pairs(agents, np.arange(agents), np.arange(agents), 1.0)
+
+
+def _kron(outer: SparseRounds, inner: SparseRounds) -> SparseRounds:
+    rows, columns = (
+        np.add.outer(first.astype(np.int64) * inner.width, second).ravel()
+        for first, second in zip(outer.coordinates[1:], inner.coordinates[1:], strict=True)
+    )
+    values = np.outer(outer.values, inner.values).ravel()
+    return from_pairs(outer.width * inner.width, rows, columns, values)
 
 
 def _count_simple_rounds(agents: int, k: int) -> int:
@@ -45,7 +64,7 @@ def _count_simple_rounds(agents: int, k: int) -> int:
 
 
 @ByRound
-def simple_base(agents: int, k: int) -> Iterator[np.ndarray]:
+def simple_base(agents: int, k: int) -> Iterator[SparseRounds]:
     """Simple Base-(k+1): blocks by the digits of n in base k + 1; arguments as `base`.
 
     First every block finds its own mean; then block t balances its mean with that of all later
@@ -53,6 +72,8 @@ def simple_base(agents: int, k: int) -> Iterator[np.ndarray]:
     """
     if k < 1:
         raise ValueError(f"base-graph needs at least 1 neighbour per round, got {k}.")
+    k = min(k, agents)
+    check_size("base-graph", 1, agents * min(k + 1, agents))
     whole = _hypercuboid(range(agents), k)
     if whole is not None:
         yield from _matrices(whole, agents)
@@ -70,19 +91,18 @@ def simple_base(agents: int, k: int) -> Iterator[np.ndarray]:
     done = [0] * len(blocks)
     t = 0
     while done[0] < len(spread[0]):
-        w = np.eye(agents)
-        if t < last:
-            _balance(w, blocks, t, k)
+        w, groups = _balance(blocks, t, k) if t < last else ({}, [])
         for b in range(len(blocks)):
             if b < t or (b == last and t >= last):
-                _average(w, spread[b][done[b] % len(spread[b])])
+                groups += spread[b][done[b] % len(spread[b])]
                 done[b] += 1
-        yield w
+        yield _matrix(agents, groups, w)
         t += 1
 
 
-def _balance(w: np.ndarray, blocks: list[list[list[int]]], t: int, k: int) -> None:
+def _balance(blocks: list[list[list[int]]], t: int, k: int) -> tuple[Weights, list[list[int]]]:
     """Block t and all later ones get the same mean; unused nodes of block t average in groups."""
+    w: Weights = {}
     parts = [list(part) for part in blocks[t]]
     size = sum(map(len, parts))
     later = [[i for part in block for i in part] for block in blocks[t + 1 :]]
@@ -95,7 +115,7 @@ def _balance(w: np.ndarray, blocks: list[list[list[int]]], t: int, k: int) -> No
                 w[i, j] = w[j, i] = size / (total * len(parts))
                 w[j, j] = 1 - w[i, j]
     unused = [j for part in parts for j in part]
-    _average(w, [unused[a : a + k + 1] for a in range(0, len(unused), k + 1)])
+    return w, [unused[a : a + k + 1] for a in range(0, len(unused), k + 1)]
 
 
 def _blocks(agents: int, k: int) -> list[list[list[int]]]:
@@ -135,16 +155,24 @@ def _side_by_side(parts: list[list[list[list[int]]]]) -> list[list[list[int]]]:
     ]
 
 
-def _matrices(rounds: list[list[list[int]]], agents: int) -> Iterator[np.ndarray]:
-    for groups in rounds:
-        w = np.eye(agents)
-        _average(w, groups)
-        yield w
+def _matrices(rounds: list[list[list[int]]], agents: int) -> Iterator[SparseRounds]:
+    return (_matrix(agents, groups, {}) for groups in rounds)
 
 
-def _average(w: np.ndarray, groups: list[list[int]]) -> None:
+def _matrix(agents: int, groups: list[list[int]], w: Weights) -> SparseRounds:
+    """Each group averages, `w` has further entries, and all other agents keep their value."""
+    pairs = np.array(list(w), np.int64).reshape(-1, 2)
+    rows, columns, values = [pairs[:, 0]], [pairs[:, 1]], [np.array(list(w.values()))]
+    by_size = collections.defaultdict(list)
     for group in groups:
-        w[np.ix_(group, group)] = 1 / len(group)
+        by_size[len(group)].append(group)
+    for size, members in by_size.items():
+        rows.append(np.repeat(members, size))
+        columns.append(np.tile(members, size).ravel())
+        values.append(np.full(len(members) * size**2, 1 / size))
+    is_alone = np.bincount(np.concatenate(rows), minlength=agents) == 0
+    mixed = from_pairs(agents, *map(np.concatenate, (rows, columns, values)))
+    return mixed.plus_diagonal(is_alone.astype(float))
 
 
 def _log(base: int, n: int) -> int:
@@ -155,7 +183,7 @@ def _log(base: int, n: int) -> int:
     return power
 
 
-def equi_static(agents: int, offsets: int, directed: bool, seed: int = 0) -> np.ndarray:
+def equi_static(agents: int, offsets: int, directed: bool, seed: int = 0) -> SparseRounds:
     """D-EquiStatic or U-EquiStatic with so many offsets drawn with replacement from 1..n-1.
 
     Raises:
@@ -164,21 +192,30 @@ def equi_static(agents: int, offsets: int, directed: bool, seed: int = 0) -> np.
     if offsets < 1:
         raise ValueError(f"equistatic needs at least 1 offset, got {offsets}.")
     if agents == 1:
-        return np.ones((1, 1))
+        return _identity(1)
+    check_size("equistatic", 1, max(offsets, agents * min((2 - directed) * offsets + 1, agents)))
     drawn = np.random.default_rng(seed).integers(1, agents, offsets)
     return equi_static_matrix(agents, drawn, directed)
 
 
-def equi_static_matrix(agents: int, offsets: Sequence[int], directed: bool) -> np.ndarray:
+def equi_static_matrix(agents: int, offsets: Sequence[int], directed: bool) -> SparseRounds:
     """W = mean over offsets a of (n-1)/n P_a + I/n, [P_a x]_i = x_{i+a}; undirected (W + W^T)/2."""
-    w = np.mean([_basis(agents, a) for a in offsets], axis=0)
-    return w if directed else (w + w.T) / 2
+    first_row = np.zeros(agents)
+    np.add.at(first_row, np.asarray(offsets) % agents, (agents - 1) / agents)
+    np.add.at(first_row, np.zeros(len(offsets), int), 1 / agents)
+    first_row /= len(offsets)
+    if not directed:
+        first_row = (first_row + first_row[-np.arange(agents)]) / 2
+    used = np.flatnonzero(first_row)
+    rows = np.repeat(np.arange(agents), len(used))
+    columns = (rows + np.tile(used, agents)) % agents
+    return from_pairs(agents, rows, columns, np.tile(first_row[used], agents))
 
 
 @ByRound
 def equi_dynamic(
     agents: int, directed: bool, eta: float = 0.5, rounds: int = ROUNDS, seed: int = 0
-) -> Iterator[np.ndarray]:
+) -> Iterator[SparseRounds]:
     """OD-EquiDyn or OU-EquiDyn: one neighbour a round, at an offset drawn anew from 1..n-1.
 
     Args:
@@ -197,31 +234,30 @@ def equi_dynamic(
             "rounds."
         )
     if agents == 1:
-        yield np.ones((1, 1))
+        yield _identity(1)
         return
+    check_size("equidyn", rounds, 2 * agents)
     rng = np.random.default_rng(seed)
     draws = zip(rng.integers(1, agents, rounds), rng.integers(agents, size=rounds), strict=True)
     for offset, start in draws:
         yield equi_dynamic_matrix(agents, offset, eta, None if directed else start)
 
 
-def equi_dynamic_matrix(agents: int, offset: int, eta: float, start: int | None) -> np.ndarray:
+def equi_dynamic_matrix(agents: int, offset: int, eta: float, start: int | None) -> SparseRounds:
     """One round: (1 - eta) I + eta ((n-1)/n P + I/n).
 
     P shifts by the offset (start None), or swaps i and i + offset where both are still free, visited
     cyclically from start (counted from 0). Agents left alone keep all of their own.
     """
-    q = None
+    ids = np.arange(agents)
+    partners = (ids + offset) % agents
     if start is not None:
-        partner = np.arange(agents)
-        for i in (start + np.arange(agents)) % agents:
-            j = (i + offset) % agents
+        partner = list(range(agents))
+        for i in np.roll(ids, -start).tolist():
+            j = (i + int(offset)) % agents
             if i != j and partner[i] == i and partner[j] == j:
                 partner[i], partner[j] = j, i
-        q = np.eye(agents)[partner]
-    return (1 - eta) * np.eye(agents) + eta * _basis(agents, offset, q)
-
-
-def _basis(agents: int, offset: int, q: np.ndarray | None = None) -> np.ndarray:
-    shift = np.roll(np.eye(agents), offset, axis=1) if q is None else q
-    return (agents - 1) / agents * shift + np.eye(agents) / agents
+        partners = np.array(partner)
+    share = (agents - 1) / agents
+    others = from_pairs(agents, ids, partners, eta * share).without_diagonal()
+    return others.plus_diagonal((1 - eta) + eta * (share * (partners == ids) + 1 / agents))

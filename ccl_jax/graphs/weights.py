@@ -1,59 +1,63 @@
-"""Mixing weights from edge counts, by name: the weight of each neighbour."""
+"""Mixing weights from the edge counts of one round, by name: the weight of each neighbour."""
 
 from collections.abc import Callable
 
 import numpy as np
 
+from ccl_jax.graphs._sparse import SparseRounds
 from ccl_jax.graphs.topology import Stochastic
 
+Weigh = Callable[[SparseRounds, Stochastic], SparseRounds]
 
-def uniform(counts: np.ndarray, stochastic: Stochastic = "row") -> np.ndarray:
-    """1 / (neighbours + 1) for oneself and each neighbour.
+
+def uniform(counts: SparseRounds, stochastic: Stochastic = "row") -> SparseRounds:
+    """1 / (neighbours + 1) for oneself and each neighbour; doubly stochastic on regular graphs.
 
     Args:
-      counts: `[rounds, agents, agents]` edge counts, entry (r, i, j) from j to i.
+      counts: `[1, agents, agents]` edge counts, entry (i, j) from j to i.
       stochastic: Whose neighbours count: "row" the receiver's, "column" the sender's (push-sum).
-
-    Returns:
-      `[rounds, agents, agents]` float64 mixing matrices; doubly stochastic on regular graphs.
     """
-    voices = counts + np.eye(counts.shape[-1])
-    return voices / voices.sum(axis=-1 if stochastic == "row" else -2, keepdims=True)
+    voices = counts.plus_diagonal(1.0)
+    _, receivers, senders = voices.coordinates
+    totals = voices.sum(2)[0, receivers] if stochastic == "row" else voices.sum(1)[0, senders]
+    return voices.with_values(voices.values / totals)
 
 
-def metropolis(counts: np.ndarray, stochastic: Stochastic = "row") -> np.ndarray:
-    """1 / (max(d_i, d_j) + 1) for each neighbour, the rest for oneself.
+def metropolis(counts: SparseRounds, stochastic: Stochastic = "row") -> SparseRounds:
+    """1 / (max(d_i, d_j) + 1) for each neighbour, the rest for oneself; symmetric.
 
     Args:
-      counts: `[rounds, agents, agents]` edge counts of undirected graphs.
+      counts: `[1, agents, agents]` edge counts of an undirected graph.
       stochastic: Makes no difference: rows and columns both sum to 1.
-
-    Returns:
-      `[rounds, agents, agents]` float64 mixing matrices, symmetric and doubly stochastic.
 
     Raises:
       ValueError: The graph is directed.
     """
-    if not np.array_equal(counts, np.swapaxes(counts, -1, -2)):
+    if not counts.equals(counts.transposed):
         raise ValueError(
             "metropolis weights need an undirected graph, but this graph is directed. Use "
             "--weights=uniform."
         )
-    degree = counts.sum(axis=-1)
-    weights = counts / (np.maximum(degree[:, :, None], degree[:, None, :]) + 1)
-    return weights + np.eye(counts.shape[-1]) * (1 - weights.sum(axis=-1, keepdims=True))
+    _, receivers, senders = counts.coordinates
+    (degree,) = counts.sum(2)
+    weights = counts.with_values(
+        counts.values / (np.maximum(degree[receivers], degree[senders]) + 1)
+    )
+    return weights.plus_diagonal(1 - weights.dense_row_sums())
 
 
-def lazy(weigh: Callable[..., np.ndarray]) -> Callable[..., np.ndarray]:
-    """Halves every step: (I + W) / 2, whose eigenvalues are never below 0 if W is symmetric."""
-
-    def weigh_lazily(counts: np.ndarray, stochastic: Stochastic = "row") -> np.ndarray:
-        return (np.eye(counts.shape[-1]) + weigh(counts, stochastic)) / 2
-
-    return weigh_lazily
+def halve_step(weights: SparseRounds) -> SparseRounds:
+    """Returns (I + W) / 2, whose eigenvalues are never below 0 if W is symmetric."""
+    doubled = weights.plus_diagonal(1.0)
+    return doubled.with_values(doubled.values / 2)
 
 
-WEIGHTS: dict[str, Callable[..., np.ndarray]] = {
+def lazy(weigh: Weigh) -> Weigh:
+    """Returns a rule that applies `halve_step` to the weights of another."""
+    return lambda counts, stochastic: halve_step(weigh(counts, stochastic))
+
+
+WEIGHTS: dict[str, Weigh] = {
     "uniform": uniform,
     "metropolis": metropolis,
     "lazy": lazy(uniform),

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ccl_jax import limits
 from ccl_jax.models import _checkpoint_files, _checkpoint_weights, configurations, pretrained
 from ccl_jax.models._checkpoint_files import Location, MissingFile, locate
 from ccl_jax.models._checkpoint_weights import WEIGHTS
@@ -234,7 +235,7 @@ def _advice_without_config(location: Location) -> str:
 
 def _read_json(path: Path) -> dict[str, Any]:
     try:
-        content = json.loads(path.read_bytes())  # Bytes: JSON's encodings, not the locale's.
+        content = limits.parse(json.loads, path.read_bytes())
     except ValueError as error:
         raise ValueError(f"{path} is damaged: {error}") from error
     if not isinstance(content, dict):

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from ccl_jax import graphs, ranges
+from ccl_jax import graphs, limits, ranges
 from ccl_jax.network import compression as compressions
 from ccl_jax.network.speeds import Speeds
 from ccl_jax.settings import AUTO, NETWORK, in_group, listed
@@ -20,7 +20,7 @@ SPEED_SETTINGS = ("seconds_per_step", "bandwidth_mbps", "latency_ms")
 class NetworkSettings:
     """The graph, what its messages go through and what fails."""
 
-    agents: int = setting(16, "number of agents", ranges.at_least(1))
+    agents: int = setting(16, "number of agents", ranges.between(1, limits.DENSE_AGENTS))
     topology: str = setting(
         "ring", "communication graph; `python -m experiments.topologies` lists all"
     )

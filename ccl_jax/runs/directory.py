@@ -20,6 +20,7 @@ from typing import Any
 
 import jax
 
+from ccl_jax import limits
 from ccl_jax.devices import hosts
 from ccl_jax.runs.storage import formats, permissions
 
@@ -131,6 +132,7 @@ class RunDirectory:
 
     def check_free(self) -> None:
         """Raises ValueError unless a run can start here."""
+        limits.check_name("run", self.path.name)
         # A comparison keeps its runs one level below.
         for config in (*self.path.glob("config.json"), *self.path.glob("*/config.json")):
             raise ValueError(
@@ -274,7 +276,7 @@ def write_through(path: Path, text: str) -> None:
 
 def _object(text: bytes) -> dict[str, Any]:
     """A JSON object; a ValueError, without the name of its file, where it is none."""
-    value = json.loads(text)
+    value = limits.parse(json.loads, text)
     if not isinstance(value, dict):
         raise ValueError(f"{value} is not a JSON object")
     return value

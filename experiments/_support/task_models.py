@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from flax import linen as nn
 
-from ccl_jax import trees
+from ccl_jax import limits, trees
 from ccl_jax.runs import loading, summary
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import LoadedTask
@@ -49,11 +49,14 @@ def read_inputs(run: LoadedTask, path: Path) -> PyTree:
     if not path.is_file():
         raise ValueError(f"The file {path} does not exist. Check --inputs.")
     try:
+        with zipfile.ZipFile(path) as archive:
+            limits.check_npz(archive)
         with np.load(path) as file:
             arrays = dict(file)
-    except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile):
+    except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile) as error:
         raise ValueError(
-            f"{path} is not an npz file of numbers. Write it with numpy.savez(path, inputs=array)."
+            f"{path} is not an npz file of numbers that can be loaded ({error}). Write it with "
+            "numpy.savez(path, inputs=array)."
         ) from None
     wanted = _by_name(stored.inputs, "inputs")
     if len(wanted) == len(arrays) == 1:

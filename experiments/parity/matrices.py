@@ -49,7 +49,7 @@ def _build(trace: Trace, graph: str) -> np.ndarray:
     directed = "D-" in kind
     if kind.endswith("EquiStatic"):
         (offsets,) = _draws(trace, f"offsets.{graph}")
-        return weighted_over_time.equi_static_matrix(agents, offsets, directed=directed)
+        return weighted_over_time.equi_static_matrix(agents, offsets, directed=directed)[0]
     if directed:
         (offsets,) = _draws(trace, f"offset.{graph}")
         starts = [None] * len(offsets)
@@ -58,7 +58,7 @@ def _build(trace: Trace, graph: str) -> np.ndarray:
         starts = starts - 1
     build = weighted_over_time.equi_dynamic_matrix
     eta, pairs = float(found["eta"] or 1), zip(offsets, starts, strict=True)
-    return np.stack([build(agents, offset, eta, start) for offset, start in pairs])
+    return np.stack([build(agents, offset, eta, start)[0] for offset, start in pairs])
 
 
 def _draws(trace: Trace, *names: str) -> list[np.ndarray]:

@@ -5,15 +5,13 @@ docs/study_reference.md describes all fields.
 
 import dataclasses
 import inspect
-import itertools
 import math
-import tomllib
 import types
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import ranges, settings
+from ccl_jax import limits, ranges, settings
 from ccl_jax.names import check_distinct, look_up, look_up_own
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.runs import preparation
@@ -82,6 +80,7 @@ def load(
     table, short = read(name, folder), name
     if _is_file(name):
         folder, short = Path(name).parent, Path(name).stem
+    limits.check_name("study", short)
     table = _paths.locate(table, folder)
     try:
         study = _study(short, data, table, tuple(seeds), changes)
@@ -101,10 +100,10 @@ def read(name: str, folder: Path = FOLDER) -> dict[str, Any]:
     if not _is_file(name):
         path = look_up("study", name, {each: folder / f"{each}.toml" for each in names(folder)})
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        return limits.parse_toml(limits.read_settings(path).decode("utf-8-sig"))
     except UnicodeDecodeError as error:
         raise ValueError(f"study {name}: The file is not UTF-8 text. Save it as UTF-8.") from error
-    except (OSError, tomllib.TOMLDecodeError) as error:
+    except (OSError, ValueError) as error:
         raise ValueError(f"study {name}: {error}") from error
 
 
@@ -127,6 +126,7 @@ def _study(
     if data is None:
         data = next(iter(tables)) if len(tables) == 1 else "digits"
     own = look_up("dataset of this study", data, tables)
+    limits.check_name("dataset", data)
     _check_table(f"data.{data}", own, _KEYS)
     whole = table | own
     every = {"eval_every": default_of("eval_every")}  # Whatever the mains' is, now or later.
@@ -173,18 +173,39 @@ def _study(
         layers=layers,
         optional_metrics=() if whole.get("metrics") else plan.own_data_metrics(defaults),
     )
+    _check_size(study)
     for axis, labels in axes.items():
         _check_different(f"axes.{axis}", labels)
     controls = study.tune.same_lr if study.tune else {}
     # One may be there as it is, tuned, and with the learning rate of another.
     _check_different(
-        "methods", {m: (x, study.tuned(m), controls.get(m)) for m, x in methods.items()}
+        "methods",
+        {m: x | {"tune": (study.tuned(m), controls.get(m))} for m, x in methods.items()},
     )
     jobs = _any_jobs(study)  # Building their Configs checks them.
     _check_same_metrics(study, jobs)
     _check_timed_metrics(study, jobs)
     _check_personal_metrics(study, jobs)
     return study
+
+
+def _check_size(study: Study) -> None:
+    """Raises ValueError if a study has too many runs, without listing them."""
+    points = math.prod(map(len, study.axes.values()))
+    runs = points * len(study.methods) * len(study.seeds)
+    tuning_runs = 0
+    if (tune := study.tune) is not None:
+        options = [len(tune.options.get(m, [""])) for m in study.methods if study.tuned(m)]
+        candidates = sum(tune.trials or count * (len(tune.lr) + tune.extend) for count in options)
+        tuned_points = math.prod(len(study.axes[axis]) for axis in set(tune.each))
+        tuning_runs = tuned_points * candidates * len(tune.seeds)
+    if runs + tuning_runs > limits.STUDY_RUNS:
+        of_tuning = f", and up to {tuning_runs:,} for [tune]" if tuning_runs else ""
+        raise ValueError(
+            f"The plan has {runs:,} runs (grid points: {points:,}; methods: {len(study.methods):,}; "
+            f"seeds: {len(study.seeds):,}){of_tuning}, but the limit is {limits.STUDY_RUNS:,}. A grid "
+            "has every combination of the labels of its axes. Use fewer axes, labels, seeds or trials."
+        )
 
 
 def _metrics(table: dict[str, Any], defaults: Config) -> tuple[str, ...]:
@@ -304,7 +325,9 @@ def add_methods(study: Study, texts: Sequence[str]) -> Study:
     tune = study.tune
     if tune is not None and tune.methods:
         tune = dataclasses.replace(tune, methods=(*tune.methods, *texts))
-    return dataclasses.replace(study, methods=methods, tune=tune, added=tuple(texts))
+    study = dataclasses.replace(study, methods=methods, tune=tune, added=tuple(texts))
+    _check_size(study)
+    return study
 
 
 def _from_text(text: str, kinds: Sequence[Any]) -> Any:
@@ -497,11 +520,15 @@ def _check_table(where: str, table: Any, known: Mapping[str, Any]) -> None:
             raise ValueError(f"{key} in {where} must have type {wanted}, but is {value!r}.")
 
 
-def _check_different(where: str, labels: Mapping[str, Any]) -> None:
+def _check_different(where: str, labels: Mapping[str, Settings]) -> None:
     """Two labels with the same settings would be the same runs, counted twice."""
-    for one, other in itertools.combinations(labels, 2):
-        if labels[one] == labels[other]:
-            raise ValueError(f"{where}: {one!r} and {other!r} have the same settings. Remove one.")
+    first_labels: dict[frozenset[Any], str] = {}
+    for label, table in labels.items():
+        first = first_labels.setdefault(frozenset(table.items()), label)
+        if first != label:
+            raise ValueError(
+                f"{where}: {first!r} and {label!r} have the same settings. Remove one."
+            )
 
 
 def _seeds(where: str, given: Sequence[Any]) -> tuple[int, ...]:

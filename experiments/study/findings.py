@@ -8,6 +8,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ccl_jax import limits
 from experiments.study import inputs, records, reuse, stored_plan
 from experiments.study._jobs import all_jobs
 from experiments.study.plan import Study
@@ -25,7 +26,7 @@ def bind(study: Study, stored: StoredPlan, folder: Path) -> dict[str, Any] | Non
     # Line endings and a byte order mark do not make a new finding.
     text = inputs.digest(finding.read_text(encoding="utf-8-sig", errors="replace").split())
     try:
-        previous = json.loads(file.read_bytes()) if file.exists() else {}
+        previous = limits.parse(json.loads, file.read_bytes()) if file.exists() else {}
     except ValueError as error:
         raise ValueError(f"{file} is corrupt ({error}). Delete it.") from error
     if previous.get("text") == text:

@@ -7,6 +7,7 @@ Each input has a name that follows from the settings, and a checksum for each of
 
 import functools
 import hashlib
+import itertools
 import json
 import weakref
 from collections.abc import Callable, Mapping
@@ -221,12 +222,18 @@ def _code(component: str, config: Config) -> Parts:
 
 
 def _graph(config: Config) -> Parts:
-    """Returns the `digest` of the list of all mixing matrices, which is read one round at a time."""
+    """Returns the `digest` of the list of all mixing matrices, which is read one row at a time."""
     topology = preparation.make_topology(config.replace(seed=0))
     checksum = hashlib.sha256(b"[")
-    for number, matrix in enumerate(topology.sparse.weights):
-        separator = ", " if number else ""
-        checksum.update((separator + json.dumps(matrix.round(6).tolist())).encode())
+    for number, matrix in enumerate(topology.sparse.weights.split()):
+        checksum.update(b", [" if number else b"[")
+        for agent, (start, end) in enumerate(itertools.pairwise(matrix.starts[0])):
+            row = ["0.0"] * topology.agents
+            weights = matrix.values[start:end].round(6).tolist()
+            for column, weight in zip(matrix.columns[start:end], weights, strict=True):
+                row[column] = repr(weight)
+            checksum.update(f"{', ' if agent else ''}[{', '.join(row)}]".encode())
+        checksum.update(b"]")
     checksum.update(b"]")
     return {"edges and weights": checksum.hexdigest()[:12]}
 

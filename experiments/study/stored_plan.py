@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ccl_jax import tasks
+from ccl_jax import limits, tasks
 from ccl_jax.data import datasets
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import plain
@@ -88,7 +88,7 @@ def read(study: Study, folder: Path) -> StoredPlan:
         first, *others = (run_identity.label_settings(vars(config)) for config in _configs(study))
         return StoredPlan(first_labels=first if all(x == first for x in others) else None)
     try:
-        return StoredPlan(**json.loads(file.read_bytes()))
+        return StoredPlan(**limits.parse(json.loads, file.read_bytes()))
     except (ValueError, TypeError) as error:
         raise ValueError(
             f"{file} is corrupt or from a later version ({error}). Delete it and run the study "

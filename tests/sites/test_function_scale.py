@@ -14,10 +14,11 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import ccl_jax
+from ccl_jax import memory_limit
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.driver import checkpoints, fingerprints, memory_limit, protocols, reductions
+from ccl_jax.sites.driver import checkpoints, fingerprints, protocols, reductions
 from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
     RING,

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
+from ccl_jax import limits
 from ccl_jax.sites._transport import identity
 
 # A name is also part of file names, which have at most 255 bytes.
@@ -103,13 +104,13 @@ def format_entry(entry: Entry) -> str:
 def read(path: Path) -> SiteFile:
     """Reads and validates a site file."""
     try:
-        text = _decode(path.read_bytes())
+        text = _decode(limits.read_settings(path))
         if "PRIVATE KEY" in text:
             raise ValueError(
                 "The file contains a private key, which must never leave its site. Create a new key "
                 "at that site with experiments.site_key, and combine only the .toml files."
             )
-        return _parse(tomllib.loads(_repair(text)))
+        return _parse(limits.parse_toml(_repair(text)))
     except OSError as error:
         raise ValueError(
             f"The site file {path} cannot be read ({error.strerror}). Check --sites."

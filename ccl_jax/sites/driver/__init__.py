@@ -8,7 +8,6 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   fingerprints           shows that all sites train the same model in the same way
   step/                  one training step
   checkpoints            the state, and the messages that neighbours may need again
-  memory_limit           the memory of the machine or container, which bounds these messages
   position               the state after the last completed step
   private_steps          the private steps that must not be repeated with data
   stopping               ends a run early at the same step at all sites

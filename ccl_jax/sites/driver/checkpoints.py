@@ -23,12 +23,12 @@ from typing import Any, BinaryIO, NamedTuple
 import jax
 import numpy as np
 
+from ccl_jax import memory_limit
 from ccl_jax.runs.checkpoints import CONSENSUS_FILE, Checkpoints
 from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.frames import Chunk, Key, Message
 from ccl_jax.sites._transport.link import REJOIN
-from ccl_jax.sites.driver import memory_limit
 
 PyTree = Any
 Log = tuple[Key, list[Message]]

@@ -84,10 +84,12 @@ def test_test_images_that_are_training_images_are_counted(tmp_path, name):
     )
 
 
-def test_files_are_not_compared_in_a_large_set(tmp_path, monkeypatch):
-    shared_by_half(tmp_path)
-    monkeypatch.setattr(datasets, "MOST_FILES", 7)
-    assert len(datasets.load("folder-full", tmp_path).notes) == 2
+def test_files_are_compared_in_a_large_set(tmp_path):
+    contents = {"copy": b"abcd", "other": b"xbcd", "longer": b"abcde", "original": b"abcd"}
+    for name, content in contents.items():
+        (tmp_path / name).write_bytes(content)
+    train = [tmp_path / "original", *[tmp_path / "longer"] * 50_000]
+    assert datasets.shared_files(train, [tmp_path / "copy", tmp_path / "other"]) == 1
 
 
 def test_blank_images_are_no_copies():

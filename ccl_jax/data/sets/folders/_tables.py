@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ccl_jax import spreadsheets
+from ccl_jax import limits, spreadsheets
 from ccl_jax.data.sets.file_names import composed, suffixes
 from ccl_jax.data.sets.folders import _columns, _lookup, _sheets
 from ccl_jax.data.sets.folders._settings import Layout
@@ -120,9 +120,10 @@ def _read_json(path: pathlib.Path, keep_repeated: bool) -> list[Any]:
     text = csv_files.read_text(path)
     try:
         try:
-            found = json.loads(text, parse_float=str)
-        except ValueError:
-            return [json.loads(line, parse_float=str) for line in text.splitlines() if line.strip()]
+            found = limits.parse(json.loads, text, parse_float=str)
+        except json.JSONDecodeError:
+            lines = filter(str.strip, text.splitlines())
+            return [limits.parse(json.loads, line, parse_float=str) for line in lines]
     except ValueError as error:
         raise ValueError(
             f"{path} cannot be read as JSON or JSON Lines ({error}). Correct the file."

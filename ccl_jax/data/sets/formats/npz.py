@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from ccl_jax import limits
 from ccl_jax.data.sets.file_names import words
 from ccl_jax.data.sets.formats import archives, arrays
 from ccl_jax.data.sets.formats.arrays import Arrays, Shown
@@ -35,6 +36,7 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
             raise ValueError(
                 f"it is missing {', '.join(missing)}; its arrays are {', '.join(file.files)}"
             )
+        _check_headers(file, train, test)
         images, labels = (
             {f"{path}: {name}": arrays.composed(file[name]) for name in kind if name}
             for kind in zip(train, test or (None, None), strict=True)
@@ -51,6 +53,20 @@ def _find(names: Sequence[str], parts: Sequence[str | None], kinds: Sequence[str
     """The first name made of one of each, in any order and case: train_images, X_train, trainX ..."""
     wanted = ({kind} | ({part} if part else set()) for part in parts for kind in kinds)
     return next((name for pair in wanted for name in names if words(name) == pair), None)
+
+
+def _check_headers(file: np.lib.npyio.NpzFile, *pairs: Sequence[str | None]) -> None:
+    """Checks the sizes of pairs of images and labels, before any of them is allocated."""
+    names = [name for pair in pairs for name in pair if name]
+    shapes = limits.check_npz(file.zip, *names, "class_names", "users")
+    for images_name, labels_name in filter(None, pairs):
+        images, labels = (shapes.get(name or "", ()) for name in (images_name, labels_name))
+        # The images may be on the last axis. Other shapes get their own messages later.
+        if len(images) in (3, 4) and labels and labels[0] not in (images[0], images[-1]):
+            raise ValueError(
+                f"{images_name} has {images[0]} images, but there are {labels[0]} labels in "
+                f"{labels_name}, whose shape is {labels}"
+            )
 
 
 def _class_names(file: np.lib.npyio.NpzFile) -> list[str] | None:
@@ -75,6 +91,7 @@ def read_images(path: pathlib.Path) -> Shown:
             raise ValueError(
                 f"it has no array named images; its arrays are: {', '.join(file.files) or 'none'}"
             )
+        _check_headers(file, [name, labels_name])
         images = arrays.composed(file[name])
         labels = None if labels_name is None else arrays.composed(file[labels_name])
         given = _class_names(file)
