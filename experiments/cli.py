@@ -1,6 +1,7 @@
 """From the command line to a Config, for the mains that train."""
 
 import dataclasses
+import shlex
 import sys
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -111,7 +112,8 @@ def _stored_settings(workdir: str | None, defaults: Config) -> dict[str, Any]:
     if workdir is not None:
         return saved_settings.stored_settings(Path(workdir), defaults)
     recent = saved_settings.most_recent_run()
-    hint = f"To continue the most recent run, pass --workdir={recent}." if recent else ""
+    flag = f"--workdir={shlex.quote(str(recent))}"
+    hint = f"To continue the most recent run, pass {flag}." if recent else ""
     raise ValueError(f"--resume requires --workdir, the directory of the run to continue. {hint}")
 
 

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import re
+import shlex
 import shutil
 import signal
 import sys
@@ -23,6 +24,7 @@ from typing import Any, TextIO
 import jax
 from absl import flags
 
+from ccl_jax import limits
 from ccl_jax.devices import hosts
 from ccl_jax.launcher import without_password
 from ccl_jax.names import nearest
@@ -74,6 +76,10 @@ class FlagValues(flags.FlagValues):
                 raise flags.Error(
                     f"the flag file {file} includes itself, directly or through another flag file"
                 )
+            if len(above) >= limits.NESTING_LEVELS:
+                raise flags.Error(
+                    f"the flag file {above[0]} nests more than {limits.NESTING_LEVELS} flag files"
+                )
             found += self.read_flags_from_files(_read(file), above=(*above, file))
         return found
 
@@ -81,14 +87,33 @@ class FlagValues(flags.FlagValues):
 def _read(file: Path) -> list[str]:
     """The flags in a file; programs on Windows write it in UTF-16, or with a byte-order mark."""
     try:
-        content = file.read_bytes()
+        content = limits.read_settings(file)
         text = content.decode("utf-16" if content[:1] in (b"\xff", b"\xfe") else "utf-8-sig")
     except OSError as error:
         raise flags.Error(f"the flag file {refusal(error)}") from error
     except UnicodeDecodeError as error:
         raise flags.Error(f"the flag file {file} is not text; save it as UTF-8") from error
+    except ValueError as error:
+        raise flags.Error(f"the flag file {file} cannot be read, because {error}") from error
     lines = map(str.strip, text.splitlines())
-    return [line for line in lines if line and not line.startswith(("#", "//"))]
+    return [_unquoted(line, file) for line in lines if line and not line.startswith(("#", "//"))]
+
+
+def _unquoted(line: str, file: Path) -> str:
+    """Removes the quotes around a value that was copied from a command line."""
+    quoted = re.fullmatch(r"""(-[\w-]+=)?((["']).*)""", line)
+    if quoted is None:
+        return line
+    flag, value, quote = quoted.groups("")
+    if value.count(quote) == 2 and value.endswith(quote):  # A Windows path keeps its backslashes.
+        return flag + value[1:-1]
+    with contextlib.suppress(ValueError):
+        if len(words := shlex.split(value)) == 1:
+            return flag + words[0]
+    raise flags.Error(
+        f"the flag file {file} has unmatched quotes or several values in the line {line!r}; write "
+        "one flag per line"
+    )
 
 
 def run(
@@ -133,8 +158,9 @@ def parse(
         hint = f"did you mean --{meant}?" if meant else f"{every} lists all flags"
         raise flags.Error(f"Unknown command line flag {error.flagname!r}; {hint}") from None
     if rest and not others:
-        directory = "run" in values and values["run"].value is None and rest[0][:1] != "-"
-        hint = f"did you mean --run={rest[0]}?" if directory else "write flags as --name=value"
+        hint = "write flags as --name=value"
+        if "run" in values and values["run"].value is None and rest[0][:1] != "-":
+            hint = f"did you mean --run={shlex.quote(rest[0])}?"
         raise ValueError(f"{without_password(rest[0])!r} is not a flag; {hint}")
     for flag in map(values.__getitem__, values):
         if isinstance(flag.value, str):

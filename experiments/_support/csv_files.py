@@ -1,6 +1,7 @@
 """CSV files that spreadsheets show and do not compute."""
 
 import csv
+import io
 import re
 from collections.abc import Iterable
 from typing import TextIO
@@ -11,8 +12,11 @@ _FORMULA = re.compile(r"\s*[=+\-@＝＋－＠]")
 
 def write_rows(file: TextIO, rows: Iterable[Iterable[object]]) -> None:
     """Writes rows; texts that a spreadsheet would take for formulas get an apostrophe before them."""
-    plain = ((f"'{cell}" if _is_formula(cell) else cell for cell in row) for row in rows)
-    csv.writer(file, lineterminator="\n").writerows(plain)
+    for row in rows:
+        # The writer quotes a carriage return only if it is part of its own line ending.
+        line = io.StringIO()
+        csv.writer(line).writerow(f"'{cell}" if _is_formula(cell) else cell for cell in row)
+        file.write(line.getvalue().removesuffix("\r\n") + "\n")
 
 
 def _is_formula(cell: object) -> bool:

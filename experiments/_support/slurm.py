@@ -24,9 +24,9 @@ from ccl_jax.runs.directory import RunDirectory
 # the whole array. A job that has got nowhere twice would be queued again for ever.
 _SCRIPT = """\
 #!/bin/bash
-#SBATCH --job-name="{name}"
+#SBATCH --job-name={name}
 #SBATCH --array=1-{jobs}
-#SBATCH --output="{logs}/%A_%a.log"
+#SBATCH --output={log}
 #SBATCH --open-mode=append
 #SBATCH --requeue
 #SBATCH --signal=USR1@120
@@ -64,20 +64,35 @@ def script(
     with code 138. The options are those of `sbatch` and override the script's own; `logs` exists.
     `resume_flags` are the flags that the command needs to continue its work in a new job.
     """
+    if "\\" in str(
+        logs
+    ):  # Slurm would drop it, and write the logs to a folder that does not exist.
+        raise ValueError(f"Slurm cannot write to {logs}. Choose a path without a backslash.")
+    runs = runs or logs.parent
     added = f", and add {shlex.join(resume_flags)}" if resume_flags else ""
     out_of_time = (
         "error: No checkpoint was saved within the time limit. Run the command that submitted this "
         f"job again with a larger --time in --slurm{added}"
     )
     return _SCRIPT.format(
-        name=name,
+        name=quote_option(name),
         jobs=jobs,
-        logs=logs,
+        log=quote_option(f"{str(logs).replace('%', '%%')}/%A_%a.log"),
         options=" ".join(options.split()),
         command=shlex.join(command),
-        runs=shlex.quote(str(runs or logs.parent)),
+        runs=shlex.quote(f"./{runs}" if str(runs).startswith(("-", "!", "(")) else str(runs)),
         out_of_time=shlex.quote(out_of_time),
     )
+
+
+def quote_option(text: str) -> str:
+    """Quotes the value of an option in an #SBATCH line, which sbatch reads instead of the shell."""
+    if re.search(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]", text):
+        raise ValueError(
+            f"{text!r} contains a control character, such as a line break, so it cannot be part of a "
+            "Slurm script. Choose another name."
+        )
+    return '"' + re.sub(r'(["\\])', r"\\\1", text) + '"'
 
 
 def submit(
@@ -100,9 +115,10 @@ def submit(
             "sbatch was not found, so nothing was submitted. Save the script above as job.sh and run "
             "`sbatch job.sh` on the cluster, from the corresponding directory."
         )
+    text = make_script([sys.executable, *arguments], name, options, jobs, logs)
     logs.mkdir(parents=True, exist_ok=True)
     file = logs / f"{name}.sh"
-    file.write_text(make_script([sys.executable, *arguments], name, options, jobs, logs))
+    file.write_bytes(os.fsencode(text))
     # srun would take the variables of a job that we may be in for options; two say where Slurm is.
     inherited = re.compile("(SLURMD?|SRUN)_(?!CONF$|JWT$)")
     free = {name: value for name, value in os.environ.items() if not inherited.match(name)}
@@ -118,8 +134,15 @@ def submit(
 def given_flags(values: flags.FlagValues, without: Sequence[str]) -> list[str]:
     """The flags that were on the command line, for that of a job, but for some."""
     given = {values[name].name: values[name] for name in values if values[name].present}
-    texts = [flag.serialize() for name, flag in given.items() if name not in without]
-    return [line for text in texts for line in text.splitlines()]
+    words = []
+    for name, flag in given.items():
+        if name in without or flag.value is None:
+            continue
+        if isinstance(flag, flags.MultiFlag):
+            words += [f"--{name}={value}" for value in flag.value]
+        else:
+            words.append(flag.serialize())
+    return words
 
 
 def resume_if_requeued(config: Config) -> Config:
