@@ -117,6 +117,9 @@ def make(
             "an Optax optimizer, such as lion, adagrad, lamb or rmsprop."
         )
     label = f"The optimizer {optimizer}" if optimizer in own else f"optax.{optimizer}"
+    if options.get("weight_decay") == 0 and "weight_decay" not in _defaults(build):
+        # An optimizer such as Adam has no weight decay, which is what was asked for.
+        options = {name: value for name, value in options.items() if name != "weight_decay"}
     _check_options(label, options, _defaults(build))
     _check_linear(label, functools.partial(build, **options))
     return make(build(learning_rate=1.0, **options), {})
