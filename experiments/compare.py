@@ -36,6 +36,7 @@ from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.runs.reporting import chance, curves
+from ccl_jax.runs.reporting.statistics import INTERVALS
 from ccl_jax.runs.storage import saved_settings, task_file
 from ccl_jax.runs.summary import Column
 from ccl_jax.settings import OUTPUT
@@ -83,6 +84,7 @@ class Compared(NamedTuple):
     tested_on: str = "all test images"
     classes: chance.Chance = None
     metrics: tuple[Metric, ...] = (ACCURACY, LOSS)
+    summary: dict[str, Any] | None = None
 
     def last(self, metric: str) -> float | None:
         """The last value of a metric; None where there is none.
@@ -180,6 +182,7 @@ def _read(directory: RunDirectory, name: str) -> Compared:
     run = Compared(
         name, settings, rows, status, tested_on, chance.read(directory, settings["dataset"])
     )
+    run = run._replace(summary=ended)
     if settings["task"] is None:
         return run
     stored = task_file.read(directory)
@@ -281,9 +284,10 @@ def table(runs: Sequence[Compared]) -> str:
             name: _values(group, f"local_{metric.name}_mean")
             for name, group in zip(names, groups, strict=True)
         }
-        parts += filter(None, [summary.differences_table(means, metric)])
+        summaries = [run.summary for run in runs if run.summary]
+        parts += filter(None, [summary.differences_table(means, summaries, metric)])
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
-        parts[-1] += "\n" + summary.SEED_INTERVALS.replace("images", _examples(runs))
+        parts[-1] += "\n" + INTERVALS
     diverged = [run for run in runs if run.status == "diverged"]
     parts += dict.fromkeys(_TASK_RULE if x.settings.get("task") else chance.RULE for x in diverged)
     return "\n\n".join([*parts, _legend(runs, metric)])

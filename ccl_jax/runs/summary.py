@@ -29,11 +29,6 @@ from ccl_jax.training.progress import Row
 # Images in the picture of features: so few that each can be told from the others.
 IMAGES_A_CLASS, MOST_CLASSES = 15, 8
 
-SEED_INTERVALS = (
-    "The intervals cover the variation over seeds on these test images, not the sampling error of the "
-    "test images."
-)
-
 # Methods of which each is compared with each; of more of them, each with the first.
 _MOST_PAIRED = 4
 
@@ -139,6 +134,7 @@ def write_results(
         best_checkpoint=best_checkpoint,
         objective=dataclasses.asdict(dataclasses.replace(run.objective, loss_fn=None)),
     )
+    summary[statistics.TEST_SIZE] = _count_independent_test_examples(run)
     summary |= more or {}
     del summary["loss_fn"]
     del summary["privacy"]  # Only a private run has this entry, which then includes epsilon.
@@ -156,6 +152,16 @@ def write_results(
     plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
     _draw(run, f"{metric.name}.png", lambda: plot)
     return summary
+
+
+def _count_independent_test_examples(run: Run) -> int:
+    """The examples of one group, such as a patient, count once."""
+    if run.task is not None:
+        size, groups = run.task.dataset.test.size, run.task.dataset.test.groups
+    else:
+        origins = getattr(run.dataset, "test_origins", None)  # A streamed dataset has none.
+        size, groups = len(run.dataset.test_labels), origins.groups if origins else None
+    return size if groups is None else len(np.unique(groups))
 
 
 def report_on_images(run: Run, trained: Trained) -> None:
@@ -345,18 +351,28 @@ def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     return text_table(["mean ± standard deviation", "seeds", *(c.title for c in columns)], rows)
 
 
-def differences_table(methods: Mapping[str, Mapping[int, float]], metric: Metric = ACCURACY) -> str:
+def differences_table(
+    methods: Mapping[str, Mapping[int, float]],
+    summaries: Sequence[Mapping[str, Any]],
+    metric: Metric = ACCURACY,
+) -> str:
     """A table of differences between methods, paired by seed; "" where no two have several seeds.
 
     Args:
       methods: For each, the mean of the metric over the agents' own models, by seed.
+      summaries: The summaries of the finished runs, which tell the size of the test set.
       metric: The metric.
     """
+    sizes = [each[statistics.TEST_SIZE] for each in summaries if each.get(statistics.TEST_SIZE)]
+    accuracies = (each.get("consensus_accuracy") for each in summaries)
+    examples = min(sizes) if sizes else statistics.infer_test_size(accuracies)
     pairs = list(itertools.combinations(methods, 2))
     if len(methods) > _MOST_PAIRED:
         pairs = pairs[: len(methods) - 1]  # Those of the first.
     found = {
-        f"{method} against {reference}": statistics.paired(methods[method], methods[reference])
+        f"{method} against {reference}": statistics.paired_on_test_set(
+            methods[method], methods[reference], examples if metric.unit == "%" else None
+        )
         for reference, method in pairs
     }
     if all(difference.n < 2 for difference in found.values()):

@@ -31,9 +31,9 @@ from ccl_jax.runs.preparation import (
 )
 from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
 from ccl_jax.runs.reporting.personal import describe as describe_personal
+from ccl_jax.runs.reporting.statistics import INTERVALS
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
-    SEED_INTERVALS,
     accuracy_legend,
     describe_partition,
     differences_table,
@@ -292,7 +292,7 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: lis
             print(chance.rule(config.task))
         print(accuracy_legend(config))
         if config.seeds > 1 and len(labels) > 1:
-            print(SEED_INTERVALS.replace("images", "examples") if config.task else SEED_INTERVALS)
+            print(INTERVALS)
         tell_personal(summaries)
         graph = f"{config.agents} agents on a {config.topology}"
         title = f"{config.data_name}, {graph}, {describe_partition(config)}"
@@ -340,7 +340,7 @@ def tell(results: Mapping[str, Sequence[Result]]) -> None:
     tables = (
         results_table([_marked(summary) for summary in each]),
         seeds_table(list(summaries.values())),
-        differences_table(by_seed, metric),
+        differences_table(by_seed, each, metric),
     )
     hosts.tell("\n\n".join(filter(None, tables)))
     if omitted := sum(map(len, results.values())) - len(each):

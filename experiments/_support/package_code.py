@@ -81,6 +81,12 @@ def checksum() -> str:
     return syntax.checksum_of_bytes("\n".join(files).encode())
 
 
+def shared_checksum() -> str:
+    """Returns one checksum of the code outside the folders of the components."""
+    files = (file for file in sorted(_SOURCES) if not file.startswith(_COMPONENT_FOLDERS))
+    return syntax.checksum_of_bytes("\n".join(f"{x} {_checksum(x)}" for x in files).encode())
+
+
 def is_shared(file: str) -> bool:
     """Whether a file lies outside the folders of the components, and other such code imports it."""
     if file not in _SOURCES or file.startswith(_COMPONENT_FOLDERS):

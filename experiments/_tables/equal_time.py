@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ccl_jax import plots
-from ccl_jax.runs.reporting import statistics
 from experiments._tables import sources
 from experiments.study import figure_files
+from experiments.study.effects import mean_effect
 from experiments.study.figure_files import Drawing
 from experiments.study.outcome import Outcome, Table, as_table
 
@@ -62,8 +62,8 @@ def effects() -> Table:
         row = {"change": change}
         for network, outcome in _outcomes().items():
             (cell,) = outcome.cells
-            changed, baseline = (outcome.values(cell, method, _OWN) for method in methods)
-            row[network] = statistics.paired(changed, baseline).text(form=".1f")
+            changed, baseline = (outcome.runs(cell, method) for method in methods)
+            row[network] = mean_effect([(changed, baseline)], _OWN).difference.text(form=".1f")
         rows.append(row)
     return as_table(rows)
 

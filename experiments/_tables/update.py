@@ -66,7 +66,8 @@ def pages() -> list[Path]:
 
 def _render(match: re.Match[str]) -> str:
     name, *arguments = shlex.split(match[2])
-    table = markdown(look_up("table", name, TABLES)(*arguments))
+    # The project's own cells contain links and emphasis.
+    table = markdown(look_up("table", name, TABLES)(*arguments), escape=str)
     if not table:
         raise ValueError(f"No records were found for the table '{match[2]}'.")
     return f"{match[1]}\n\n{table}"

@@ -62,7 +62,9 @@ def table(records: Sequence[Record]) -> Table:
         values, reference = ({seed: x[seed][metric] for seed in seeds} for x in (runs, plain))
         saving = plain[seeds[0]]["bytes_sent_per_agent"] / runs[seeds[0]]["bytes_sent_per_agent"]
         mean = scale * statistics.spread(list(reference.values())).mean
-        change = statistics.paired(values, reference).text(scale, form)
+        accuracies = [x.get("consensus_accuracy") for x in (*runs.values(), *plain.values())]
+        examples = None if task in _TEXT_TASKS else statistics.infer_test_size(accuracies)
+        change = statistics.paired_on_test_set(values, reference, examples).text(scale, form)
         rows.append([task, f"{label} {mean:{form}}", compression, f"{saving:.1f}×", change])
     return ["task", "uncompressed", "compression", "fewer bytes", "change"], rows
 

@@ -48,7 +48,7 @@ def percent(fraction: float) -> str:
 
 def points(difference: statistics.Difference) -> str:
     """Formats a difference of accuracies and its interval in percentage points."""
-    mean, low, high = (f"{100 * value:+.1f}" for value in difference[1:])
+    mean, low, high = (f"{100 * value:+.1f}" for value in difference[1:4])
     return f"{mean} [{low}, {high}]"
 
 

@@ -16,6 +16,11 @@ OF_CLOCK = {"modelled_seconds": -1, "samples_seen_per_agent": 1, "samples_seen_p
 BY_SPEED = ("local_accuracy_slow_classes", "local_accuracy_fast_classes")
 """The keys that a run on images has if its agents differ in their `seconds_per_step`."""
 
+_COUNTS = (
+    *("communication_rounds", "steps", "parameters"),
+    *("bytes_sent_per_agent", "bytes_sent_per_agent_max"),
+)
+
 _ABBREVIATIONS = ("auc", "f1", "mae", "mse", "rmse")
 
 _HEADINGS = {
@@ -185,7 +190,7 @@ class Quantity:
 
     def show_difference(self, difference: Difference) -> str:
         """Returns `+1.20 [−0.31, +2.71]`, or a dash without any pair."""
-        return difference.text(self.scale, self._format(*difference[1:], digits=3))
+        return difference.text(self.scale, self._format(*difference[1:4], digits=3))
 
     def verdict(self, difference: Difference) -> str:
         """Returns the conclusion that a difference allows."""
@@ -196,8 +201,10 @@ class Quantity:
 
     def columns(self, difference: Difference) -> dict[str, str]:
         """Returns the columns of a difference in a table."""
+        from_seeds = f"±{self.scale * difference.seed_margin:.2f}" if difference.test_margin else ""
         return {
             "difference [95% interval]": self.show_difference(difference),
+            statistics.FROM_SEEDS: from_seeds,
             "verdict": self.verdict(difference),
             statistics.SEEDS_NEEDED: difference.seeds_needed_text() if self.is_share else "",
         }
@@ -209,6 +216,10 @@ class Quantity:
         largest = max((abs(x) for x in values if math.isfinite(x)), default=0.0)
         if self.is_of_clock and (self.unit != "s" or largest >= 1e6):
             return ".0f"
+        if largest >= 99.95 and not self.has_direction:  # Three digits would give "100." or 1e+03.
+            return ",.0f"
+        if self.key in _COUNTS:
+            return ".0f" if all(x % 1 == 0 for x in values if math.isfinite(x)) else ".1f"
         if not self.has_direction or not 1e-4 <= largest < 1e6:
             return "#.3g"
         return f".{max(0, digits - 1 - math.floor(math.log10(largest)))}f"

@@ -203,6 +203,7 @@ def _begin(study: Study, results: Path) -> None:
     _store_kept_runs(study, results)
     known = reuse.current(study, results)
     jobs = all_jobs(study, results, known)
+    _check_shared_code(study, results, reuse.before_shared_edit(jobs, known, results))
     notes = check.notes(jobs) + check.notes_on_upgrade([x for x in jobs if x.identity in known])
     if used := [known[job.identity] for job in jobs if job.identity in known]:
         tell(f"{len(used)} of {len(jobs)} runs are already finished")
@@ -210,6 +211,21 @@ def _begin(study: Study, results: Path) -> None:
         notes += [f"The {name} cannot be read, so changes are not detected." for name in unreadable]
     for note in notes:
         tell(f"note: {note}")
+
+
+def _check_shared_code(study: Study, results: Path, methods: dict[str, str]) -> None:
+    """Only the user knows whether an edit outside the components has changed the results."""
+    where = folder(study, results)
+    kept = set(stored_plan.read(study, where).kept_runs)
+    if not (outdated := {key: method for key, method in methods.items() if key not in kept}):
+        return
+    if not study.keep_runs:
+        flags = shlex.join(f"--rerun={method}" for method in dict.fromkeys(outdated.values()))
+        raise ValueError(
+            f"The code of ccl_jax has changed since {len(outdated)} of the runs were made. To repeat "
+            f"them, add {flags}. If the change cannot affect results, add --keep_runs."
+        )
+    stored_plan.update(study, where, {}, outdated)
 
 
 def _store_kept_runs(study: Study, results: Path) -> None:

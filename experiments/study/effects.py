@@ -2,7 +2,7 @@
 
 Grid points that share a seed also share initial parameters, and often a partition, so they are not
 independent. The unit of the analysis is therefore the seed: its effect is the mean over the grid points,
-and the confidence interval comes from the variation between seeds.
+and the confidence interval comes from the variation between seeds and from the size of the test set.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,8 @@ from typing import NamedTuple
 import networkx as nx
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import scores
+from experiments.study import _quantities, _sample_sizes, scores
+from experiments.study._quantities import Quantity
 from experiments.study.scores import Runs
 
 Point = tuple[Runs, Runs]
@@ -33,22 +34,42 @@ class Effect(NamedTuple):
     diverged: tuple[int, int]
 
 
-def mean_effect(points: Sequence[Point], metric: str) -> Effect:
+def mean_effect(points: Sequence[Point], metric: str | Quantity) -> Effect:
     """Averages the paired differences over grid points.
 
     In an unfinished study, the mean uses the largest set of seeds that any grid point has, and omits the
-    grid points that lack one of them. Grid points that share a run count as one.
+    grid points that lack one of them. Grid points that share a run count as one. A metric
+    that is given by its key is one of runs on images.
     """
+    quantity = _quantities.of(metric) if isinstance(metric, str) else metric
     paired = [method.keys() & baseline.keys() for method, baseline in points]
     seeds = max(paired, key=lambda each: (len(each), paired.count(each)), default=set())
     included = [index for index, each in enumerate(paired) if each and each == seeds]
     groups = _groups([points[index] for index in included])
     means, diverged = [], []
     for side in (0, 1):
-        means.append(_means([[point[side] for point in group] for group in groups], metric))
+        means.append(_means([[point[side] for point in group] for group in groups], quantity.key))
         runs = (points[index][side][seed] for index in included for seed in seeds)
         diverged.append(scores.count_diverged(runs))
-    return Effect(statistics.paired(*means), included, (diverged[0], diverged[1]))
+    if quantity.metric is None or all(_ids(one) == _ids(other) for one, other in points):
+        difference = statistics.paired(*means)
+    else:
+        difference = statistics.paired_on_test_set(means[0], means[1], _size(groups, quantity))
+    return Effect(difference, included, (diverged[0], diverged[1]))
+
+
+def _ids(runs: Runs) -> set[str]:
+    return {record["id"] for record in runs.values()}
+
+
+def _size(groups: Sequence[Sequence[Point]], quantity: Quantity) -> float | None:
+    """Grid points often share their test set, so their standard errors are averaged, not reduced."""
+    sizes = [
+        _sample_sizes.effective([x for runs in group[0] for x in runs.values()], quantity)
+        for group in groups
+    ]
+    errors = [size**-0.5 for size in sizes if size]
+    return fmean(errors) ** -2 if errors else None
 
 
 def _groups(points: Sequence[Point]) -> list[list[Point]]:

@@ -17,7 +17,6 @@ from experiments.study._quantities import Quantity
 from experiments.study.figure_files import BASELINE_COLOR, Drawing, Panel, label
 from experiments.study.outcome import AXES, Outcome, Table, as_table, capital, lost
 from experiments.study.plan import Cell
-from experiments.study.table_formats import escape_markdown
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -433,9 +432,9 @@ def _caption_of_curves(outcome: Outcome, has_lines: bool, remarks: Sequence[str]
         marks = "Markers are means, and bars span the lowest to the highest seed."
     if not has_curves(outcome):
         marks = (
-            f"Each run was evaluated only once; for learning curves, lower `eval_every`. {marks}"
+            f"Each run was evaluated only once; for learning curves, lower eval_every. {marks}"
         )
-    return " ".join([marks, *remarks, escape_markdown(_time_captions.network(outcome))])
+    return " ".join([marks, *remarks, _time_captions.network(outcome)])
 
 
 def _draw_curves(outcome: Outcome, cell: Cell, axis: str, axes: "Axes") -> None:

@@ -5,15 +5,12 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ccl_jax.runs.reporting.statistics import Spread
+from ccl_jax.runs.reporting.statistics import INTERVALS, Spread
 from ccl_jax.runs.summary import describe_test_set
 from experiments.study import _time_captions, records, scores
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, capital, describe_cells
 from experiments.study.plan import Cell
-
-INTERVALS = "Intervals cover the variation over seeds, but not the sampling error of the test data."
-"""The limit of every confidence interval in a report."""
 
 
 class Entry(NamedTuple):

@@ -5,8 +5,8 @@ import re
 from collections.abc import Sequence
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import grid, symbols
-from experiments.study.outcome import DIVERGED, Outcome, Table, capital
+from experiments.study import grid, ranking, symbols
+from experiments.study.outcome import DIVERGED, Outcome, Table, as_table, capital
 from experiments.study.plan import Cell
 
 # The capacity of a page of the class `article` in \footnotesize, with room for a caption.
@@ -27,22 +27,30 @@ _ESCAPES = str.maketrans(
     | {character: f"${character}$" for character in "<>|"}
     | {character: f"$\\{name}$" for character, name in _MACROS.items()}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
-    | {"−": "$-$", "–": "--"}
+    | {"−": "$-$", "–": "--", "`": r"\textasciigrave{}"}
 )
 _TWO_LINE_HEADINGS = {
     "difference [95% interval]": ("Difference", "[95% interval]"),
     statistics.SEEDS_NEEDED: ("Seeds", "needed"),
+    statistics.FROM_SEEDS: ("Seeds", "alone"),
     DIVERGED: ("", "Div."),
 }
 
 
 def escape(text: str) -> str:
     """Escapes LaTeX's special characters, and typesets Greek letters and common symbols."""
-    return symbols.typeset(" ".join(text.split()), lambda part: part.translate(_ESCAPES))
+    line = " ".join(re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", text).split())
+    return symbols.typeset(line, _escape_text)
+
+
+def _escape_text(text: str) -> str:
+    # LaTeX joins two hyphens to a dash.
+    parts = re.split(r"(?<=-)(?=-)", text)
+    return "{}".join(part.translate(_ESCAPES) for part in parts)
 
 
 def tables(outcome: Outcome) -> str:
-    """Returns the means and the paired differences of each metric, and the tuned learning rates."""
+    """Returns any ranking, the means and paired differences of each metric, and the tuned rates."""
     study = outcome.study
     parts = []
 
@@ -50,6 +58,9 @@ def tables(outcome: Outcome) -> str:
         label = re.sub(r"[^A-Za-z0-9.]+", "-", f"{study.name}-{study.label}-{name}")
         parts.extend(_floats(tabulars, f"{study.title.rstrip('.')}. {caption}", f"tab:{label}"))
 
+    if study.ranking:
+        caption = f"{ranking.CAPTION} {outcome.deciding.direction}".strip()
+        add("ranking", caption, _ranking_tabulars(outcome))
     for metric in outcome.metrics:
         means = grid.of(outcome, metric)
         add(metric, means.caption, _grid_tabulars(means.table(), means.columns))
@@ -57,6 +68,8 @@ def tables(outcome: Outcome) -> str:
         caption = grid.differences_caption(outcome, metric)
         if DIVERGED in header:
             caption += " Div.: their number for the method and for its baseline."
+        if statistics.FROM_SEEDS in header:
+            caption += " Seeds alone: the margin if the test set is treated as fixed."
         if statistics.SEEDS_NEEDED in header:
             caption += f" Seeds needed: the approximate number of {statistics.SEEDS_NEEDED}."
         if rows:
@@ -89,6 +102,28 @@ def _floats(tabulars: Sequence[str], caption: str, label: str) -> list[str]:
         ]
         floats.append("\n".join(lines) + "\n")
     return floats
+
+
+def _ranking_tabulars(outcome: Outcome) -> list[str]:
+    """Formats the deciding metric and the costs of the ranked methods at each grid point."""
+    quantity = outcome.deciding
+    tabulars = []
+    for cell in outcome.cells:
+        rows = []
+        for method in ranking.ranked(outcome, cell):
+            value = quantity.show_spread(outcome.spread(cell, method, quantity.key))
+            row = {"method": method, quantity.short_heading: value}
+            rows.append(row | ranking.cost_columns(outcome, cell, method))
+        header, entries = as_table(rows)
+        title = rf"\multicolumn{{{len(header)}}}{{c}}{{{escape(', '.join(cell))}}} \\"
+        # Headings are wrapped, because they are much wider than the numbers below them.
+        headings = [symbols.wrap(capital(heading), 12) for heading in header]
+        top = [title] if cell else []
+        top += map(_line, itertools.zip_longest(*headings, fillvalue=""))
+        body = list(map(_line, entries))
+        for page in grid.blocks(len(body), _LINES_PER_PAGE - 8):
+            tabulars.append(_tabular(len(header) - 1, top, body[page]))
+    return tabulars
 
 
 def _grid_tabulars(table: Table, cells: Sequence[Cell]) -> list[str]:

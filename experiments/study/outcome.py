@@ -95,7 +95,8 @@ class Outcome:
 
     def effect(self, cells: Sequence[Cell], method: str, name: str) -> effects.Effect:
         """Returns the mean difference between a method and its baseline over grid points."""
-        return effects.mean_effect([self.point(cell, method) for cell in cells], name)
+        points = [self.point(cell, method) for cell in cells]
+        return effects.mean_effect(points, self.study.quantity(name))
 
     def _compared(self, cell: Cell, method: str) -> frozenset[tuple[str, str]]:
         """The ids of what is compared, of each seed that both have."""
@@ -135,7 +136,7 @@ class Outcome:
         rows = self.comparisons()
         if len(rows) > MOST_SHORT_ROWS and len({row.method for row in rows}) > 1:
             rows = self.comparisons(average=True)
-        clear = lambda d: abs(d.mean) / (d.high - d.mean + 1e-12) if d.n > 1 else 0.0
+        clear = lambda d: abs(d.mean) / (d.high - d.mean + 1e-12) if d.high >= d.mean else 0.0
         kept = sorted(rows, key=lambda row: -clear(row.difference))[:most]
         return [row for row in rows if row in kept]
 

@@ -8,6 +8,11 @@ from experiments.study import grid
 from experiments.study.outcome import Outcome, Table, as_table, lost, show_amount
 from experiments.study.plan import Cell
 
+CAPTION = (
+    "Mean ± standard deviation over seeds. Rounds are sequential messages between neighbours. MB sent "
+    "is the mean traffic per agent."
+)
+
 
 def ranked(outcome: Outcome, cell: Cell) -> list[str]:
     """Returns the methods that have runs at a grid point, the best first."""
@@ -31,11 +36,7 @@ def table(outcome: Outcome) -> Table:
             row = study.place(cell, method) if len(study.cells) > 1 else {"method": method}
             row |= outcome.metric_columns(cell, method)
             row["learning rate"] = grid.learning_rate(outcome, cell, method)
-            row["steps"] = _mean_text(list(outcome.values(cell, method, "steps").values()))
-            row["rounds"] = _mean_text(final_costs(outcome, cell, method, "rounds"))
-            megabytes = statistics.spread(final_costs(outcome, cell, method, "megabytes")).mean
-            row["MB sent"] = show_amount(megabytes, separator=",")
-            row |= outcome.time_columns(cell, method)
+            row |= cost_columns(outcome, cell, method)
             row["runs"] = f"{len(runs)}{lost(runs)}"
             if lost(runs):
                 level = "at chance or worse" if outcome.deciding.follows_metric else "at chance"
@@ -43,6 +44,17 @@ def table(outcome: Outcome) -> Table:
                 row["runs"] += f" ({counted}not in costs)"
             rows.append(row)
     return as_table(rows)
+
+
+def cost_columns(outcome: Outcome, cell: Cell, method: str) -> dict[str, str]:
+    """Returns the mean steps, rounds and traffic of a method, and its time if it has speeds."""
+    megabytes = statistics.spread(final_costs(outcome, cell, method, "megabytes")).mean
+    columns = {
+        "steps": _mean_text(list(outcome.values(cell, method, "steps").values())),
+        "rounds": _mean_text(final_costs(outcome, cell, method, "rounds")),
+        "MB sent": show_amount(megabytes, separator=","),
+    }
+    return columns | outcome.time_columns(cell, method)
 
 
 def final_costs(outcome: Outcome, cell: Cell, method: str, axis: str) -> list[float]:

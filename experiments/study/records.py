@@ -10,6 +10,7 @@
     chance     of a task: the chance level of each key
     clients    of a task: each client's agent, number of test examples, and metrics on these
     sampled_agents  of a task: the number of agents that the local values cover, unless these are all
+    independent_test_examples  the number of test examples, or of their groups; not in earlier records
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence; null if undefined
     rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
@@ -20,8 +21,9 @@
     samples_by_agent_and_class
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"
                had changed Python or TOML files, in the oldest records any file; `package_code` is a
-               checksum of the package's code, since format 8; `finished` is the Unix time of the run's
-               end, and later than that of every record that it replaces
+               checksum of the package's code, since format 8, and `shared_code` omits its components;
+               `finished` is the Unix time of the run's end, and later than that of every record that it
+               replaces
     is_asynchronous  true if the speeds have determined the order of the run's events
     is_rerun   true if `--rerun` has requested the run
 
@@ -50,7 +52,7 @@ from typing import Any
 
 import jax
 
-from ccl_jax import algorithms
+from ccl_jax import algorithms, limits
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.fine_tuning import backbones
 from ccl_jax.runs import preparation, trainer
@@ -58,6 +60,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation.task_model import PreparedTask
+from ccl_jax.runs.reporting.statistics import TEST_SIZE
 from ccl_jax.runs.storage import formats, task_file
 from ccl_jax.training.loop import Diverged
 from experiments import flops
@@ -199,6 +202,7 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
             **described,
+            **({TEST_SIZE: summary[TEST_SIZE]} if summary.get(TEST_SIZE) else {}),
             "status": "diverged" if diverged else "done",
             **diverged,
             "summary": {name: _short(value) for name, value in ends.items()},
@@ -208,6 +212,7 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             **({"samples_by_agent_and_class": counts} if has_classes else {}),
             "made_with": made_with
             | {"cpu": _processor(), "date": datetime.date.today().isoformat()}
+            | {"shared_code": package_code.shared_checksum()}
             | {"package_code": package_code.checksum(), "finished": round(time.time(), 3)},
         }
     )
@@ -299,7 +304,7 @@ def _read(file: Path) -> Record:
 
 def _parse(text: bytes, where: object, remedy: str) -> Record:
     try:
-        record = json.loads(text)
+        record = limits.parse(json.loads, text)
         if not isinstance(record, dict) or "id" not in record:
             raise ValueError("not a run record")
         return record

@@ -23,6 +23,7 @@ import math
 import re
 import shlex
 import sys
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -32,6 +33,8 @@ from ccl_jax import plots
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
+    FROM_SEEDS,
+    INTERVALS,
     NO_DIFFERENCE,
     WIDEST_POINTS,
 )
@@ -76,10 +79,6 @@ _READING = (
     "metric. Worst local {name} is the {extreme} over agents. Disagreement is the root mean squared "
     "distance of the agents' models from their average. MB sent is the traffic per agent, and "
     "rounds are sequential messages between neighbours."
-)
-_RANKING = (
-    "Mean ± standard deviation over seeds. Rounds are sequential messages between neighbours. MB sent "
-    "is the mean traffic per agent."
 )
 _OTHER_METRICS = "Method minus baseline, paired by seed: the mean and its 95% confidence interval."
 _PUBLISHED = f"Mean local accuracy after the last epoch, {beside_published.SPREADS}"
@@ -146,20 +145,20 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         name=quality.name, extreme="minimum" if quality.sign > 0 else "maximum"
     )
     budgets = _MEGABYTES.format(title=capital(beside_published.budget_quantity(study).title))
-    omissions = escape(outcome.omissions())
+    omissions = outcome.omissions()
 
     def annotated(table: Table, *notes: str) -> str:
         return markdown(table, " ".join(filter(None, [*notes, rule])))
 
-    network = escape(_time_captions.network(outcome))
+    network = _time_captions.network(outcome)
     of_time = [_time_captions.budgets(outcome), network] if outcome.is_timed else []
     if study.ranking:
         order = _direction_of_ranking(outcome)
-        summary = [annotated(ranking.table(outcome), _RANKING, order, *of_time)]
+        summary = [annotated(ranking.table(outcome), ranking.CAPTION, order, *of_time)]
     else:
         means = grid.of(outcome, outcome.metric)
         summary = [
-            markdown(means.table(), escape(means.caption)),
+            markdown(means.table(), means.caption),
             annotated(outcome.table_of(outcome.short_comparisons()), _MEANS, omissions),
         ]
     notes = [*_notes(study, results), *_time_captions.notes(outcome), *_missing_values(outcome)]
@@ -170,23 +169,26 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         total_time(outcome.records),
         *([f"{total_time(tuning_runs)} for tuning"] if tuning_runs else []),
     ]
+    commands_to_repeat = (
+        f"python -m experiments.study {study.options}{data_dir}{elsewhere}\n"
+        f"{' '.join([_COMMAND, study.options, *outcome.timer.assumptions.flags()])}{elsewhere}"
+    )
     parts = [
-        f"# {escape(study.title)} ({study.label})",
+        f"# {escape(f'{study.title} ({study.label})')}",
         f"**{verdict}**",
         *(f"> {escape(note)}" for note in notes),
         escape(_test_set(outcome)),
         *map(_image, drawings[:1]),
         annotated(published, _PUBLISHED),
         *summary,
-        markdown(_clients.table(outcome), escape(_clients.caption(outcome))),
+        markdown(_clients.table(outcome), _clients.caption(outcome)),
         found,
         f"Question: {escape(study.question)}" if study.question else "",
         f"Claim: {escape(study.claim)}" if study.claim else "",
         f"Unfinished: {count} of {total} runs are done." if count < total else "",
         f"{' and '.join(times)}. To complete any missing runs and regenerate this report"
         + (", with the directory of the data as DIR:" if data_dir else ":"),
-        f"    python -m experiments.study {study.options}{data_dir}{elsewhere}\n"
-        f"    {' '.join([_COMMAND, study.options, *outcome.timer.assumptions.flags()])}{elsewhere}",
+        textwrap.indent(commands_to_repeat, "    "),
     ]
     folded = [
         (
@@ -221,7 +223,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         ("Settings and environment", "\n".join(f"- {x}" for x in how_made(outcome, tuning_runs)))
     ]
     parts += [
-        f"<details>\n<summary>{html.escape(title)}</summary>\n\n{inside}\n\n</details>"
+        f"<details>\n<summary>{html.escape(' '.join(title.split()))}</summary>\n\n{inside}\n\n</details>"
         for title, inside in folded
         if inside
     ]
@@ -262,7 +264,7 @@ def _test_set(outcome: Outcome) -> str:
         f"All agents share this test set. Consensus {name} evaluates the average of the agents' models; "
         f"local {name} evaluates each agent's own model.",
         grid.sample_note(outcome),
-        grid.INTERVALS,
+        INTERVALS,
     ]
     if any(outcome.study.quantity(key).needs_clients for key in outcome.metrics):
         sentences.append(
@@ -280,11 +282,12 @@ def _test_set(outcome: Outcome) -> str:
 def _direction_of_ranking(outcome: Outcome) -> str:
     if not outcome.deciding.direction:
         return ""
-    return f"Methods are ranked by {escape(outcome.deciding.title)}, with the best first."
+    return f"Methods are ranked by {outcome.deciding.title}, with the best first."
 
 
 def _image(drawing: figures.Drawing) -> str:
-    return f"![{escape(drawing.title)}]({drawing.name}.png)\n\n{drawing.caption}".strip()
+    description = escape(drawing.title.translate(str.maketrans("[]", "()")))
+    return f"![{description}]({drawing.name}.png)\n\n{escape(drawing.caption)}".strip()
 
 
 def _finding(outcome: Outcome, file: Path) -> tuple[str, str]:
@@ -313,12 +316,12 @@ def caution(outcome: Outcome) -> str:
         f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
         f"“{CANNOT_TELL}” {too_wide}if there are "
         f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
-        f"study has {len(outcome.comparisons())}): about one in twenty excludes 0 by chance."
+        f"study has {len(outcome.comparisons())}): up to one in twenty excludes 0 by chance."
     )
     if has_points:
         text += (
-            " The number of seeds to detect 1 point is for a paired t-test at the observed standard "
-            "deviation, so it is a rough estimate."
+            f" The {FROM_SEEDS} treats the test set as fixed. If the test set is large enough to "
+            "detect 1 point, the table also estimates the number of seeds that this takes."
         )
     return text
 
@@ -382,7 +385,7 @@ def _how_tuned(tune: Tune, quantity: Quantity, outcome: Outcome) -> str:
     elif tune.margin:
         sentences.append(
             f"An eligible rate is a factor of {tune.margin:g} below every diverged one. Rates that "
-            "collapsed without diverging are ignored (`margin_counts_collapse = false` in the plan)."
+            "collapsed without diverging are ignored (margin_counts_collapse = false in the plan)."
         )
     if tune.check_same_lr:
         sentences.append(

@@ -290,6 +290,27 @@ def notes_on_age(used: Sequence[Record]) -> list[str]:
     return sentences
 
 
+def before_shared_edit(
+    jobs: Sequence[Job], known: Mapping[str, Record], results: Path
+) -> dict[str, str]:
+    """Returns the methods of the user's runs that predate an edit to code such as the training step.
+
+    Each key identifies a run and the present code in `StoredPlan.kept_runs`.
+    """
+    checksum = package_code.shared_checksum()
+    is_checkout = results.resolve() == _COMMITTED_RESULTS
+    trained_here = records.trained_here(results)
+    methods = {}
+    for job in jobs:
+        record = known.get(job.identity)
+        if record is None or (is_checkout and record["id"] not in trained_here):
+            continue
+        recorded = record.get("made_with", {}).get("shared_code", checksum)
+        if recorded != checksum and _version(record) == __version__:
+            methods[inputs.digest([record["id"], recorded, checksum])] = job.method
+    return methods
+
+
 def _predates_edit(record: Record) -> bool:
     """Whether a record is of this release, but of other code."""
     checksum = record.get("made_with", {}).get("package_code")

@@ -21,7 +21,7 @@ _SYMBOL = re.compile(
 )
 
 # As in Pandoc, "$5 or $6" is not a formula. The excluded characters would break a LaTeX table.
-_FORMULA = re.compile(r"(?<![\\$])\$(?=\S)(?:[^$%#&\\]|\\[^$])+(?<=\S)\$(?![\d$])")
+_FORMULA = re.compile(r"(?<![\\$])\$(?=\S)(?:[^$%#&`\\]|\\[^$])+(?<=\S)\$(?![\d$])")
 
 
 def replace_formulas(

@@ -4,7 +4,7 @@ import io
 import math
 import re
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ccl_jax.runs.reporting import statistics
@@ -18,6 +18,21 @@ from experiments.study.plan import Cell
 
 # So many entries and their row's label fit the width of a terminal.
 _COLUMNS_PER_BLOCK = 4
+
+# Characters that are markup only in some places stay readable elsewhere, as in lambda_m and [0.1, 0.3].
+_MARKUP = re.compile(
+    r"""
+    [\\<|$*`~]
+    | (?<![^\W_])_ | _(?![^\W_])  # Emphasis cannot start or end inside a word.
+    | \](?=[(\[:])                # A link, or the definition of one.
+    | &(?=\#?\w+;)                # An entity.
+    | (?<!\S)\#                   # A heading, or its closing sequence.
+    | ^> | ^[-+=](?=[-=\s]|$)     # A quotation, a list, a rule or an underline.
+    """,
+    re.VERBOSE,
+)
+_LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
+_IN_FORMULAS = str.maketrans({"<": r"\lt ", "|": r"\vert ", "*": r"\ast ", "~": r"\ "})
 
 
 def write(outcome: Outcome, folder: Path) -> None:
@@ -41,28 +56,32 @@ def _markdown_page(outcome: Outcome) -> str:
         )
     if outcome.study.tune is not None:
         tables.append((grid.learning_rates(outcome), grid.learning_rates_caption(outcome)))
-    parts = [markdown(table, escape_markdown(caption)) for table, caption in tables]
+    parts = [markdown(table, caption) for table, caption in tables]
     return "\n\n".join([f"# {escape_markdown(outcome.study.title)}", *filter(None, parts)]) + "\n"
 
 
 def escape_markdown(text: str) -> str:
-    """Escapes the characters that would start a tag or a column, and dollars outside of formulas."""
-    macros = str.maketrans({"<": r"\lt ", "|": r"\vert "})
-    return symbols.replace_formulas(
-        " ".join(text.split()),
-        lambda formula: formula.replace(r"\|", r"{\Vert}").translate(macros),
-        lambda other: re.sub(r"([\\<|$])", r"\\\1", other),
+    """Returns Markdown that shows a text literally and in one line, except for its formulas."""
+    escaped = symbols.replace_formulas(
+        " ".join(text.split()), _markdown_formula, lambda other: _MARKUP.sub(r"\\\g<0>", other)
     )
+    return _LIST_NUMBER.sub(r"\1\\\2", escaped)
 
 
-def markdown(table: Table, note: str = "") -> str:
+def _markdown_formula(formula: str) -> str:
+    """Rewrites a formula so that it has no markup. Spaces do not change how it is typeset."""
+    formula = formula.replace(r"\|", r"{\Vert}").translate(_IN_FORMULAS).replace("](", "] (")
+    return re.sub(r"(?<![^\W_])(?<!\\)_", " _ ", formula)
+
+
+def markdown(table: Table, note: str = "", escape: Callable[[str], str] = escape_markdown) -> str:
     """Returns a table with a note below it, or "" if the table has no rows."""
     header, rows = table
     if not rows:
         return ""
-    first, *others = (f"| {' | '.join(map(escape_markdown, row))} |" for row in (header, *rows))
+    first, *others = (f"| {' | '.join(map(escape, row))} |" for row in (header, *rows))
     text = "\n".join([first, "|" + "---|" * len(header), *others])
-    return f"{text}\n\n{note}" if note else text
+    return f"{text}\n\n{escape(note)}" if note else text
 
 
 def terminal(table: Grid) -> str:
@@ -121,6 +140,7 @@ def _csv_difference(
         "difference": _number(difference.mean, quantity),
         "95% interval low": _number(difference.low, quantity),
         "95% interval high": _number(difference.high, quantity),
+        statistics.FROM_SEEDS: _number(difference.seed_margin, quantity),
         "paired seeds": str(difference.n),
         "verdict": quantity.verdict(difference),
         statistics.SEEDS_NEEDED: str(difference.seeds_needed or "") if quantity.is_share else "",

@@ -19,7 +19,16 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import inputs, records, reuse, run_identity, scores, search, stored_plan
+from experiments.study import (
+    effects,
+    inputs,
+    records,
+    reuse,
+    run_identity,
+    scores,
+    search,
+    stored_plan,
+)
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
@@ -286,8 +295,8 @@ def table_of_runners_up(study: Study, known: Known) -> Table:
         if first.diverged(cell, method) or second.diverged(cell, method):
             row["diverged"] = str(first.diverged(cell, method))
             row["runner-up diverged"] = str(second.diverged(cell, method))
-        values = (found.values(cell, method, metric) for found in (second, first))
-        difference = statistics.paired(*values)
+        point = second.runs(cell, method), first.runs(cell, method)
+        difference = effects.mean_effect([point], quantity).difference
         row |= quantity.columns(difference) | {"seeds": str(difference.n)}
         rows.append(study.place(cell, method) | row)
     return as_table(rows)

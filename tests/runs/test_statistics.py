@@ -21,11 +21,11 @@ def test_paired_difference_by_hand():
     # Differences 2, 3, 1: mean 2, std 1; t(0.975, 2) = 4.302653 / sqrt(3) = 2.484138.
     found = statistics.paired({0: 3, 1: 5, 2: 4, 7: 1}, {0: 1, 1: 2, 2: 3, 8: 9})
     assert found.n == 3
-    np.testing.assert_allclose(found[1:], [2, 2 - 2.484138, 2 + 2.484138], rtol=1e-6)
+    np.testing.assert_allclose(found[1:4], [2, 2 - 2.484138, 2 + 2.484138], rtol=1e-6)
     assert found.verdict == "no difference seen"
     # Differences 2, 2.2, 1.8: std 0.2, half width 0.4968.
     up = statistics.paired({0: 3, 1: 4.2, 2: 4.8}, {0: 1, 1: 2, 2: 3})
-    np.testing.assert_allclose(up[1:], [2, 1.503172, 2.496828], rtol=1e-6)
+    np.testing.assert_allclose(up[1:4], [2, 1.503172, 2.496828], rtol=1e-6)
     assert up.verdict == "higher"
     assert statistics.paired({0: 1, 1: 2, 2: 3}, {0: 3, 1: 4.2, 2: 4.8}).verdict == "lower"
     assert statistics.paired({0: 1}, {0: 2}).verdict == "cannot tell"
@@ -66,3 +66,31 @@ def test_only_inconclusive_differences_need_seeds():
     assert needed(-0.02, 0.0, 0.02) == "about 34"
     assert needed(0.10, 0.11, 0.12) == ""
     assert needed(0.1) == "unknown"
+
+
+def test_tied_seeds_keep_the_sampling_error_of_the_test_set():
+    tied = dict.fromkeys(range(3), 0.9)
+    found = statistics.paired_on_test_set(tied, tied, examples=40)
+    # Both proportions are 37 / 42, and 1.96 * sqrt(2 * 37 * 5 / 42**3) = 0.13851.
+    np.testing.assert_allclose([found.low, found.high], [-0.13851, 0.13851], atol=1e-5)
+    assert found.verdict_on_accuracy == "cannot tell" and found.seeds_needed is None
+    loss = statistics.paired_on_test_set(tied, dict.fromkeys(range(3), 0.8), examples=None)
+    assert (loss.text(scale=1), loss.verdict) == ("+0.10", "cannot tell")
+
+
+def test_intervals_cover_the_true_difference_on_new_test_sets():
+    rng = np.random.default_rng(0)
+    covered = 0
+    for _ in range(400):
+        values, reference = (
+            dict(enumerate(rng.binomial(100, accuracy) / 100 + rng.normal(0, 0.005, 3)))
+            for accuracy in (0.85, 0.8)
+        )
+        found = statistics.paired_on_test_set(values, reference, examples=100)
+        covered += found.low <= 0.05 <= found.high
+    assert covered >= 0.93 * 400
+
+
+def test_the_size_of_a_test_set_follows_from_its_accuracies():
+    assert statistics.infer_test_size([0.975, 0.977778, None, 0.980556]) == 360
+    assert statistics.infer_test_size([]) is None

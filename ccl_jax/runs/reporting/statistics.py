@@ -5,7 +5,7 @@ the jackknife over groups. Without groups, each image is a group of its own.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +21,17 @@ WIDEST_POINTS = 10
 FEWEST_SEEDS = 3
 POWER = 0.8
 SEEDS_NEEDED = f"seeds to detect 1 point ({POWER:.0%} power)"
+FROM_SEEDS = "margin from seeds alone"
+TEST_SIZE = "independent_test_examples"
+"""The key of a summary with the number of test examples, or of their groups if they have any."""
+
+INTERVALS = (
+    "Intervals cover the variation over seeds. For a percentage, they also include an upper bound on "
+    "the sampling error of the test set."
+)
+
+# Records have six digits, and any six digits fit some test set of a million examples.
+_MAX_INFERRED_SIZE = 100_000
 
 
 class Spread(NamedTuple):
@@ -39,17 +50,26 @@ class Spread(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """The mean difference of n pairs, and its confidence interval; NaN where there are too few."""
+    """The mean difference of n pairs, and its confidence interval; NaN where there are too few.
+
+    `test_margin` is the half-width that the sampling error of the test set alone would give.
+    """
 
     n: int
     mean: float
     low: float
     high: float
+    test_margin: float = 0.0
+
+    @property
+    def seed_margin(self) -> float:
+        """The half-width that the variation over seeds alone would give."""
+        return math.sqrt(max((self.high - self.mean) ** 2 - self.test_margin**2, 0.0))
 
     @property
     def verdict(self) -> str:
         """In words: what can be said, no more."""
-        if self.n < FEWEST_SEEDS:
+        if self.n < FEWEST_SEEDS or math.isnan(self.low):
             return CANNOT_TELL
         if self.low <= 0 <= self.high:
             return NO_DIFFERENCE
@@ -72,15 +92,21 @@ class Difference(NamedTuple):
     def seeds_needed(self) -> int | None:
         """The total number of seeds that would detect one point of accuracy, to two digits.
 
-        It is None if the verdict is conclusive, or if there are too few pairs to estimate the variance.
+        It is None if the verdict is conclusive, if there are too few pairs to estimate the variance, or
+        if the test set is too small for any number of seeds.
         """
-        if self.n < 2 or self.verdict not in (NO_DIFFERENCE, CANNOT_TELL):
+        if math.isnan(self.low) or self.verdict not in (NO_DIFFERENCE, CANNOT_TELL):
             return None
-        std = (self.high - self.mean) * math.sqrt(self.n) / _quantile(self.n)
-        return int(float(f"{seeds_to_detect(0.01, std):.2g}"))
+        from scipy.special import ndtri
+
+        smallest_effect = self.test_margin * (1 + ndtri(POWER) / _quantile(np.inf))
+        if smallest_effect >= 0.01:
+            return None
+        std = self.seed_margin * math.sqrt(self.n) / _quantile(self.n)
+        return int(float(f"{seeds_to_detect(math.sqrt(0.01**2 - smallest_effect**2), std):.2g}"))
 
     def seeds_needed_text(self) -> str:
-        """Returns `about 19`, "unknown" for a single pair, or "" if the verdict is conclusive."""
+        """Returns `about 19`, "unknown" for a single pair, or "" if more seeds would not help."""
         if needed := self.seeds_needed:
             return f"about {needed:,}"
         return "unknown" if self.n == 1 else ""
@@ -89,8 +115,8 @@ class Difference(NamedTuple):
         """`+1.20 [−0.31, +2.71]`; a dash without any pair, and no interval of one."""
         if self.n == 0:
             return "–"
-        mean, low, high = (f"{scale * x:+{form}}".replace("-", "−") for x in self[1:])
-        return mean + (f" [{low}, {high}]" if self.n > 1 else "")
+        mean, low, high = (f"{scale * x:+{form}}".replace("-", "−") for x in self[1:4])
+        return mean + (f" [{low}, {high}]" if math.isfinite(self.low) else "")
 
 
 def spread(values: Sequence[float]) -> Spread:
@@ -116,6 +142,49 @@ def paired(values: Mapping[int, float], reference: Mapping[int, float]) -> Diffe
 
     half = std / np.sqrt(n) * stdtrit(n - 1, 0.5 + CONFIDENCE / 2)
     return Difference(n, mean, float(mean - half), float(mean + half))
+
+
+def paired_on_test_set(
+    values: Mapping[int, float], reference: Mapping[int, float], examples: float | None
+) -> Difference:
+    """Like `paired`, for a metric that all seeds measure on the same test examples.
+
+    The sampling error of these examples does not shrink with more seeds. Runs do not store which
+    examples they get right, so we use the error of two independent proportions (Agresti and Caffo,
+    2000). It is an upper bound if the two methods tend to fail on the same examples.
+
+    Args:
+      values: The method's values, by seed.
+      reference: The same for the method that it is compared with.
+      examples: The number of independent test examples; None unless the values are proportions. Seeds
+        that all differ by the same amount then give no interval.
+    """
+    difference = paired(values, reference)
+    if difference.n < 2:
+        return difference
+    both = [(values[seed], reference[seed]) for seed in values if seed in reference]
+    pairs = np.array(both, float)
+    pairs = pairs[np.isfinite(pairs).all(axis=1)]
+    if examples is None:
+        is_tied = difference.seed_margin <= 1e-12 * np.abs(pairs).max()
+        return difference._replace(low=math.nan, high=math.nan) if is_tied else difference
+    shares = (examples * pairs.mean(axis=0).clip(0, 1) + 1) / (examples + 2)
+    test_margin = _quantile(np.inf) * math.sqrt(np.sum(shares * (1 - shares)) / (examples + 2))
+    margin = math.hypot(difference.seed_margin, test_margin)
+    n, mean = difference.n, difference.mean
+    return Difference(n, mean, mean - margin, mean + margin, test_margin)
+
+
+def infer_test_size(accuracies: Iterable[float | None]) -> int | None:
+    """Returns the smallest test set on which single models can have all these accuracies, if any.
+
+    Earlier runs have no `TEST_SIZE`. The result divides the true size, so intervals can only get wider.
+    """
+    distinct = {value for value in accuracies if value is not None and math.isfinite(value)}
+    sizes = np.arange(1, _MAX_INFERRED_SIZE + 1)
+    for accuracy in distinct:
+        sizes = sizes[np.abs(accuracy - np.round(accuracy * sizes) / sizes) < 6e-7]
+    return int(sizes[0]) if distinct and len(sizes) else None
 
 
 def seeds_to_detect(effect: float, std: float) -> int:

@@ -218,6 +218,24 @@ def test_an_edit_to_any_shared_file_is_reported(train, edit, file):
     assert trained == [] and "ccl_jax has changed since 4 of the runs were made" in notes
 
 
+def test_runs_from_before_an_edit_to_shared_code_are_refused_unless_kept(train, edit, made, capsys):
+    plain = made.record
+
+    def record(config):
+        found = plain(config)
+        found["made_with"]["shared_code"] = package_code.shared_checksum()
+        return found
+
+    made.record = record
+    train()
+    edit(TRACKING)
+    assert train()[0]
+    edit("ccl_jax/network/compression.py")
+    assert study_command.main(["study", *FLAGS]) == 2
+    assert "since 4 of the runs were made. To repeat them, add --rerun=" in capsys.readouterr().err
+    assert train("--keep_runs")[0] == train()[0] == []
+
+
 def test_shared_code_in_the_components_of_earlier_records_is_ignored():
     expected = {"algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1"}}
     recorded = {"algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1", "ccl_jax/ranges.py": "2"}}

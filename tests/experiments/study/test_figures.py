@@ -84,7 +84,7 @@ def test_an_interval_that_would_hide_the_others_is_cut_off(study):
             values["consensus_accuracy"] += (0, 0.5, 0)[seed]
 
     found = outcome_of(study, spread)
-    mean, low, high = 100 * np.array(found.difference(("alpha 1",), "both", found.metric)[1:])
+    mean, low, high = 100 * np.array(found.difference(("alpha 1",), "both", found.metric)[1:4])
     ((_, draw),) = figures.differences(found).panels
     left, right = Panel(draw).row(COLORS[2], 4)
     # Its mean is seen, its ends are not.
