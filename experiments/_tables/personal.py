@@ -2,7 +2,7 @@
 
 from ccl_jax.runs.reporting import statistics
 from experiments._tables import sources
-from experiments.study import _sample_sizes
+from experiments.study import sample_sizes
 from experiments.study.outcome import Table, as_table
 
 _ALONE = "alone"
@@ -25,7 +25,7 @@ def table(data: str) -> Table:
             row[title] = outcome.spread(cell, method, name).text(form=".1f")
         personal, alone = outcome.values(cell, method, after), outcome.values(cell, _ALONE, before)
         runs = list(outcome.runs(cell, method).values())
-        examples = _sample_sizes.effective(runs, outcome.study.quantity(after))
+        examples = sample_sizes.effective(runs, outcome.study.quantity(after))
         difference = statistics.paired_on_test_set(personal, alone, examples)
         rows.append(row | {"personal minus alone": difference.text()})
     return as_table(rows)

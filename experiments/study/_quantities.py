@@ -201,7 +201,8 @@ class Quantity:
 
     def columns(self, difference: Difference) -> dict[str, str]:
         """Returns the columns of a difference in a table."""
-        from_seeds = f"±{self.scale * difference.seed_margin:.2f}" if difference.test_margin else ""
+        is_visible = self.scale * difference.test_margin >= 0.005
+        from_seeds = f"±{self.scale * difference.seed_margin:.2f}" if is_visible else ""
         return {
             "difference [95% interval]": self.show_difference(difference),
             statistics.FROM_SEEDS: from_seeds,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import networkx as nx
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import _quantities, _sample_sizes, scores
+from experiments.study import _quantities, sample_sizes, scores
 from experiments.study._quantities import Quantity
 from experiments.study.scores import Runs
 
@@ -65,7 +65,7 @@ def _ids(runs: Runs) -> set[str]:
 def _size(groups: Sequence[Sequence[Point]], quantity: Quantity) -> float | None:
     """Grid points often share their test set, so their standard errors are averaged, not reduced."""
     sizes = [
-        _sample_sizes.effective([x for runs in group[0] for x in runs.values()], quantity)
+        sample_sizes.effective([x for runs in group[0] for x in runs.values()], quantity)
         for group in groups
     ]
     errors = [size**-0.5 for size in sizes if size]

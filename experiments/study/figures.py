@@ -431,9 +431,7 @@ def _caption_of_curves(outcome: Outcome, has_lines: bool, remarks: Sequence[str]
     if not has_lines:
         marks = "Markers are means, and bars span the lowest to the highest seed."
     if not has_curves(outcome):
-        marks = (
-            f"Each run was evaluated only once; for learning curves, lower eval_every. {marks}"
-        )
+        marks = f"Each run was evaluated only once; for learning curves, lower eval_every. {marks}"
     return " ".join([marks, *remarks, _time_captions.network(outcome)])
 
 

@@ -27,6 +27,15 @@ from experiments.study.outcome import Outcome
 MANUAL = [sources.ROOT / "README.md", *sorted(sources.ROOT.glob("docs/*.md"))]
 
 
+def interval(gains, accuracies):
+    """Formats gains by seed between methods with two mean accuracies on 10,000 images, in percent."""
+    shares = (100 * np.array(accuracies) + 1) / 10_002
+    of_images = 100 * stats.norm.ppf(0.975) * np.sqrt(np.sum(shares * (1 - shares)) / 10_002)
+    mean = np.mean(gains)
+    margin = np.hypot(stats.ttest_1samp(gains, 0).confidence_interval().high - mean, of_images)
+    return f"{mean:+.2f} [{mean - margin:+.2f}, {mean + margin:+.2f}]".replace("-", "−")
+
+
 def test_all_pages_are_up_to_date():
     assert update.main(["--check"]) == 0
 
@@ -56,15 +65,16 @@ def test_the_manual_has_no_typed_table_of_measurements():
 def test_the_table_the_report_and_the_command_agree_with_scipy(tmp_path, capsys):
     folder = sources.RESULTS / "paper_reduced-cifar10"
     gains = collections.defaultdict(float)
+    totals = collections.defaultdict(float)
     for run in sources.read(f"{folder.name}/runs.jsonl"):
         settings = run["settings"]
         # Records omit default settings, such as the algorithm QG-DSGDm-N.
         if not settings.keys() & {"algorithm", "validation"} and settings["lr"] == 0.3:
             percent = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
             gains[run["seed"]] += percent if "lambda_m" in settings else -percent
+            totals["lambda_m" in settings] += percent
     means = np.array(list(gains.values())) / 8  # Four graphs and two alphas.
-    low, high = stats.ttest_1samp(means, 0).confidence_interval()
-    effect = f"{means.mean():+.2f} [{low:+.2f}, {high:+.2f}]"
+    effect = interval(means, [total / 24 for total in totals.values()])
 
     header, rows = accuracy.ccl_effect()
     assert rows[0][header.index("consensus model")] == effect

@@ -82,8 +82,8 @@ REFUSED = [
     (["--alpha=-1"], "alpha is -1.0", "> 0"),
     (["--alpha=nan"], "alpha is nan", "> 0"),
     (["--alpha=inf"], "alpha is inf", "> 0"),
-    (["--agents=0"], "agents is 0", "at least 1"),
-    (["--agents=-4"], "agents is -4", "at least 1"),
+    (["--agents=0"], "agents is 0", "1 to 10000"),
+    (["--agents=-4"], "agents is -4", "1 to 10000"),
     (["--agents=many"], "--agents=many", ""),
     (["--epochs=0"], "epochs is 0", "at least 1"),
     (["--eval_every=0"], "eval_every is 0", "at least 1"),
@@ -160,7 +160,7 @@ REFUSED = [
     ),
     # More than the data have. 1,437 training images; 179 for each of 8 agents.
     (["--agents=1438"], "1438 agents", "1437"),
-    (["--agents=1000000"], "1000000 agents", "1437"),
+    (["--agents=10000"], "10000 agents", "1437"),
     (["--partition=classes", "--classes_per_agent=11"], "11", "10"),
     (["--model=lenet5"], "images of 8 x 8 x 1", "Use a model for this size (digits-cnn, "),
     # Files.

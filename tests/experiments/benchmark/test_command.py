@@ -213,7 +213,7 @@ def test_ratios_are_taken_round_by_round():
     ("flag", "message"),
     [
         ("--model=lenet6", "did you mean 'lenet5'"),
-        ("--agents=0", "agents is 0; it must be at least 1"),
+        ("--agents=0", "agents is 0; it must be 1 to 10000"),
         ("--devices=9", "9 devices were requested"),
         ("--devices=2", "3 agents cannot be divided evenly"),
         ("--dtype=float16", "float16"),

@@ -1,4 +1,4 @@
-"""Counts are printed exactly, and the LaTeX ranking has the costs."""
+"""Tables print counts exactly, and show costs and the sampling error of the test set."""
 
 import dataclasses
 
@@ -27,6 +27,16 @@ def test_the_latex_ranking_has_rounds_and_traffic():
     study = dataclasses.replace(catalogue.load("first_three"), ranking=True)
     ranking = latex.tables(Outcome(study, [(x, made_up(x)) for x in study.jobs()])).split("\n\n")[0]
     assert "Rounds & MB sent" in ranking and r"& 24 & 2.5 \\" in ranking
+
+
+def test_tied_seeds_on_a_small_test_set_cannot_tell():
+    study = catalogue.load("first_three")
+    tied = {"independent_test_examples": 40, "summary": dict.fromkeys(study.metrics, 0.9)}
+    outcome = Outcome(study, [(job, made_up(job) | tied) for job in study.jobs()])
+    header, (row, *_) = outcome.table_of(outcome.comparisons())
+    first = header.index("difference [95% interval]")
+    # 1.96 * sqrt(2 * 37 * 5 / 42**3) = 0.1385.
+    assert row[first : first + 3] == ["+0.00 [−13.85, +13.85]", "±0.00", "cannot tell"]
 
 
 def test_adam_accepts_the_weight_decay_0_of_a_plan(tmp_path):

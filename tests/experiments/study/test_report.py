@@ -37,7 +37,8 @@ def test_what_the_page_opens_with(found, study, tmp_path):
 
 Accuracy is measured on all test images of digits. All agents share this test set. Consensus accuracy \
 evaluates the average of the agents' models; local accuracy evaluates each agent's own model. \
-Intervals cover the variation over seeds, but not the sampling error of the test data.
+Intervals cover the variation over seeds. For a percentage, they also include an upper bound on the \
+sampling error of the test set.
 
 ![Difference between each method and its baseline](differences.png)
 
@@ -105,7 +106,7 @@ def test_what_is_folded(found):
         "Data partition",
         "Settings and environment",
     ]
-    assert "about one in twenty" in parts["Differences by method"]
+    assert "up to one in twenty" in parts["Differences by method"]
     assert "| alpha 1 | far | 3, 1 diverged | 57.40 ± 41.06 |" in parts["All results"]
     # 24 rounds of 0.11 s and 20 Mbit at 100 Mbit/s.
     assert (

@@ -337,7 +337,7 @@ def test_reports_and_paper_tables_say_what_their_intervals_omit(write, tmp_path)
     table_formats.write(outcome, tmp_path)
     texts = [(tmp_path / name).read_text() for name in ("table.md", "table.tex")]
     for text in (page(outcome).partition("<details>")[0], *texts):
-        assert "not the sampling error of the test data" in text
+        assert "the sampling error of the test set" in text
 
 
 def test_the_report_follows_the_direction_and_the_unit(write):
