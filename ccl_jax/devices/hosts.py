@@ -13,7 +13,6 @@ import importlib.util
 import ipaddress
 import json
 import os
-import signal
 import socket
 import sys
 import threading
@@ -88,13 +87,14 @@ def join(
     clock = threading.Timer(timeout_seconds, _give_up, [where, timeout_seconds])
     clock.daemon = True
     clock.start()
+    # A run that is asked to stop saves first (`ccl_jax.runs.signals`), so JAX must not take SIGTERM.
+    jax.config.update("jax_enable_preemption_service", False)
     try:
-        with _own_signals():
-            jax.distributed.initialize(
-                *given,
-                local_device_ids=device_ids,
-                initialization_timeout=timeout_seconds + 60,
-            )
+        jax.distributed.initialize(
+            *given,
+            local_device_ids=device_ids,
+            initialization_timeout=timeout_seconds + 60,
+        )
     except Exception as error:
         raise _explained(error, where, find) from None
     finally:
@@ -377,20 +377,6 @@ def _no_coordinator(where: str, why: str) -> ConnectionError:
         f"The coordinator cannot be started at {where} ({why}). Pass another port in --coordinator "
         "to all processes, and check that only one process has --process_id=0."
     )
-
-
-@contextlib.contextmanager
-def _own_signals() -> Iterator[None]:
-    """Keeps SIGTERM from JAX: a run that is asked to stop saves first (`ccl_jax.runs.signals`)."""
-    if "jax_enable_preemption_service" in jax.config.values:
-        jax.config.update("jax_enable_preemption_service", False)
-        yield
-        return
-    # JAX 0.8.0 and 0.8.1 take it always, and Python's own handler is no longer called.
-    yield
-    handler = signal.getsignal(signal.SIGTERM)
-    if handler is not None and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, handler)
 
 
 def _give_up(where: str, seconds: int) -> None:

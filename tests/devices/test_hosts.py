@@ -3,12 +3,10 @@
 `CCL_TEST_EVERY_ALGORITHM=1` in the environment runs every method; the default is one of every kind.
 """
 
-import ctypes
 import json
 import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -382,36 +380,6 @@ def test_a_port_that_is_taken_is_said_before_jax_tries_it():
         with pytest.raises(ConnectionError) as raised:
             hosts.join(place, 2, 0)
     assert_mentions(raised.value, place, "Address already in use", "--coordinator")
-
-
-class Older:
-    """JAX's settings before there was one for its preemption service."""
-
-    def __init__(self):
-        settings = jax.config.values.items()
-        self.values = {name: value for name, value in settings if "preemption" not in name}
-
-    def update(self, name, value):
-        raise AttributeError(f"Unrecognized config option: {name}")
-
-
-def test_a_run_keeps_sigterm_also_where_jax_always_takes_it(monkeypatch):
-    heard = []
-    libc = ctypes.CDLL(None)
-    libc.signal.argtypes = [ctypes.c_int, ctypes.c_void_p]
-
-    def take(*_, **__):
-        libc.signal(signal.SIGTERM, 1)  # SIG_IGN, and Python does not know.
-
-    monkeypatch.setattr(jax, "config", Older())
-    monkeypatch.setattr(jax.distributed, "initialize", take)
-    before = signal.signal(signal.SIGTERM, lambda number, frame: heard.append(number))
-    try:
-        assert hosts.join(f"127.0.0.1:{free_port()}", 1, 0)
-        os.kill(os.getpid(), signal.SIGTERM)
-    finally:
-        signal.signal(signal.SIGTERM, before)
-    assert heard == [signal.SIGTERM]
 
 
 REFUSED = [

@@ -177,6 +177,7 @@ def test_predict_reads_and_writes_arrays(classifier, tmp_path, capsys):
         assert predict.main([*flags, f"--output={tmp_path / name}"]) == 0
     logits = result.predict(X[:37])
     np.testing.assert_allclose(np.load(tmp_path / "y.npz")["logits"], logits, atol=1e-6)
+    assert np.load(tmp_path / "y.npz").files == ["class", "probabilities", "logits"]
     rows = list(csv.DictReader((tmp_path / "y.csv").read_text("utf-8-sig").splitlines()))
     assert [int(row["class"]) for row in rows] == logits.argmax(axis=1).tolist()
 

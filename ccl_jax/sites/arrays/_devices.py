@@ -76,7 +76,7 @@ class Placement:
 
     def _sharding(self, *spec: Any) -> Any:
         if self.mesh is None:
-            return jax.sharding.SingleDeviceSharding(_default_device())
+            return jax.sharding.make_single_device_sharding(_default_device())
         return NamedSharding(self.mesh, PartitionSpec(*spec))
 
 
