@@ -74,7 +74,8 @@ def test_a_mean_that_is_mostly_noise_is_not_subtracted():
     assert error(100) < 1.1 and error(10_000) < 0.025
 
 
-def test_the_steps_equal_those_of_a_classifier_on_centred_features():
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_the_steps_equal_those_of_a_classifier_on_centred_features(is_exact):
     rng = np.random.default_rng(0)
     mean = np.array([5, -3, 4], np.float32)
     x = rng.normal(size=(60, 3)).astype(np.float32) + mean
@@ -86,7 +87,10 @@ def test_the_steps_equal_those_of_a_classifier_on_centred_features():
 
     def train(inputs, kept):
         graph, optimizer = ccl_jax.graphs.make("chain", 3), optax.sgd(0.3, momentum=0.5)
-        init, step = ccl_jax.make_train_step(linear, graph, optimizer, privacy=mechanism)
+        if is_exact:
+            optimizer = ccl_jax.algorithms.create("tree-all-reduce", weight_decay=0.1)
+        options = {"learning_rate": 0.1} if is_exact else {}
+        init, step = ccl_jax.make_train_step(linear, graph, optimizer, privacy=mechanism, **options)
         head = {"kernel": np.zeros((3, 2), np.float32), "bias": np.zeros(2, np.float32)}
         state, step = init({"head": head}, x[:1])._replace(kept=kept), jax.jit(step)
         for batch in ccl_jax.private_batches(inputs, y, shards, mechanism):
@@ -105,6 +109,7 @@ def test_the_steps_equal_those_of_a_classifier_on_centred_features():
         ({"train": "last:1"}, "head"),
         ({"dp_sample_rate": 0.5}, "full batches"),
         ({"algorithm": "adam"}, "dsgd"),
+        ({"algorithm": "tree-all-reduce", "hparam": ("optimizer=adam",)}, "with SGD"),
         ({"compression": "int8"}, "compression"),
         ({"lambda_m": 0.1}, "feature losses"),
         ({"augment": "flip-crop"}, "augment"),

@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import trees
@@ -22,7 +23,7 @@ def with_placeholder(state: TrainState, run: Run) -> TrainState:
     """Gives the state of all agents equal weights, if the run computes its weights at the start."""
     if not (run.config.secure_sums and run.config.class_weights == BALANCED):
         return state
-    weights = np.ones((run.config.agents, run.dataset.num_classes), np.float32)
+    weights = jnp.ones((run.config.agents, run.dataset.num_classes), jnp.float32)
     return state._replace(kept=state.kept | {CLASS_WEIGHTS: weights})
 
 
