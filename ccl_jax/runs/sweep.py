@@ -32,6 +32,7 @@ from ccl_jax.runs.preparation import (
 from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
 from ccl_jax.runs.reporting.personal import describe as describe_personal
 from ccl_jax.runs.reporting.statistics import INTERVALS
+from ccl_jax.runs.storage import permissions
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
     accuracy_legend,
@@ -179,6 +180,9 @@ def train_all(
     workdir, configs = members(config, runs)
     read = functools.cache(lambda: dataset or run_data.first_set(config))
     said: set[str] = set()
+    folders = {place.partition("/")[0] for place in runs}
+    if hosts.is_first() and config.resume:
+        permissions.protect(workdir.path, folders)
 
     def train(own: Config) -> Result:
         summary = trainer.read_result(own)
@@ -189,8 +193,9 @@ def train_all(
         notes = tuple(note for note in run.data.notes if note not in said)
         said.update(notes)
         run = dataclasses.replace(run, data=dataclasses.replace(run.data, notes=notes))
+        if hosts.is_first():
+            permissions.protect(workdir.path, folders)
         if hosts.is_first() and signals.in_command():
-            workdir.path.mkdir(parents=True, exist_ok=True)
             workdir.write_json(SWEEP_FILE, {"settings": vars(config), "methods": list(methods)})
         try:
             return trainer.execute(run)

@@ -61,7 +61,7 @@ from ccl_jax.runs.directory import RunDirectory, plain, write_through
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation.task_model import PreparedTask
 from ccl_jax.runs.reporting.statistics import TEST_SIZE
-from ccl_jax.runs.storage import formats, task_file
+from ccl_jax.runs.storage import formats, permissions, task_file
 from ccl_jax.training.loop import Diverged
 from experiments import flops
 from experiments._support import package_code
@@ -102,7 +102,7 @@ def run(config: Config, results: Path) -> Record:
         figures=False,
     )
     prepared = preparation.prepare(own, inputs.dataset(config))
-    directory.path.mkdir(parents=True, exist_ok=True)
+    permissions.protect(directory.path)
     directory.write_json(_INPUTS, checksums)
     claims.keep_alive()
     with contextlib.suppress(Diverged):
@@ -154,7 +154,7 @@ def set_aside_incomplete(config: Config, results: Path, keys: Iterable[str]) -> 
 def _set_aside(path: Path) -> None:
     """Moves the files of a run to a new folder. Claims stay, because they must never be deleted."""
     target = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}")
-    target.mkdir()
+    target.mkdir(mode=permissions.FOLDER_MODE)
     # The checksums move last, so that an interruption leaves no file without them.
     for entry in sorted(path.glob("[!.]*"), key=lambda entry: entry.name == _INPUTS):
         entry.rename(target / entry.name)

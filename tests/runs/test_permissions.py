@@ -51,3 +51,14 @@ def test_a_folder_with_other_things_keeps_its_mode_and_hides_the_run(tmp_path):
         entry.chmod(0o755)
     ccl_jax.train(config.replace(resume=True))
     assert mode(tmp_path) == 0o755 and readable_by_others(tmp_path) == {"notes.txt"}
+
+
+def test_a_finished_sweep_is_closed_when_it_is_resumed(tmp_path):
+    folder = tmp_path / "sweep"
+    config = CONFIG.replace(workdir=str(folder), compile_cache="none")
+    ccl_jax.train_seeds(config, [0, 1])
+    assert mode(folder) == 0o700
+    for path in (folder, *folder.iterdir()):
+        path.chmod(0o755)
+    ccl_jax.train_seeds(config.replace(resume=True), [0, 1])
+    assert mode(folder) == 0o700 and not readable_by_others(folder)
