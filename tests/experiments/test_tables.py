@@ -27,13 +27,14 @@ from experiments.study.outcome import Outcome
 MANUAL = [sources.ROOT / "README.md", *sorted(sources.ROOT.glob("docs/*.md"))]
 
 
-def interval(gains, accuracies):
+def interval(gains, accuracies, digits=2):
     """Formats gains by seed between methods with two mean accuracies on 10,000 images, in percent."""
     shares = (100 * np.array(accuracies) + 1) / 10_002
     of_images = 100 * stats.norm.ppf(0.975) * np.sqrt(np.sum(shares * (1 - shares)) / 10_002)
     mean = np.mean(gains)
     margin = np.hypot(stats.ttest_1samp(gains, 0).confidence_interval().high - mean, of_images)
-    return f"{mean:+.2f} [{mean - margin:+.2f}, {mean + margin:+.2f}]".replace("-", "−")
+    mean, low, high = (f"{x:+.{digits}f}" for x in (mean, mean - margin, mean + margin))
+    return f"{mean} [{low}, {high}]".replace("-", "−")
 
 
 def test_all_pages_are_up_to_date():
@@ -127,11 +128,9 @@ def test_the_gains_after_longer_training_agree_with_scipy():
     header, rows = ccl_cost.table()
     assert header[3:] == ["Dyck 32, alpha 0.1", "ring 16, alpha 0.01", "mean"]
     for method, baseline, _, *cells in rows:
-        gains = percent[method] - percent[baseline]
-        for cell, by_seed in zip(cells, [*gains, gains.mean(axis=0)], strict=True):
-            shown = [float(x) for x in re.findall(r"-?[\d.]+", cell.replace("−", "-"))]
-            expected = [by_seed.mean(), *stats.ttest_1samp(by_seed, 0).confidence_interval()]
-            assert shown == pytest.approx(expected, abs=0.0051)  # The table has two decimals.
+        first, second = ([*percent[x], percent[x].mean(axis=0)] for x in (method, baseline))
+        for cell, own, other in zip(cells, first, second, strict=True):
+            assert cell == interval(own - other, [own.mean(), other.mean()])
 
     # A step costs 3 forward passes, 4 with the variant, and 5 (ring) or 6 (Dyck graph) with CCL.
     operations = ["1.67× to 2.00×", "1.33×", "1.33×", "1.25× to 1.50×", "1.00×"]
@@ -217,11 +216,9 @@ def test_the_tables_at_equal_time_agree_with_the_records(column, data):
     accuracies = {row[0]: row[column] for row in equal_time.table()[1]}
     assert accuracies["gossip (Muon)"] == f"{own.mean():.1f} ({consensus.mean():.1f})"
 
-    gains = exact_own - own
-    low, high = stats.ttest_1samp(gains, 0).confidence_interval()
     effects = {row[0]: row[column] for row in equal_time.effects()[1]}
     shown = effects["exact averages instead of gossip, with Muon"]
-    assert shown == f"{gains.mean():+.1f} [{low:+.1f}, {high:+.1f}]"
+    assert shown == interval(exact_own - own, [exact_own.mean(), own.mean()], digits=1)
 
 
 def test_the_gain_of_logit_adjustment_after_longer_training_agrees_with_scipy():
@@ -232,8 +229,8 @@ def test_the_gain_of_logit_adjustment_after_longer_training_agrees_with_scipy():
         == {"logit_adjustment"}
     }
     gains = [adjusted[seed] - long_accuracies(30)[1, seed - 300] for seed in range(301, 305)]
-    low, high = stats.ttest_1samp(gains, 0).confidence_interval()
+    reached = np.mean([adjusted[seed] for seed in range(301, 305)])
     header, rows = logit_adjustment.gains()
     (row,) = (row for row in rows if row[0] == "CIFAR-10, 30 epochs, ring 16, alpha 0.01")
     shown = row[header.index("Logit adjustment: gain")]
-    assert shown == f"{np.mean(gains):+.2f} [{low:+.2f}, {high:+.2f}]"
+    assert shown == interval(gains, [reached, reached - np.mean(gains)])
