@@ -50,7 +50,7 @@ def made_up(job):
         "settings": run_identity.settings_of(job.config),
         "seed": seed,
         "classes": 10,
-        "independent_test_examples": 10**30,  # Intervals then depend only on the seeds.
+        "independent_test_examples": 10**60,  # Intervals then depend only on the seeds.
         "status": "diverged" if lost else "done",
         **({"step": 17, "reason": "the loss is <b>no</b> longer finite"} if lost else {}),
         "summary": {

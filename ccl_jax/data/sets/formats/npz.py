@@ -5,6 +5,7 @@ y_test as in Keras, or alike (`_find`). class_names, and users of the training i
 """
 
 import contextlib
+import math
 import pathlib
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,9 @@ from ccl_jax.data.sets.formats.arrays import Arrays, Shown
 
 _IMAGES, _LABELS = ("x", "images", "image", "data"), ("y", "labels", "label", "targets", "target")
 _TEST = ("test", "val", "valid", "validation")
+
+# Smaller arrays are checked after loading, which gives more specific messages.
+_SMALL_ARRAY_SIZE = 10**7
 
 
 def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
@@ -61,8 +65,9 @@ def _check_headers(file: np.lib.npyio.NpzFile, *pairs: Sequence[str | None]) -> 
     shapes = limits.check_npz(file.zip, *names, "class_names", "users")
     for images_name, labels_name in filter(None, pairs):
         images, labels = (shapes.get(name or "", ()) for name in (images_name, labels_name))
-        # The images may be on the last axis. Other shapes get their own messages later.
-        if len(images) in (3, 4) and labels and labels[0] not in (images[0], images[-1]):
+        is_large = max(math.prod(images), math.prod(labels)) > _SMALL_ARRAY_SIZE
+        # The images may be on the last axis.
+        if is_large and images and labels and labels[0] not in (images[0], images[-1]):
             raise ValueError(
                 f"{images_name} has {images[0]} images, but there are {labels[0]} labels in "
                 f"{labels_name}, whose shape is {labels}"
