@@ -239,7 +239,7 @@ def test_only_examples_that_enter_the_loss_count(options, tmp_path, received):
 def test_the_floor_holds_for_every_group_that_min_sites_allows(tmp_path):
     outcomes = train(tmp_path, 4, make_step(4), batch_size=24, min_sites=3)
     # Without a and c, the sites b and d have 4 + 10 examples in 4 steps, or 5 + 13 in 3.
-    assert_refused(outcomes, "min_sites allows 1", "batch_size=32")
+    assert_refused(outcomes, "allows 1 of them to be absent", "batch_size=32")
 
 
 def test_a_resumed_site_cannot_lower_its_batch_size_below_the_floor(tmp_path):
@@ -259,7 +259,9 @@ def test_a_pooled_validation_has_the_floor(rows, tmp_path):
         return
     x, y = jax.tree.map(lambda *parts: np.concatenate(parts), *held_out)
     loss = optax.sigmoid_binary_cross_entropy(logistic(outcomes[0].consensus[0], x), y).mean()
-    assert outcomes[0].summary["validation"]["pooled"]["loss"] == pytest.approx(loss, rel=1e-5)
+    assert outcomes[0].summary["validation"]["pooled"]["loss"] == pytest.approx(
+        float(loss), rel=1e-5
+    )
 
 
 @pytest.mark.parametrize("own", [np.zeros(3), {"sites": 1, "sum": np.zeros(3)}])
