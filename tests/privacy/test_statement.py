@@ -13,7 +13,11 @@ from scipy import optimize, stats
 import ccl_jax
 from ccl_jax import privacy, tasks
 from ccl_jax.privacy import _accounting
+from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import run_data
+from ccl_jax.sites.arrays import _guarantee
+from ccl_jax.sites.arrays._data import SiteData
+from ccl_jax.sites.driver import stored_sums
 from experiments.study import run_identity
 
 pytest.importorskip("dp_accounting")
@@ -145,3 +149,13 @@ def test_study_records_keep_their_identity():
     seeded = plain.replace(dp_epsilon=3, dp_secret=False, dp_unit="image", dp_delta=1e-5)
     assert run_identity.settings_of(seeded) == {"dp_epsilon": 3}
     assert run_identity.settings_of(plain.replace(dp_epsilon=3))["dp_secret"] is True
+
+
+def test_a_site_states_its_repeated_rows_and_its_exact_sums(tmp_path):
+    mechanism, directory = privacy.calibrate(1.0, steps=3, dataset_size=50), RunDirectory(tmp_path)
+    data = SiteData((X[REPEATED], Y[REPEATED]), None, None, 50, 0, mechanism)
+    stated = _guarantee.of_site(mechanism, 3, data, directory)
+    assert stated.private
+    assert stated.epsilon == pytest.approx(gaussian_epsilon(mechanism, 3), abs=0.01)
+    stored_sums.write(directory, "scale", stored_sums.StoredSum({}, "", is_confirmed=True))
+    assert not _guarantee.of_site(mechanism, 3, data, directory).private

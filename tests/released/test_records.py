@@ -48,7 +48,7 @@ def test_they_are_reported_as_there(results, capsys):
 
 def test_one_of_a_later_format_is_refused(results):
     record = json.loads((results / "runs.jsonl").read_text().splitlines()[0])
-    record["made_with"] |= {"format": 9, "ccl_jax": "9.0"}
+    record["made_with"] |= {"format": 99, "ccl_jax": "9.0"}
     (results / "runs.jsonl").write_text(json.dumps(record) + "\n")
-    with pytest.raises(ValueError, match=r"its format is 9, .* use version 9\.0 or later"):
+    with pytest.raises(ValueError, match=r"its format is 99, .* use version 9\.0 or later"):
         records.known(results.parent)
