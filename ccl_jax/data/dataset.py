@@ -23,7 +23,7 @@ class Origins(NamedTuple):
     """Where the images of a split come from.
 
     Attributes:
-      files: `[n]` the path of each image file.
+      files: `[n]` the path of each image file, or the name of an image in an array.
       groups: `[n]` the group of each image, for example the patient; None if there are no groups.
       drawn: Whether these test images were held out at random because the data had no test split.
       units: `[n]` what each image's group is, for example "patient" or "study"; None for patients.
@@ -85,7 +85,7 @@ class Dataset:
       class_names: The name of each class.
       notes: One-line remarks about the files, which are shown to the user.
       users: `[n]` integers or strings, the user of each training image; None if unknown.
-      train_origins: The files and groups of the training images; None if they are not from files.
+      train_origins: The files and groups of the training images; None if neither is known.
       test_origins: The same for the test images.
       round_crop_down: Whether the offset of the centre crop was rounded down when the files were read.
       measured_constants: Whether `mean` and `std` were measured on the training images. Private runs
@@ -159,6 +159,11 @@ class Dataset:
     def train_groups(self) -> np.ndarray | None:
         """`[n]` strings, the group (for example the patient) of each training image; None if unknown."""
         return None if self.train_origins is None else self.train_origins.groups
+
+    @property
+    def test_groups(self) -> np.ndarray | None:
+        """`[m]` strings, the group of each test image; None if unknown."""
+        return None if self.test_origins is None else self.test_origins.groups
 
     @property
     def train_units(self) -> np.ndarray | None:
@@ -286,6 +291,7 @@ class StreamedDataset:
     users: np.ndarray | None = None
     train_groups: np.ndarray | None = None
     train_units: np.ndarray | None = None
+    test_groups: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         _check(self, len(self.train_labels), len(self.test_labels))
@@ -312,13 +318,18 @@ class StreamedDataset:
         kept = self.test if test is None else part(test)
         groups = None if self.train_groups is None else self.train_groups[train]
         units = None if self.train_units is None else self.train_units[train]
-        return dataclasses.replace(
+        selected = dataclasses.replace(
             self, train=part(train), test=kept, users=users, train_groups=groups, train_units=units
         )
+        if test is None or self.train_groups is None:
+            return selected
+        return dataclasses.replace(selected, test_groups=self.train_groups[test])
 
     def select_test(self, test: np.ndarray) -> Self:
         """As `Dataset.select_test`."""
-        return dataclasses.replace(self, test=_View(self.test, test, self.test_labels[test]))
+        groups = None if self.test_groups is None else self.test_groups[test]
+        view = _View(self.test, test, self.test_labels[test])
+        return dataclasses.replace(self, test=view, test_groups=groups)
 
     def with_labels(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
         """As `Dataset.with_labels`."""
@@ -330,6 +341,12 @@ class StreamedDataset:
 AnyDataset = TypeVar("AnyDataset", Dataset, StreamedDataset)
 
 
+def is_grouped_by_user(dataset: Dataset | StreamedDataset) -> bool:
+    """Whether the groups of the training images are their users, because no patients are known."""
+    groups, users = dataset.train_groups, dataset.users
+    return groups is not None and users is not None and np.array_equal(groups, users.astype(str))
+
+
 def hold_out(
     dataset: AnyDataset, fraction: float, seed: int, *, keep_users: bool = False
 ) -> AnyDataset:
@@ -337,7 +354,7 @@ def hold_out(
 
     For choosing settings: what is chosen on the part that was held out has not seen the test set.
     If the images have groups, the fraction is one of whole groups. With `keep_users`, every user or site
-    keeps at least one image or group for training, so fewer may be held out.
+    keeps at least one image or group for training, unless the users themselves are the groups.
     """
     unit, unit_of_image = "training images", np.arange(len(dataset.train_labels))
     if dataset.train_groups is not None:
@@ -351,7 +368,7 @@ def hold_out(
             "least 1 for each."
         )
     is_held = np.isin(unit_of_image, generator(Stream.HOLD_OUT, seed).permutation(size)[:held])
-    if keep_users and dataset.users is not None:
+    if keep_users and dataset.users is not None and not is_grouped_by_user(dataset):
         users, first_image = np.unique(dataset.users, return_index=True)
         is_lost = ~np.isin(users, dataset.users[~is_held])
         is_held &= ~np.isin(unit_of_image, unit_of_image[first_image[is_lost]])
@@ -386,10 +403,11 @@ def drawn_for_test(labels: np.ndarray) -> np.ndarray:
     return chosen
 
 
-def no_test_images_note(place: object) -> str:
+def no_test_images_note(place: object, by_group: bool = False) -> str:
     """What to tell a user whose set, at `place`, was divided by `drawn_for_test`."""
+    share = "the patients or users of each class are" if by_group else "each class is"
     return (
-        f"{place} has no test images, so {TEST_PART:.0%} of each class is held out for testing "
+        f"{place} has no test images, so {TEST_PART:.0%} of {share} held out for testing "
         f"(with seed {TEST_SEED}, the same in every run)."
     )
 

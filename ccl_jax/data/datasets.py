@@ -56,6 +56,12 @@ class Request:
     unchecked: bool = False
     offer_flags: bool = True
     sites_as_classes: bool = False
+    divides_groups: bool = False
+
+    @property
+    def keeps_groups(self) -> bool:
+        """Whether the images of a patient or user in an array or a table stay together."""
+        return self.group_column is None and not self.divides_groups
 
 
 class TfdsName(NamedTuple):
@@ -190,6 +196,7 @@ def load(
     unchecked: bool = False,
     offer_flags: bool = True,
     sites_as_classes: bool = False,
+    divides_groups: bool = False,
 ) -> Dataset | StreamedDataset:
     """Loads an image dataset by name.
 
@@ -205,7 +212,8 @@ def load(
       label_column: The column of a label file that holds the labels. By default it is detected.
       group_column: The column of a label file whose groups are not divided between the training and
         test sets; or "folders", "dicom" or "none". By default, patients are detected in columns such
-        as patient_id, in DICOM headers and in paths such as patient_01/.
+        as patient_id, in DICOM headers and in paths such as patient_01/. Arrays and tables accept
+        only "none".
       site_column: The column of a label file that names the sites, or "folders", "dicom" or "none".
         The default is a column such as site.
       skip: Comma-separated names or patterns of files and folders to skip, such as "thumbs,*_old.png".
@@ -228,6 +236,8 @@ def load(
         Each suggestion is first tried, which reads the folder's tables again.
       sites_as_classes: Whether to read image files as for a stored run of format 6, which may use
         folders such as client_1 as the classes instead of raising an error.
+      divides_groups: Whether to split as for a stored run of format 8, which holds out the images of
+        arrays and tables regardless of their patients and users.
 
     Returns:
       A `Dataset`, or a `StreamedDataset` if the images are decoded during training.
@@ -243,11 +253,12 @@ def load(
     source, kind = look_up_source(name), name.partition(":")[0]
     checked = [key for key, other in REGISTRY.items() if other.checksums]
     resizable = [key for key, other in REGISTRY.items() if other.sized or other.published]
+    without_groups = ("npz", "table", "hub") if group_column == "none" else ()
     for option, value, takers in (
         ("image_size", image_size, resizable),
         ("labels", labels, ("folder", "folder-full")),
         ("label_column", label_column, ("folder", "folder-full", "table", "hub")),
-        ("group_column", group_column, ("folder", "folder-full")),
+        ("group_column", group_column, ("folder", "folder-full", *without_groups)),
         ("site_column", site_column, ("folder", "folder-full")),
         ("skip", skip, ("folder", "folder-full")),
         ("verify_checksums", verify_checksums or None, checked),
@@ -283,6 +294,7 @@ def load(
         unchecked=unchecked,
         offer_flags=offer_flags,
         sites_as_classes=sites_as_classes,
+        divides_groups=divides_groups,
     )
     found: Any = None
     try:
@@ -425,8 +437,8 @@ def overlap_note(place: object, shared: int, test: Sized) -> tuple[str, ...]:
     if not shared:
         return ()
     return (
-        f"{place}: {shared:,} of {len(test):,} test images are also training images. The test "
-        "accuracy may be too optimistic.",
+        f"{place}: {shared:,} of {len(test):,} test images are also training images. A new run "
+        "does not train on them.",
     )
 
 
@@ -439,13 +451,20 @@ def shared_images(train: np.ndarray, test: np.ndarray) -> int:
 
 def shared_files(train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]) -> int:
     """Number of test files that are among the training files, byte by byte."""
+    return len(matching_files(train, test)[1])
+
+
+def matching_files(
+    train: Sequence[pathlib.Path], test: Sequence[pathlib.Path]
+) -> tuple[Sequence[pathlib.Path], Sequence[pathlib.Path]]:
+    """Returns the training files and the test files that have a copy in the other split."""
     # Each test reads more of a file than the one before, and only files that still match get the next.
     for fingerprint in (lambda path: path.stat().st_size, _hash_of_middle, fetch.sha256):
         of_train, of_test = (list(map(fingerprint, paths)) for paths in (train, test))
         common = set(of_train) & set(of_test)
         train = [path for path, key in zip(train, of_train, strict=True) if key in common]
         test = [path for path, key in zip(test, of_test, strict=True) if key in common]
-    return len(test)
+    return train, test
 
 
 def _hash_of_middle(path: pathlib.Path) -> int:

@@ -258,7 +258,7 @@ def by_user(labels: np.ndarray, agents: int, users: np.ndarray | None, seed: int
     if len(sizes) < agents:
         raise ValueError(
             f"{len(sizes)} users cannot be divided among {agents} agents. Use at most {len(sizes)} "
-            "agents."
+            "agents. If a run has held out whole users for testing, --group_column=none keeps them all."
         )
     rng = generator(Stream.PARTITION, seed)
     largest_first = np.lexsort((rng.random(len(sizes)), -sizes))

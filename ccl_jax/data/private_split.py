@@ -14,17 +14,18 @@ from ccl_jax.data.dataset import TEST_PART, Dataset, Origins, hold_out
 from ccl_jax.data.sets import spelling
 
 
-def redraw_test_images(dataset: Dataset, truncate: bool = False) -> Dataset:
+def redraw_test_images(dataset: Dataset, truncate: bool = False, lenient: bool = False) -> Dataset:
     """Draws the test images again if they were held out automatically; a user's own split is kept.
 
     With `truncate`, only the text after an identifier's last slash is hashed, as in runs of format 3.
+    Runs up to format 8 are `lenient`: they keep the usual split if there are too few images.
     """
     is_drawn = dataset.drawn_test or (dataset.test_origins and dataset.test_origins.drawn)
     if not is_drawn:
         return dataset
     split = _split(_pool(dataset), TEST_PART, "test", truncate)
     if split is None:
-        return _with_note(dataset, _too_few(dataset))
+        return _too_few(dataset, lenient)
     if split.test_origins is not None:
         split = dataclasses.replace(split, test_origins=split.test_origins._replace(drawn=True))
     unit = "image" if split.train_groups is None else "patient"
@@ -39,11 +40,11 @@ def redraw_test_images(dataset: Dataset, truncate: bool = False) -> Dataset:
 
 
 def hold_out_validation(
-    dataset: Dataset, fraction: float, seed: int, truncate: bool = False
+    dataset: Dataset, fraction: float, seed: int, truncate: bool = False, lenient: bool = False
 ) -> Dataset:
     """Like `dataset.hold_out`, but holds out each image or group with the probability `fraction`."""
     split = _split(dataset, fraction, f"validation {seed}", truncate)
-    return split or _with_note(hold_out(dataset, fraction, seed), _too_few(dataset))
+    return split or _too_few(hold_out(dataset, fraction, seed), lenient)
 
 
 def _split(dataset: Dataset, fraction: float, salt: str, truncate: bool) -> Dataset | None:
@@ -89,12 +90,15 @@ def _pool(dataset: Dataset) -> Dataset:
     )
 
 
-def _too_few(dataset: Dataset) -> str:
+def _too_few(dataset: Dataset, lenient: bool) -> Dataset:
     units = "images" if dataset.train_groups is None else "patients"
-    return (
+    problem = (
         f"There are too few {units} to hold each one out independently of the others, so the privacy "
-        "guarantee does not cover the split. To avoid this, provide a test/ folder."
+        "guarantee does not cover the split."
     )
+    if not lenient:
+        raise ValueError(f"{problem} Provide test images, or increase any --validation fraction.")
+    return _with_note(dataset, problem)
 
 
 def _with_note(dataset: Dataset, note: str) -> Dataset:

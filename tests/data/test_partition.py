@@ -387,7 +387,7 @@ def file(tmp_path):
     """An .npz of 48 images by six users, who hold 3 to 13 of them."""
     rng = np.random.default_rng(0)
     images, labels = rng.integers(0, 256, (48, 8, 8), np.uint8), np.arange(48) % 3
-    arrays = dict(train_images=images, train_labels=labels, test_images=images, test_labels=labels)
+    arrays = dict(train_images=images, train_labels=labels, test_images=~images, test_labels=labels)
     whose = np.repeat(list("abcdef"), [3, 5, 7, 9, 11, 13])
     np.savez(tmp_path / "own.npz", **arrays, users=whose)
     np.savez(tmp_path / "without.npz", **arrays)

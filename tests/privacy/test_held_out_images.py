@@ -38,7 +38,9 @@ def test_removing_an_image_moves_no_other_image(validation, tmp_path):
 
 def test_users_stay_with_their_images(tmp_path):
     data = run_data.load(save_arrays(tmp_path / "every.npz"))
-    np.testing.assert_array_equal(data.dataset.train_images[:, 0, 0, 0], data.groups % 256)
+    np.testing.assert_array_equal(
+        data.dataset.train_images[:, 0, 0, 0], data.groups.astype(int) % 256
+    )
     assert f"{len(data.groups)} training" in " ".join(data.notes)
 
 
@@ -60,11 +62,10 @@ def test_a_given_test_split_is_kept(tmp_path):
     assert len(dataset.test_labels) == 18
 
 
-def test_too_few_images_keep_the_usual_split_with_a_note(tmp_path):
+def test_too_few_images_for_an_independent_split_are_refused(tmp_path):
     configs = [save_arrays(tmp_path / f"{k}.npz", slice(k, k + 4)) for k in range(0, 40, 4)]
-    notes = [" ".join(run_data.load(config).notes) for config in configs]
-    assert any("does not cover the split" in note for note in notes)
-    assert all(0 < len(held_out(config)) < 4 for config in configs)
+    with pytest.raises(ValueError, match=r"does not cover the split\. Provide test images"):
+        list(map(run_data.load, configs))
 
 
 def test_a_private_run_of_an_earlier_release_keeps_its_split_and_shares_its_scores(tmp_path):

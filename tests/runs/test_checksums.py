@@ -23,7 +23,7 @@ def begun(tmp_path_factory):
 
     def train(*flags, images=IMAGES, labels=LABELS, users=USERS, graph="0 1\n1 2\n2 3\n3 0\n"):
         arrays = {"train_images": images, "train_labels": labels, "users": users}
-        np.savez(folder / "set.npz", **arrays, test_images=IMAGES[:8], test_labels=LABELS[:8])
+        np.savez(folder / "set.npz", **arrays, test_images=~IMAGES[:8], test_labels=LABELS[:8])
         (folder / "graph.txt").write_text(graph)
         places = (f"--data_dir={folder}/set.npz", f"--topology=file:{folder}/graph.txt")
         return tiny_main.main(["x", *FLAGS, *QUIET, *places, f"--workdir={folder}/run", *flags])

@@ -126,14 +126,16 @@ def test_larger_images_are_seen_in_their_middle(tmp_path):
         run.predict(images(4, 10, 12, 1))
 
 
-def test_pixels_of_another_range_are_warned_of(saved):
+def test_pixels_of_another_range_are_refused(saved):
     run, pixels = ccl_jax.load_run(saved), images(5, 8, 8, 1).astype(np.float32)
     said = lambda low, high: f"range from {low} to {high:g}, but .* expects 0 to 255"
     for wrong in (pixels / 255, pixels * 2, pixels - 1):
         low, high = wrong.min(), wrong.max()
-        with pytest.warns(UserWarning, match=said(f"{low:g}", high)):
-            answers = run.predict(wrong)
-        assert answers.shape == (5, 10)
+        with pytest.raises(ValueError, match=said(f"{low:g}", high)):
+            run.predict(wrong)
+    pixels_with_gap = np.where(np.arange(5)[:, None, None, None] == 3, np.nan, pixels)
+    with pytest.raises(ValueError, match=r"has nan at the position \[3, 0, 0, 0\]"):
+        run.predict(pixels_with_gap)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         run.predict(pixels)

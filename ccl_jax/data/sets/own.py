@@ -4,7 +4,9 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from ccl_jax.data.dataset import no_test_images_note
+import numpy as np
+
+from ccl_jax.data.dataset import Origins, is_grouped_by_user, no_test_images_note
 from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.formats import npz, tables
@@ -23,7 +25,8 @@ def load_npz(request: Request) -> Dataset:
             f"--dataset=npz requires exactly one .npz file, but {problem}. Pass the path of the "
             "file as --data_dir."
         )
-    dataset = to_dataset("npz", files[0], npz.read(files[0]), request.legacy)
+    found = npz.read(files[0], by_group=request.keeps_groups)
+    dataset = to_dataset("npz", files[0], found, request.legacy)
     return _with_account(dataset, place, files, labels="the array of labels")
 
 
@@ -42,7 +45,8 @@ def load_table(request: Request) -> Dataset:
 def read_table(request: Request) -> Dataset:
     """Like `load_table`, but does not try other columns if the labels are missing."""
     place, side = request.data_dir, request.image_size or 32
-    if place is None or not (found := tables.read(place, side, column=request.label_column)):
+    column, by_group = request.label_column, request.keeps_groups
+    if place is None or not (found := tables.read(place, side, column=column, by_group=by_group)):
         problem = "--data_dir is not set" if place is None else f"none was found at {place}"
         raise ValueError(
             "--dataset=table requires a .csv or .parquet file with images and labels, but "
@@ -63,10 +67,14 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
         skipped += (
             f" ({spelling.examples(str(file.relative_to(place)) for file in sorted(others))})"
         )
-    patients = "none found" if dataset.users is None else "the users in the file"
+    patients = "those in the file"
+    if dataset.train_groups is None:
+        patients = "none found" if dataset.users is None else "ignored"
+    elif is_grouped_by_user(dataset):
+        patients = "the users in the file"
     note = (
         f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "
-        f"{labels}. Patients: {patients}. Images are held out individually, not by patient."
+        f"{labels}. Patients: {patients}."
     )
     return dataclasses.replace(dataset, notes=(note, *dataset.notes))
 
@@ -79,7 +87,7 @@ def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) ->
     if found.unused:
         notes += [f"{place}: skipped the arrays {', '.join(found.unused)}."]
     if not found.divided:
-        notes += [no_test_images_note(place)]
+        notes += [no_test_images_note(place, by_group=found.groups is not None)]
     if (brightest := found.train_images.max()) <= 1:
         notes += [
             f"{place}: the brightest training pixel is {brightest} of 255. If the pixels were in "
@@ -96,8 +104,19 @@ def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) ->
             name, *found[:4], len(names), half, half, 255.0, names, tuple(notes), found.users
         )
         dataset = dataclasses.replace(
-            dataset, drawn_test=not found.divided, test_users=found.test_users
+            dataset,
+            drawn_test=not found.divided,
+            test_users=found.test_users,
+            train_origins=_origins("training image ", found.groups),
+            test_origins=_origins("", found.test_groups),
         )
         return with_own_constants(dataset, place)
     except ValueError as error:
         raise ValueError(f"{place}: {error}") from error
+
+
+def _origins(prefix: str, groups: np.ndarray | None) -> Origins | None:
+    """The images of an array have no files, so their numbers name them."""
+    if groups is None:
+        return None
+    return Origins(np.char.add(prefix, np.arange(len(groups)).astype(str)), groups)

@@ -156,6 +156,7 @@ def _list_folder(request: Request, place: pathlib.Path) -> folders.Found:
             unchecked=request.unchecked,
             offer_flags=request.offer_flags,
             sites_as_classes=request.sites_as_classes,
+            divides_groups=request.divides_groups,
         )
     except folders.NothingSaid as error:
         if not (request.offer_flags and _is_table_of_images(request, place)):
@@ -183,7 +184,9 @@ def decode_folder(request: Request, found: folders.Found) -> AnyKind:
         )
         brightest = int(dataset.train_images.max())
     elif not request.legacy:  # Earlier runs held out validation images regardless of their groups.
-        dataset = dataclasses.replace(dataset, train_groups=train.groups, train_units=train.units)
+        dataset = dataclasses.replace(
+            dataset, train_groups=train.groups, train_units=train.units, test_groups=test.groups
+        )
     on_files = reading_notes(train.paths + test.paths, brightest)
     notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
     notes += manifest.account() if manifest else ()

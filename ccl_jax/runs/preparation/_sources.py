@@ -86,6 +86,7 @@ def read_source(
             lenient=columns.lenient,
             unchecked=columns.unchecked,
             sites_as_classes=columns.sites_as_classes,
+            divides_groups=columns.divides_groups,
             download=config.download,
             mirror=config.mirror,
             progress=config.progress and not config.quiet,

@@ -16,6 +16,7 @@ from ccl_jax.data import (
     feeds,
     heterogeneity,
     images,
+    overlap,
     partition,
     private_split,
 )
@@ -24,6 +25,7 @@ from ccl_jax.data.dataset import (
     Dataset,
     StreamedDataset,
     hold_out,
+    is_grouped_by_user,
     renumber,
     take,
     take_test,
@@ -46,7 +48,7 @@ from ccl_jax.privacy import (
     patient_notes,
     require_patients,
 )
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import IN_MEMORY, OWN, Config
 from ccl_jax.runs.preparation._sources import (
     list_sources,
     read_source,
@@ -59,6 +61,7 @@ from ccl_jax.runs.storage.stored_rules import (
     has_private_test_images,
     keeps_users,
     predates_manifest,
+    separates_tests,
     shares_budget,
     spreads_samples,
 )
@@ -300,7 +303,8 @@ def _count_patients(config: Config, data: Data) -> np.ndarray | None:
     groups = require_patients(data.groups, f"the dataset {data.dataset.name}")
     counts = np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
     # If every agent is one user, the users are the holders of the data and not their subjects.
-    are_agents = data.dataset.train_groups is None and counts.max() == 1
+    are_users = data.dataset.train_groups is None or is_grouped_by_user(data.dataset)
+    are_agents = are_users and counts.max() == 1
     return None if is_default and are_agents else counts
 
 
@@ -318,21 +322,37 @@ def _image_records(dataset: AnyDataset, positions: np.ndarray) -> Iterator[bytes
 
 
 def with_test_images(config: Config, dataset: Any) -> Any:
-    """In a private run, holds out each image independently of the others, if any are held out."""
+    """Makes the training images independent of the test images.
+
+    If a private run holds out test images, it decides for each one independently of the others.
+    """
     if has_private_test_images(config) and isinstance(dataset, Dataset):
-        return private_split.redraw_test_images(dataset, predates_manifest(config))
-    return dataset
+        rules = (predates_manifest(config), not separates_tests(config))
+        if (redrawn := private_split.redraw_test_images(dataset, *rules)) is not dataset:
+            return redrawn
+    return _without_overlap(config, dataset)
 
 
 def with_validation(config: Config, dataset: Any) -> Any:
     """Replaces the test images by some training images, if the settings ask for validation."""
     if not config.validation:
         return dataset
+    if keeps_users(config) and is_grouped_by_user(dataset):
+        remaining = (1 - config.validation) * len(np.unique(dataset.users))
+        if remaining < config.agents:  # The users are the agents, so none can be held out.
+            dataset = dataclasses.replace(dataset, train_origins=None, test_origins=None)
     if has_private_test_images(config) and isinstance(dataset, Dataset):
-        return private_split.hold_out_validation(
-            dataset, config.validation, config.seed, predates_manifest(config)
-        )
-    return hold_out(dataset, config.validation, config.seed, keep_users=keeps_users(config))
+        rules = (predates_manifest(config), not separates_tests(config))
+        return private_split.hold_out_validation(dataset, config.validation, config.seed, *rules)
+    split = hold_out(dataset, config.validation, config.seed, keep_users=keeps_users(config))
+    return _without_overlap(config, split)
+
+
+def _without_overlap(config: Config, dataset: Any) -> Any:
+    """Built-in datasets keep their published splits, and so does a `Dataset` that a user has built."""
+    is_array = dataset.name == IN_MEMORY and getattr(dataset, "measured_constants", False)
+    is_own = is_array or dataset.name in OWN or dataset.name.startswith("hub:")
+    return overlap.without_overlap(dataset) if is_own and separates_tests(config) else dataset
 
 
 def _cut(config: Config, dataset: Any) -> AnyDataset:

@@ -55,7 +55,9 @@
                           `personalization`; a site report has personal models, which resuming adds;
                           the setting `secure_sums`, with which a validation has one entry for all sites
     9                     `dp_delta`, `dp_unit` and `dp_secret` are null unless they were passed; earlier
-                          private runs keep their values; `stored_guarantee` corrects privacy.json
+                          private runs keep their values; `stored_guarantee` corrects privacy.json;
+                          test images and their patients are kept out of training; earlier runs keep
+                          their split (`separates_tests`)
 
 `made_with` in config.json holds the format. Without it the format is recognised by its contents, and
 so is that of a checkpoint: a resumed run keeps some of its older ones. Files are migrated in memory and

@@ -23,6 +23,7 @@ _FORMAT_WITH_PIECES = 7
 _FORMAT_WITH_FILLED_BATCHES = 8
 _FORMAT_WITH_LAPS = 8
 _FORMAT_WITH_SHARED_BUDGET = 9
+_FORMAT_WITH_SEPARATE_TESTS = 9
 _FORMAT_WITH_NAMED_LINKS = 8
 _FORMAT_WITH_MERGES_IN_BUDGET = 8
 
@@ -51,7 +52,13 @@ def layout(config: Config) -> Layout:
         config.skip,
         unchecked=_format(config) < _FORMAT_WITH_CHECKED_FOLDERS,
         sites_as_classes=_format(config) < _FORMAT_WITH_DISJOINT_SITES,
+        divides_groups=not separates_tests(config),
     )
+
+
+def separates_tests(config: Config) -> bool:
+    """Whether a run never trains on a user's test images, or on other images of their patients."""
+    return _format(config) >= _FORMAT_WITH_SEPARATE_TESTS
 
 
 def predates_manifest(config: Config) -> bool:

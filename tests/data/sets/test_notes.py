@@ -80,7 +80,8 @@ def shared_by_half(root):
 def test_test_images_that_are_training_images_are_counted(tmp_path, name):
     shared_by_half(tmp_path)
     assert_each_mentions(
-        datasets.load(name, tmp_path).notes[2:], (tmp_path, "2 of 4 test images", "optimistic")
+        datasets.load(name, tmp_path).notes[2:],
+        (tmp_path, "2 of 4 test images", "does not train on them"),
     )
 
 

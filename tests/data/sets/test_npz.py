@@ -137,7 +137,7 @@ def test_users_stay_with_their_images(tmp_path, users):
     whose = {image.tobytes(): u for image, u in zip(dataset.train_images, users, strict=True)}
     assert len(whose) == 6
     for part in (hold_out(dataset, 0.4, seed=1), take(dataset, 4, seed=1)):
-        assert len(part.users) == 4
+        assert 0 < len(part.users) < 6
         for image, user in zip(part.train_images, part.users, strict=True):
             assert whose[image.tobytes()] == user
     assert load(tmp_path, **arrays()).users is None
@@ -284,5 +284,5 @@ def test_test_images_that_are_training_images_are_counted(tmp_path):
     images = arrays()["train_images"]
     assert_each_mentions(
         notes_of(load(tmp_path, **arrays(test_images=np.roll(images, 1, axis=0)))),
-        ("6 of 6 test images", "optimistic"),
+        ("6 of 6 test images", "does not train on them"),
     )

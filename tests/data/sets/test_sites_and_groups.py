@@ -46,7 +46,7 @@ def test_other_columns_are_groups_only_on_request(tmp_path):
 def test_groups_that_cross_a_given_split_are_reported(tmp_path):
     rows = [(*row, "test" if k % 5 == 0 else "train") for k, row in enumerate(PATIENTS)]
     dataset = datasets.load("folder", site_photos.listed(tmp_path, "patient,label,split", rows))
-    assert any("12 groups of the column patient" in x and "optimistic" in x for x in dataset.notes)
+    assert any("12 groups of the column patient" in x and "omits" in x for x in dataset.notes)
 
 
 def test_a_run_from_before_groups_keeps_its_split(tmp_path):

@@ -72,6 +72,7 @@ def find(
     unchecked: bool = False,
     offer_flags: bool = True,
     sites_as_classes: bool = False,
+    divides_groups: bool = False,
 ) -> Found:
     """Lists a folder as one dataset.
 
@@ -80,7 +81,11 @@ def find(
     folders_first = folders_first or legacy
     layout = Layout(labels, column, group_column, site_column, legacy, folders_first, lenient, skip)
     layout = dataclasses.replace(
-        layout, unchecked=unchecked, offer_flags=offer_flags, sites_as_classes=sites_as_classes
+        layout,
+        unchecked=unchecked,
+        offer_flags=offer_flags,
+        sites_as_classes=sites_as_classes,
+        divides_groups=divides_groups,
     )
     manifest = read_with_advice(functools.partial(_read_pooled, names=names), root, layout)
     found = _images.pooled(manifest, names)

@@ -55,6 +55,7 @@ class Layout:
         never shared by sites, and many numbered folders are not sites.
       sites_as_classes: For runs of formats 1 to 6. Outer folders that are named like sites are the
         classes if their inner folders are numbered and not shared.
+      divides_groups: For runs of formats 1 to 8. Detected groups are ignored if none can be held out.
       offer_flags: Whether messages may offer flags. False if the flags do not apply to this folder.
     """
 
@@ -69,6 +70,7 @@ class Layout:
     unchecked: bool = False
     offer_flags: bool = True
     sites_as_classes: bool = False
+    divides_groups: bool = False
 
     @property
     def strict(self) -> bool:

@@ -183,10 +183,15 @@ def _hold_out(
     if rows[0].group.name:
         with contextlib.suppress(ValueError):
             return _draw(rows, labels)
-        if layout.group_column is not None:
+        if layout.group_column is not None or (layout.checked and not layout.divides_groups):
+            source = (
+                f"--group_column={layout.group_column}"
+                if layout.group_column
+                else "the detected patients"
+            )
             problem = (
-                f"{root}: no class has two groups with --group_column={layout.group_column}, so none "
-                "can be held out for testing. Add images of other groups."
+                f"{root}: no class has two groups with {source}, so none can be held out for testing. "
+                "Add images of other groups."
             )
             raise ValueError(Message(problem, _IGNORE_PATIENTS))
         rows = [row._replace(group=Group()) for row in rows]
@@ -267,7 +272,7 @@ def _describe_groups(source: str, rows: Sequence[Row]) -> list[str]:
     if shared := train & test:
         notes.append(
             f"{len(shared):,} groups of {source}, for example {min(shared)}, have both training and "
-            "test images. The test accuracy may be too optimistic: move each group to one side."
+            "test images. A new run omits their training images."
         )
     else:
         notes.append(

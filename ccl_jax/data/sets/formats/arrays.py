@@ -1,5 +1,6 @@
 """From arrays as people store them to those of a `Dataset`."""
 
+import contextlib
 import pathlib
 import re
 import unicodedata
@@ -9,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ccl_jax.data.dataset import channels_come_first, check_images, drawn_for_test
+from ccl_jax.data.grouped_splits import draw_test_groups
 
 _COUNTED = 1000  # Numbers below always count classes.
 _RESIZING_MARGIN = 1.001  # Resizing can raise a pixel slightly above white.
@@ -20,7 +22,8 @@ class Arrays(NamedTuple):
     Unless it is `divided`, a part was taken for testing. `source` is the column of a table with the
     labels. `mixed_scales` describes images on a larger pixel scale than most others, if there are any.
     `files` has the first table of each split. `tests_on_validation` means that the test images are
-    named as validation images. `notes` has the remarks of the reader.
+    named as validation images. `notes` has the remarks of the reader. `groups` and `test_groups` name
+    the patient or user of each image.
     """
 
     train_images: np.ndarray
@@ -37,6 +40,8 @@ class Arrays(NamedTuple):
     files: tuple[pathlib.Path, ...] = ()
     tests_on_validation: bool = False
     notes: tuple[str, ...] = ()
+    groups: np.ndarray | None = None
+    test_groups: np.ndarray | None = None
 
 
 class Shown(NamedTuple):
@@ -53,6 +58,7 @@ def assemble(
     names: Sequence[str] | None = None,
     users: np.ndarray | None = None,
     unused: tuple[str, ...] = (),
+    groups: Mapping[str, np.ndarray | None] | None = None,
 ) -> Arrays:
     """Brings a set to one form, and takes a part of it for testing where it has no test images.
 
@@ -62,6 +68,7 @@ def assemble(
       labels: Theirs: integers from 0 or texts, `[n]` or `[n, 1]`; or one-hot, `[n, classes]`.
       names: Of the classes; default: the labels' own.
       users: As in `Arrays`, and so is unused.
+      groups: The patients or users of each split, if known. A group is held out as a whole.
     """
     pairs = zip(images.values(), labels.values(), strict=True)
     first = [_samples_first(array, len(its) if its.ndim else 0) for array, its in pairs]
@@ -70,22 +77,58 @@ def assemble(
     classes, named = to_labels(list(labels), list(labels.values()), names)
     class_names = all_names(classes, named)
     (whole, *others), shown = pixels, classes[0]
+    named_groups = zip((groups or {}).items(), classes, strict=False)
+    train_groups, test_groups, *_ = *(_as_groups(*x, len(y)) for x, y in named_groups), None, None
     if others:
-        return Arrays(
-            whole, shown, others[0], classes[1], class_names, users, unused, mixed_scales=mixed
-        )
-    test = drawn_for_test(shown)
-    if len(whole) != len(test):
+        found = Arrays(whole, shown, others[0], classes[1], class_names, users, unused)
+        return found._replace(mixed_scales=mixed, groups=train_groups, test_groups=test_groups)
+    if len(whole) != len(shown):
         raise ValueError(
-            f"{next(iter(images))} has {len(whole)} images, but there are {len(test)} labels. "
+            f"{next(iter(images))} has {len(whole)} images, but there are {len(shown)} labels. "
             "Provide one label per image."
         )
+    if train_groups is None:
+        test = drawn_for_test(shown)
+    else:
+        test = _draw_groups(next(iter(groups or {})), shown, train_groups)
+        train_groups, test_groups = train_groups[~test], train_groups[test]
     test_users = None
     if users is not None and users.shape == test.shape:  # Others are for the `Dataset` to refuse.
         users, test_users = users[~test], users[test]
-    split = (whole[~test], shown[~test], whole[test], shown[test])
-    return Arrays(
-        *split, class_names, users, unused, divided=False, mixed_scales=mixed, test_users=test_users
+    found = Arrays(whole[~test], shown[~test], whole[test], shown[test], class_names, users, unused)
+    return found._replace(
+        divided=False,
+        mixed_scales=mixed,
+        test_users=test_users,
+        groups=train_groups,
+        test_groups=test_groups,
+    )
+
+
+def _as_groups(subject: str, groups: np.ndarray | None, size: int) -> np.ndarray | None:
+    """Returns `[size]` strings, so that the groups of two splits can be compared."""
+    if groups is None:
+        return None
+    groups = _one_each(groups)
+    if groups.shape != (size,) or groups.dtype.kind not in "iuU" or (groups == "").any():
+        raise ValueError(
+            f"{subject} is {groups.dtype} {groups.shape}, expected {size} integers or strings without "
+            "missing values. Give an image of an unknown patient or user an identifier of its own."
+        )
+    return groups.astype(str)
+
+
+def _draw_groups(subject: str, labels: np.ndarray, groups: np.ndarray) -> np.ndarray:
+    """Returns `[n]`, which images are held out for testing. Every class keeps training images."""
+    # If each group is the only one of its most frequent class, the classes cannot guide the choice.
+    for strata in (labels, np.zeros_like(labels)):
+        with contextlib.suppress(ValueError):
+            is_test = draw_test_groups(strata, groups)
+            if np.isin(labels[is_test], labels[~is_test]).all():
+                return is_test
+    raise ValueError(
+        f"{subject} has too few patients or users to hold some out for testing and still train on every "
+        "class. Provide test images, or pass --group_column=none to hold out images individually."
     )
 
 

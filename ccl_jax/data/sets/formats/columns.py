@@ -15,7 +15,9 @@ import pyarrow.compute
 import pyarrow.csv
 import pyarrow.parquet
 
+from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.datasets import decode_all
+from ccl_jax.data.sets.folders import group_unit
 from ccl_jax.data.sets.formats import arrays, csv_files
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError
 
@@ -27,7 +29,8 @@ _FEWEST_PIXELS = 16
 class Columns(NamedTuple):
     """What a table has: images `[n, H, W]`, or `[n, H, W, 3]` if they were encoded, and labels `[n]`.
 
-    Users and names of classes are None where it has none; `source` is the column of labels.
+    Users and names of classes are None where it has none; `source` is the column of labels. `groups` has
+    the patients, or else the users, with "" for an empty cell.
     """
 
     images: np.ndarray
@@ -35,6 +38,7 @@ class Columns(NamedTuple):
     users: np.ndarray | None
     classes: list[str] | None
     source: str
+    groups: np.ndarray | None = None
 
 
 def read_columns(
@@ -59,8 +63,9 @@ def read_columns(
         )
     images, labels, users, *_ = zip(*parts, strict=True)
     owners = None if users[0] is None else np.concatenate(users)
+    groups = None if parts[0].groups is None else np.concatenate([x.groups for x in parts])
     return parts[0]._replace(
-        images=np.concatenate(images), labels=np.concatenate(labels), users=owners
+        images=np.concatenate(images), labels=np.concatenate(labels), users=owners, groups=groups
     )
 
 
@@ -91,6 +96,7 @@ class _Table(NamedTuple):
       rows: All of them.
       source: The column of labels; None where there is none.
       users: That of users, likewise.
+      groups: That of patients, or else that of users, likewise.
       encoded: That of encoded images, likewise.
       pixels: Places of those of pixels, if images are not encoded.
       others: Names of those that could have labels.
@@ -101,6 +107,7 @@ class _Table(NamedTuple):
     rows: pa.Table
     source: str | None
     users: str | None
+    groups: str | None
     encoded: str | None
     pixels: list[int]
     others: list[str]
@@ -134,18 +141,19 @@ def _open(path: pathlib.Path, asked: str | None) -> _Table | None:
     }
     source = _find_labels(plain, classes, asked)
     users = next((name for name in plain if plain[name] in _USERS), None)
+    patients = next((x for x in plain if x != source and group_unit(x) == PATIENT), None)
     encoded = next((field.name for field in table.schema if _is_encoded(field.type)), None)
     pixels = [
         k
         for k, field in enumerate(table.schema)
         if (pa.types.is_integer(field.type) or pa.types.is_floating(field.type))
-        and field.name not in (source, users)
+        and field.name not in (source, users, patients)
         and names[k] not in _ROW_NUMBERS
     ]
     if encoded is None and len(pixels) < _FEWEST_PIXELS:
         return None
     others = [*filter(None, plain)]
-    return _Table(path, table, source, users, encoded, pixels, others, classes)
+    return _Table(path, table, source, users, patients or users, encoded, pixels, others, classes)
 
 
 def _read(
@@ -174,7 +182,10 @@ def _read(
     owners = None if users is None else _values(found.column(users))
     if not training and _are_hidden(labels):
         return None
-    return Columns(found.images(side), labels, owners, found.classes.get(source), source)
+    groups = None
+    if found.groups is not None:
+        groups = _values(found.column(found.groups).cast(pa.string()).fill_null(""))
+    return Columns(found.images(side), labels, owners, found.classes.get(source), source, groups)
 
 
 def _label_candidates(table: _Table) -> list[str]:

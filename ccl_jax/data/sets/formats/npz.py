@@ -1,18 +1,21 @@
 """Arrays of images and labels in an .npz file.
 
 They are called train_images, train_labels, test_images and test_labels, or x_train, y_train, x_test and
-y_test as in Keras, or alike (`_find`). class_names, and users of the training images, may be there, too.
+y_test as in Keras, or alike (`_find`). class_names, users and patients are optional.
 """
 
 import contextlib
 import math
 import pathlib
+import re
 import zipfile
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from ccl_jax import limits
+from ccl_jax.data.dataset import PATIENT
+from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.file_names import words
 from ccl_jax.data.sets.formats import archives, arrays
 from ccl_jax.data.sets.formats.arrays import Arrays, Shown
@@ -24,11 +27,12 @@ _TEST = ("test", "val", "valid", "validation")
 _SMALL_ARRAY_SIZE = 10**7
 
 
-def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
+def read(path: pathlib.Path, names: Sequence[str] | None = None, by_group: bool = False) -> Arrays:
     """Reads a set; without test images, a part of the others is taken for testing.
 
     Arrays are as `arrays.assemble` takes them. class_names are texts, or bytes in UTF-8, `[classes]`;
     users are integers, texts or bytes `[n]`. `names` are those of the classes where the file has none.
+    With `by_group`, the images of a patient, or else of a user, form a group.
     """
     with _opened(path) as file:
         find = lambda *parts: [_find(file.files, parts, kinds) for kinds in (_IMAGES, _LABELS)]
@@ -47,9 +51,12 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None) -> Arrays:
         )
         names = _class_names(file) or names
         users = arrays.composed(file["users"]) if "users" in file else None
-        others = {*train, *test, "class_names", "users"}
+        of_groups = _find_groups(file.files, test[0] if test else None) if by_group else []
+        limits.check_npz(file.zip, *of_groups)
+        groups = {f"{path}: {name}": arrays.composed(file[name]) for name in of_groups}
+        others = {*train, *test, *of_groups, "class_names", "users"}
         unused = tuple(name for name in file.files if name not in others)
-    found = arrays.assemble(images, labels, names, users, unused)
+    found = arrays.assemble(images, labels, names, users, unused, groups)
     return found._replace(tests_on_validation=bool(test) and "test" not in words(test[0] or ""))
 
 
@@ -57,6 +64,24 @@ def _find(names: Sequence[str], parts: Sequence[str | None], kinds: Sequence[str
     """The first name made of one of each, in any order and case: train_images, X_train, trainX ..."""
     wanted = ({kind} | ({part} if part else set()) for part in parts for kind in kinds)
     return next((name for pair in wanted for name in names if words(name) == pair), None)
+
+
+def _find_groups(names: Sequence[str], test_images: str | None) -> list[str]:
+    """Returns the training array of patients, or else of users, and any such test array."""
+    splits = {name: words(name) & {"train", *_TEST} for name in names}
+    nouns = {name: _noun(name) for name in names}
+    patients = [name for name in names if folders.group_unit(nouns[name]) == PATIENT]
+    users = [name for name in names if nouns[name] in ("user", "userid")]
+    for found in (patients, users):
+        if train := [name for name in found if splits[name] <= {"train"}]:
+            test = [name for name in found if splits[name] & words(test_images or "")]
+            return train[:1] + test[:1]
+    return []
+
+
+def _noun(name: str) -> str:
+    """Returns a name without its split, separators and plural, as "patientid" for test_patient_ids."""
+    return re.sub(r"train|test|valid(ation)?|val|[\W_]", "", name.lower()).removesuffix("s")
 
 
 def _check_headers(file: np.lib.npyio.NpzFile, *pairs: Sequence[str | None]) -> None:

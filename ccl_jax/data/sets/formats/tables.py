@@ -19,11 +19,13 @@ def read(
     side: int | None = None,
     names: Sequence[str] | None = None,
     column: str | None = None,
+    by_group: bool = False,
 ) -> arrays.Arrays | None:
     """Reads the tables in a folder, or a single one; None where there is none with images.
 
     `place` may also be the files of each part, as `find` gives them. Encoded images are brought to
     `side`, as by `images.decode`. Names of classes and the column of labels are found by default.
+    With `by_group`, the images of a patient or user form a group.
     """
     # Most programs need no tables, and pyarrow starts threads when it is imported, whose memory would
     # keep `devices.memory` from its work.
@@ -40,7 +42,8 @@ def read(
     images = {f"{file}: images": columns.images for file, columns in found.items()}
     labels = {f"{file}: labels": columns.labels for file, columns in found.items()}
     first = next(iter(found.values()))
-    whole = arrays.assemble(images, labels, names or first.classes, first.users)
+    groups = {f"{file}: the column of groups": x.groups for file, x in found.items() if by_group}
+    whole = arrays.assemble(images, labels, names or first.classes, first.users, groups=groups)
     uses_validation = any(file in found for file in parts.get("val", ()))
     return whole._replace(
         source=first.source, files=tuple(found), tests_on_validation=uses_validation

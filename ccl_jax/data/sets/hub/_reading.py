@@ -42,7 +42,14 @@ def read(request: Request) -> tuple[arrays.Arrays, list[str]]:
 
     images = {f"split {split}: images": columns.images for split, columns in used.items()}
     labels = {f"split {split}: labels": columns.labels for split, columns in used.items()}
-    found = arrays.assemble(images, labels, training.classes, training.users)
+    groups = {f"split {split}: the column of groups": x.groups for split, x in used.items()}
+    found = arrays.assemble(
+        images,
+        labels,
+        training.classes,
+        training.users,
+        groups=groups if request.keeps_groups else None,
+    )
     notes = [*_describe(layout, name, used, unlabelled), *_caveats(layout, name, used)]
     return found._replace(source=training.source), notes
 
