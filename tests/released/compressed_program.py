@@ -37,6 +37,7 @@ def train(method: str, folder: Path, name: str, **arguments: Any) -> Any:
         step,
         np.stack([np.eye(36, dtype=np.float32)] * 2),
         (x, x[:, 1]),
+        trust_peers=True,
         batch_size=8,
         steps=STEPS,
         sites=folder / "sites.toml",

@@ -21,6 +21,7 @@ def train(folder: Path, name: str, steps: int = 16, **arguments: Any) -> Any:
         step,
         np.eye(3, dtype=np.float32),
         (x, x[:, ::-1] * np.float32([1, 2, 3])),
+        trust_peers=True,
         batch_size=8,
         steps=steps,
         sites=folder / "sites.toml",

@@ -48,5 +48,5 @@ def train(method: str, folder: Path, name: str, passes_state: bool = True, **arg
         name=name,
         workdir=folder / method / name,
         progress=False,
-        **arguments,
+        **{"trust_peers": True} | arguments,
     )

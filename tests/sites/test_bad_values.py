@@ -46,7 +46,7 @@ def train(folder, data, name="a", model=linear, loss=optax.squared_error, method
     method = method or {"algorithm": optax.sgd(0.01)}
     _, step = ccl_jax.make_train_step(model, RING, loss_fn=loss, **method)
     usual = {"sites": folder / "sites.toml", "name": name, "workdir": folder / name, "devices": 1}
-    usual |= {"batch_size": 8, "steps": 9}
+    usual |= {"batch_size": 8, "steps": 9, "trust_peers": True}
     return ccl_jax.train_at_site(step, np.full((5, 3), 0.5, np.float32), data, **usual | arguments)
 
 
@@ -81,6 +81,7 @@ def masked_cross_entropy(logits, labels):
 
 
 CLASSIFIER = {"model": lambda w, x: x @ w.T, "loss": masked_cross_entropy}
+EXACT = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optax.sgd(0.01)}}
 WITH_GAPS = changed(X, np.s_[::2, 0], np.nan)
 
 REFUSED = {
@@ -95,6 +96,16 @@ REFUSED = {
         "row 19, column 2",
     ),
     "token": ((changed(IDS, (7, 1), 5), Y), {"model": embed}, "the value 5 in row 7, column 1"),
+    "clamped token": (
+        (changed(IDS, (7, 1), 9), Y),
+        {"model": lambda w, ids: w[ids].sum(axis=(1, 2))},
+        "the value 9 in row 7, column 1 of the inputs, with which the model indexes beyond",
+    ),
+    "masked validation": (
+        (X, Y),
+        {"method": EXACT, "validation": (changed(X, (13, 1), np.nan), Y)},
+        "validation has a missing value (NaN) in row 13",
+    ),
     "label": (
         (X, changed(IDS[:, 0], [3, 11], [-100, 6])),
         CLASSIFIER,
@@ -157,10 +168,10 @@ ACCEPTED = {
         "row 13, column 1",
     ),
     "validation": ((X, Y), {"validation": BAD}, "validation has a missing value (NaN) in row 13"),
-    "clamped token": (
+    "clipped token": (
         (changed(IDS, (7, 1), 9), Y),
-        {"model": lambda w, ids: w[ids].sum(axis=(1, 2))},
-        "the value 9 in row 7, column 1 of the inputs, with which the model indexes beyond",
+        {"model": lambda w, ids: embed(w, ids.clip(0, 4))},
+        None,
     ),
 }
 
@@ -181,8 +192,7 @@ class Spoiling(Source):
 
 def test_a_value_that_appears_during_training_is_named_only_at_its_site(folder):
     source = Spoiling(X, Y)
-    exact = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optax.sgd(0.01)}}
-    options = {"method": exact, "read_threads": 0, "patience": np.inf}
+    options = {"method": EXACT | {"secure_sums": False}, "read_threads": 0, "patience": np.inf}
     others = [begin(train, folder, (X, Y), name, **options) for name in "ab"]
     own = begin(train, folder, source, "c", on_step=source.spoil, **options)
     assert "data has a missing value (NaN) in row 13, column 1" in str(own.exception(60))

@@ -34,7 +34,8 @@ def train(folder, name, inputs, **arguments):
     )
     place = {"sites": folder / "sites.toml", "name": name, "workdir": folder / name, "devices": 1}
     initial, data = np.zeros(inputs.shape[1], np.float32), (inputs, TARGET)
-    return ccl_jax.train_at_site(step, initial, data, batch_size=16, steps=60, **place, **arguments)
+    options = {"batch_size": 16, "steps": 60, "trust_peers": True}
+    return ccl_jax.train_at_site(step, initial, data, **options, **place, **arguments)
 
 
 def test_other_columns_are_named_even_beyond_a_site_without_names(folder):

@@ -152,7 +152,7 @@ def test_a_site_that_has_missed_the_best_model_receives_it(folder):
 @pytest.mark.parametrize("shares", [None, True])
 def test_a_private_run_shares_its_scores_only_on_request(shares, folder, monkeypatch):
     names, send = set(), Neighbors.send
-    monkeypatch.setattr(Neighbors, "send", lambda x, name, y: names.add(name) or send(x, name, y))
+    monkeypatch.setattr(Neighbors, "send", lambda x, name, *y: names.add(name) or send(x, name, *y))
     mechanism = ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=40)
     program = classifier(privacy=mechanism)
 
@@ -224,12 +224,12 @@ def test_an_injected_learning_rate_is_replaced(folder):
 
 @slow
 @pytest.mark.parametrize("kind", EXTENSIONS)
-def test_steps_without_a_learning_rate_cause_a_warning(kind, folder):
+def test_an_extension_without_a_learning_rate_is_refused(kind, folder):
     program = EXTENSIONS[kind](optax.linear_schedule(0.02, 0, 5))
     at_all_sites(train, program, folder, steps=4)
-    at_all_sites(train, program, folder, steps=6)  # A warning would be an error.
-    with pytest.warns(UserWarning, match="learning rate is 0 in all steps from 7 to 12"):
-        at_all_sites(train, program, folder)
+    at_all_sites(train, program, folder, steps=6)
+    with pytest.raises(ValueError, match="learning rate is 0 in all steps from 7 to 12"):
+        train(program, folder, "a")
 
 
 @slow

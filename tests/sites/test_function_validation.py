@@ -40,17 +40,17 @@ def sent(monkeypatch):
     """The names of all fields in the validation messages."""
     fields, gather = set(), Neighbors.all_gather
 
-    def record(neighbors, name, values, is_valid):
+    def record(neighbors, name, values, *arguments):
         if name == "validation":
             fields.update(*values.values())
-        return gather(neighbors, name, values, is_valid)
+        return gather(neighbors, name, values, *arguments)
 
     monkeypatch.setattr(Neighbors, "all_gather", record)
     return fields
 
 
 def test_sites_with_one_class_or_no_data_choose_by_the_pooled_auc(folder, sent):
-    program = classifier()
+    program = classifier(secure_sums=False)  # Only plain sums tell how many sites have data.
     data = {"a": (X[Y == 0], Y[Y == 0]), "b": None, "c": (X[Y == 1], Y[Y == 1])}
     options = {"validate_every": 3, "validation_metrics": ["auc", "macro_f1"], "best_metric": "auc"}
     results = at_all_sites(lambda x: train(program, folder, x, validation=data[x], **options))
@@ -144,7 +144,7 @@ def test_validation_adds_little_to_a_short_int4_run_of_the_gpt(folder):
 
 @slow
 def test_a_non_finite_score_names_its_site_and_is_no_plateau(folder):
-    program, data = classifier(), HELD_OUT | {"c": (np.nan * X[:2], Y[:2])}
+    program, data = classifier(secure_sums=False), HELD_OUT | {"c": (np.nan * X[:2], Y[:2])}
     summary, *_ = at_all_sites(lambda x: stopping_early(program, folder, x, validation=data[x]))
     assert (summary["steps"], summary["end_reason"]) == (30, "steps")
     assert summary["validation"]["non_finite"] == {"c": ["loss"]}

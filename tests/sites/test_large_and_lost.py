@@ -56,7 +56,7 @@ def test_a_message_continues_after_a_reconnection_unless_it_has_changed(has_chan
     receiver, offsets = Link("sender"), []
 
     def transfer(values, chunks):
-        sender, current = Link("receiver"), connection("x")
+        sender, current = Link("receiver", is_trusted=True), connection("x")
         sender.send(Message(Key(0, 0), Label.of("x", format.layout), format.encode([values])))
         receiver.connect(current)
         sender.resume_at(**receiver.position())

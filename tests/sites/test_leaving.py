@@ -54,6 +54,16 @@ def test_gossip_ends_without_a_site_only_if_all_others_allow_it(with_min_sites, 
     assert_close(resumed.consensus[0], ccl_jax.consensus(simulate(program).params))
 
 
+def test_only_the_original_directory_rejoins_a_run(folder):
+    program = classifier()
+    a, b = (begin(train, program, folder, name) for name in "ab")
+    assert isinstance(begin(train, program, folder, "c", on_step=crash_at(2)).exception(60), Crash)
+    with pytest.raises(ValueError, match=r"still uses the run .* another `workdir`"):
+        train(program, folder, "c", workdir=folder / "new")
+    shutil.rmtree(folder / "c")
+    assert all(x.summary["complete"] for x in results([a, b, begin(train, program, folder, "c")]))
+
+
 def test_min_sites_is_refused_if_a_dropped_message_would_bias_the_method(folder):
     program = classifier("sgp")
     runs = [begin(train, program, folder, name, min_sites=2) for name in NAMES]

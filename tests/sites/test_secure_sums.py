@@ -3,6 +3,7 @@
 import collections
 import concurrent.futures
 import fractions
+import functools
 import json
 import math
 import time
@@ -175,17 +176,13 @@ def count_recovered(messages):
     return (errors.min(axis=0) < 1e-3).sum()
 
 
-def test_a_neighbour_reads_the_records_of_a_small_site_without_the_option(
-    received, tmp_path, capsys
-):
-    train(tmp_path, make_step(secure=False)[1])
+def test_a_neighbour_reads_the_records_of_a_small_site_without_masks(received, tmp_path):
+    train(tmp_path, make_step(secure=False)[1], trust_peers=True)
     assert max(count_recovered(received[k]) for k in (0, 1)) == SIZES["c"]
-    assert capsys.readouterr().err.count("neighbours can see its gradients") == len(SIZES)
 
 
-def test_with_the_option_it_receives_uniform_words_and_the_totals(received, tmp_path, capsys):
-    train(tmp_path, make_step(secure=True)[1], validates=True)
-    assert "secure_sums" not in capsys.readouterr().err
+def test_by_default_it_receives_uniform_words_and_the_totals(received, tmp_path):
+    train(tmp_path, make_step(secure=None)[1], validates=True)
     assert not any(count_recovered(received[k]) for k in (0, 1))
     messages = [message for of_site in received.values() for message in of_site]
     partial_sums = [value[0] for name, value in messages if "masked" in name and len(value) == 1]
@@ -198,7 +195,7 @@ def test_with_the_option_it_receives_uniform_words_and_the_totals(received, tmp_
     others = [message for message in messages if "masked" not in message[0]]
     assert not arrays_in(others)
     assert {name for name, _ in others} <= {
-        *("regroup", "public keys", "validation", "best validation", "best model"),
+        *("regroup", "public keys", "contributions", "validation", "best validation", "best model"),
         *("checksum", "state", "final report"),
     }
     reports = [x for name, value in others if name == "validation" for x in value.values()]
@@ -231,21 +228,24 @@ def test_sites_equal_a_simulation_with_plain_sums(loss_scale, tmp_path):
 
 
 def test_a_step_to_which_only_two_sites_contribute_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="only 2 of the sites contribute to every step"):
+    with pytest.raises(ValueError, match=r"too few examples .* 0 at c.* batch_size=32"):
         train(tmp_path, make_step(True)[1], batch_size=BATCH_SIZE - 1)
 
 
-def test_the_validations_of_two_sites_are_not_pooled(tmp_path, capsys):
+def test_the_validations_of_two_sites_are_pooled_only_with_consent(tmp_path):
     def run(name, **connection):
         x, y = records_of(name)
         validation = (x[:0], y[:0]) if name == "a" else (x, y)
         options = {"batch_size": BATCH_SIZE, "steps": 2, "validation": validation, "devices": 1}
         return ccl_jax.train_at_site(step, START, (x, y), name=name, **options, **connection)
 
-    step = make_step(True)[1]
-    validations = [result.summary["validation"] for result in at_sites(tmp_path, run)]
-    assert [x["sites"] for x in validations] == [0, 0, 0] and validations[1]["local"]["loss"] > 0
-    assert "at least three must have validation data" in " ".join(capsys.readouterr().err.split())
+    step = make_step(None)[1]
+    with pytest.raises(ValueError, match=r"for validation \(0 at a, 320 at b, 10 at c\)"):
+        at_sites(tmp_path, run)
+    results = at_sites(tmp_path, functools.partial(run, trust_peers=True))
+    a, b, c = (result.summary["validation"] for result in results)
+    wanted = (320 * b["local"]["loss"] + 10 * c["local"]["loss"]) / 330
+    assert a["pooled"]["loss"] == pytest.approx(wanted)
 
 
 def test_slow_links_need_only_one_key_agreement(tmp_path, monkeypatch):
@@ -281,16 +281,18 @@ def test_a_simulation_counts_the_larger_messages():
 def test_sum_over_sites_sends_only_masked_values(received, tmp_path):
     def total(name, **connection):
         values = {"count": SIZES[name], "sum": records_of(name)[0].sum(axis=0, dtype=np.float64)}
-        return ccl_jax.sum_over_sites(
-            values, topology=RING, name=name, secure_sums=True, **connection
-        )
+        return ccl_jax.sum_over_sites(values, topology=RING, name=name, **connection)
 
     results = at_sites(tmp_path, total)
     columns = np.concatenate([records_of(name)[0] for name in SIZES]).T.tolist()
     for result in results:
         assert result["count"] == 650
         np.testing.assert_allclose(result["sum"], list(map(math.fsum, columns)), rtol=1e-13)
-    assert {name for name, _ in received[0]} == {"public keys", "masked sum over sites"}
+    assert {name for name, _ in received[0]} == {
+        "public keys",
+        "masked contributors",
+        "masked sum over sites",
+    }
     for array in arrays_in(received[0]):
         assert array.dtype == np.uint64 and np.abs(array.view(np.int64)).min() > 2**32
 
@@ -311,9 +313,9 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
 
 def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received, digits, tmp_path):
     flags = with_network(["--train=last:1", "--model=hub:NETWORK"], tmp_path)
-    flags += ["--algorithm=tree-all-reduce", "--epochs=1"]
+    flags += ["--algorithm=tree-all-reduce", "--epochs=1", "--batch_size=32"]
     data, secure = digits("abc"), [*flags, "--secure_sums"]
-    assert digits_of_sites.simulate(data, tmp_path / "plain", *flags) == 0
+    assert digits_of_sites.simulate(data, tmp_path / "plain", *flags, "--nosecure_sums") == 0
     assert digits_of_sites.simulate(data, tmp_path / "simulated", *secure) == 0
     real_sites.write_site_file(tmp_path, "abc")
     real_sites.run_in_threads(
@@ -368,8 +370,18 @@ def test_the_command_refuses_a_setting_that_would_reveal_a_site(digits, tmp_path
     assert "at least 3 sites must remain" in capsys.readouterr().err
 
 
-def test_a_run_cannot_be_resumed_without_the_option(tmp_path):
-    train(tmp_path, make_step(secure=True)[1])
+def test_a_masked_run_cannot_be_resumed_without_masks(tmp_path):
+    train(tmp_path, make_step(secure=None)[1])
     assert json.loads((tmp_path / "a/program.json").read_text())["settings"]["secure_sums"]
     with pytest.raises(ValueError, match="secure_sums"):
-        train(tmp_path, make_step(secure=False)[1], steps=2 * STEPS)
+        train(tmp_path, make_step(secure=False)[1], steps=2 * STEPS, trust_peers=True)
+
+
+def test_a_run_that_began_without_masks_needs_consent_for_further_steps(tmp_path):
+    finished, *_ = train(tmp_path, make_step(secure=False)[1], steps=2, trust_peers=True)
+    step = make_step(secure=None)[1]
+    again, *_ = train(tmp_path, step, steps=2)
+    np.testing.assert_array_equal(again.consensus[0], finished.consensus[0])
+    with pytest.raises(ValueError, match="a run that began without masks"):
+        train(tmp_path, step, steps=4)
+    assert train(tmp_path, step, steps=4, trust_peers=True)[0].summary["steps"] == 4

@@ -18,12 +18,14 @@ import pytest
 
 import ccl_jax
 from ccl_jax.sites._transport import node
-from ccl_jax.sites.driver import joint_sum, stored_sums
+from ccl_jax.sites.driver import stored_sums
+from ccl_jax.sites.driver.step import secure_sums
 from tests.sites.test_connections import wait_until
 from tests.support import array_sites, real_sites
 from tests.support.array_sites import NAMES, RING, Crash
 
 VALUES = {"a": 1.0, "b": 20.0, "c": 300.0}
+PLAIN = {"secure_sums": False, "trust_peers": True}
 
 
 @pytest.fixture(autouse=True)
@@ -102,17 +104,17 @@ def test_sums_keep_their_precision_and_structure(folder):
         assert jax.tree.map(type, found) == jax.tree.map(type, wanted)
 
 
-def test_a_sum_uses_only_the_edges_of_the_graph_in_a_fixed_order(tmp_path):
+def test_a_plain_sum_uses_only_the_edges_of_the_graph_in_a_fixed_order(tmp_path):
     # Only the hub has an address, so no other edge could connect.
     addresses = [None, real_sites.free_addresses(1)[0], None, None]
     edges = 'edges = [["a", "b"], ["b", "c"], ["b", "d"]]'
     real_sites.write_site_file(tmp_path, "abcd", addresses, edges)
     values = {"d": -1e16, "c": 1e16, "b": 1.0, "a": 0.25}
-    assert totals(tmp_path, values, topology=None) == [0.25 + ((1.0 + 1e16) - 1e16)] * 4
+    assert totals(tmp_path, values, topology=None, **PLAIN) == [0.25 + ((1.0 + 1e16) - 1e16)] * 4
 
 
 def test_a_site_that_fails_during_the_sum_must_return_with_its_values(folder, monkeypatch):
-    crash_once(monkeypatch, joint_sum._AllSites, "total", lambda self, *_: self.here == (1,))
+    crash_once(monkeypatch, secure_sums, "total_of_all_sites", lambda own, *_: own.here == (1,))
     a, b, c = (begin(total, folder, name) for name in NAMES)
     assert isinstance(b.exception(60), Crash)
     with pytest.raises(
@@ -150,10 +152,11 @@ def test_a_sum_that_exceeds_the_largest_frame_reaches_a_site_that_only_dials(tmp
     crash_once(monkeypatch, stored_sums, "write", lambda directory, *_: directory.path.name == "b")
     with real_sites.Proxy(local) as router:
         real_sites.write_site_file(tmp_path, "ab", [router.address, None], 'topology = "full"')
-        a = begin(total, tmp_path, "a", values, topology=None, listen=local)
-        assert isinstance(begin(total, tmp_path, "b", values, topology=None).exception(60), Crash)
+        call = functools.partial(total, tmp_path, values=values, topology=None, **PLAIN)
+        a = begin(call, "a", listen=local)
+        assert isinstance(begin(call, "b").exception(60), Crash)
         wait_until(lambda: "Stored" in log_of(tmp_path, "a"))
-        for found in results([begin(total, tmp_path, "b", values, topology=None), a]):
+        for found in results([begin(call, "b"), a]):
             np.testing.assert_array_equal(found, values["a"] + values["b"])
     assert "Received the sum" in log_of(tmp_path, "b")
 
@@ -177,6 +180,8 @@ def test_a_site_with_an_empty_directory_gets_its_sums_while_the_others_train(fol
     for changed in (21.0, np.zeros(2)):
         with pytest.raises(ValueError, match=r"differ from those in the sum .* that . has stored"):
             total(folder, "b", {"b": changed})
+    with pytest.raises(ValueError, match=r"still uses the sum 'statistics'.* another `workdir`"):
+        total(folder, "b", workdir=folder / "new")
     assert total(folder, "b") == 321.0
     is_back.set()
     wanted = ccl_jax.consensus(array_sites.simulate(program).params)
@@ -210,7 +215,7 @@ def test_a_stored_sum_is_never_returned_for_other_values_or_sites(folder):
 @pytest.mark.slow
 def test_sites_with_the_sums_of_different_runs_do_not_work_together(tmp_path):
     real_sites.write_site_file(tmp_path, "ab", graph='topology = "full"')
-    call = functools.partial(total, tmp_path, topology=None)
+    call = functools.partial(total, tmp_path, topology=None, **PLAIN)
     results([begin(call, name, workdir=tmp_path / f"old {name}") for name in "ab"])
     results([begin(call, name, {"a": 1.0, "b": 2.0}) for name in "ab"])
     a = begin(call, "a", label="next")

@@ -70,6 +70,7 @@ def main(examples, folder, name, task, *pairs):
 
     with (folder / f"{name}.steps").open("w") as log:
         arguments |= {"sites": folder / "sites.toml", "name": name, "workdir": folder / name}
+        arguments["trust_peers"] = True
         ccl_jax.train_at_site(
             step, state, (inputs, targets), batch_size=32, on_step=on_step, **arguments
         )

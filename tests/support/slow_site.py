@@ -46,6 +46,7 @@ def train(folder, name, cause, site_batch_size=BATCH_SIZE, algorithm="tree-all-r
         name=name,
         workdir=Path(folder) / name,
         devices=1,
+        trust_peers=True,
     )
 
 

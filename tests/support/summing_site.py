@@ -16,7 +16,8 @@ from pathlib import Path
 import numpy as np
 
 import ccl_jax
-from ccl_jax.sites.driver import joint_sum, stored_sums
+from ccl_jax.sites.driver import stored_sums
+from ccl_jax.sites.driver.step import secure_sums
 from tests.support import array_sites
 
 
@@ -27,7 +28,7 @@ def kill(*_):
 def main(folder, name, fault=""):
     folder, steps = Path(folder), itertools.count(1)
     if fault == "sending":
-        joint_sum._AllSites.total = kill
+        secure_sums.total_of_all_sites = kill
     if fault == "storing":
         stored_sums.write = kill
     x = np.float64(array_sites.X[array_sites.SHARDS[array_sites.NAMES.index(name)]])

@@ -21,6 +21,7 @@ from ccl_jax.sites.arrays import _suspects
 from ccl_jax.sites.arrays._data import HeldOutData, SiteData
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._suspects import Suspect
+from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.training import custom_loss
 
 # The padded batches of a private run can hold the whole dataset.
@@ -74,21 +75,26 @@ class DataCheck:
         self._jitted_gradient = jax.jit(self._has_finite_gradient)
         self._jitted_lookups = jax.jit(checkify.checkify(self._outputs, checkify.index_checks))
 
-    def before_training(self, steps: int, validation: HeldOutData | None) -> Iterator[str]:
-        """Yields warnings about bad values, and raises ValueError for one that would end the run."""
+    def before_training(self, steps: int, validation: ValidationOptions | None) -> Iterator[str]:
+        """Raises ValueError for a value that would spoil the run, and yields warnings about others."""
         data = self._data
-        for problem, affects_loss in self._problems("data", data, is_training=True):
-            if (
-                self._is_private
-            ):  # A refusal would show the other sites that such an example exists.
+        for problem, is_non_finite in self._problems("data", data, is_training=True):
+            # A refusal would show the other sites that such an example exists.
+            if self._is_private:
                 yield f"{problem} A private step ignores examples whose gradient is not finite."
                 continue
             is_drawn = data.is_whole_batch and steps * data.site_batch_size >= data.examples.size
-            if affects_loss and is_drawn and not self._program.skips_non_finite:
+            if not is_non_finite or (is_drawn and not self._program.skips_non_finite):
                 raise ValueError(problem)
             yield problem
-        if validation is not None:
-            yield from (x for x, _ in self._problems("validation", validation, is_training=False))
+        if validation is None:
+            return
+        # A masked total cannot omit the score of one site.
+        is_masked = validation.is_shared and self._program.parts.network.secure_sums
+        for problem, is_non_finite in self._problems("validation", validation.data, False):
+            if is_masked if is_non_finite else not self._is_private:
+                raise ValueError(problem)
+            yield problem
 
     def bad_value_in(self, batch: Batch, rows: np.ndarray) -> str | None:
         """Describes the value that makes the batch of these examples fail, if there is one."""
@@ -147,8 +153,8 @@ class DataCheck:
             ):
                 problem = (
                     f"{found.describe(name, data.columns)}, with which the model indexes beyond the "
-                    "end of an array, such as an embedding table. JAX then uses another entry. Unless "
-                    "that is intended, number the ids from 0, or enlarge the table."
+                    "end of an array, such as an embedding table. JAX would use another entry. Number "
+                    "the ids from 0, enlarge the table, or clip the ids in the model."
                 )
                 yield problem, False
                 return

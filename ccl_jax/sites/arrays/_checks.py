@@ -18,8 +18,9 @@ from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.directory import RunDirectory, plain
 from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.site_file import SiteFile
+from ccl_jax.sites.arrays import _optimizers
 from ccl_jax.sites.arrays._data import HeldOutData
-from ccl_jax.sites.arrays._program import Model
+from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._scores import Criterion
 from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import recovery
@@ -202,4 +203,13 @@ def check_steps(directory: RunDirectory, steps: int) -> None:
         raise ValueError(
             f"steps is {steps}, but {directory.path} has already taken {done}. Pass at least "
             f"{done + 1} steps, or a new workdir at every site."
+        )
+
+
+def check_extension(program: UserProgram, done: int, steps: int) -> None:
+    """Raises ValueError if the further steps of a finished run would learn nothing."""
+    if _optimizers.has_rate_zero(program.parts, program.initial_state(), done, steps):
+        raise ValueError(
+            f"The learning rate is 0 in all steps from {done + 1:,} to {steps:,}, so they would learn "
+            "nothing. To extend the run, pass a schedule for the new number of steps at every site."
         )

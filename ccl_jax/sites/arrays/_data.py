@@ -3,7 +3,7 @@
 import functools
 import hashlib
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -17,9 +17,12 @@ from ccl_jax.privacy import Guarantee, Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
+from ccl_jax.training.objective import Objective
 
 RANDOM_DIGEST = hashlib.sha256(b"random").hexdigest()
-"""Replaces the digest of data that differ each time they are read."""
+"""Replaces the digest of values that differ each time they are read."""
+
+_ROWS_PER_READ = 64
 
 FACT_NAMES = {"examples": "the number of examples"}
 
@@ -34,16 +37,27 @@ class Scan(NamedTuple):
     """The result of reading all data.
 
     Attributes:
-      digest: The SHA-256 of all examples, weights and groups.
+      digest: The SHA-256 of all examples, weights and groups, or `target_digest` if they are random.
+      target_digest: The SHA-256 of the targets, weights and groups, or `RANDOM_DIGEST` if those are.
+      has_negative_label: Whether any integer among the targets is negative.
       largest_label: The largest integer among the targets.
       largest_magnitude: The largest absolute value among the floats.
       has_non_finite: Whether any float is missing, or is infinite in the precision of JAX.
     """
 
     digest: str = ""
+    target_digest: str = ""
+    has_negative_label: bool = False
     largest_label: float = -np.inf
     largest_magnitude: float = 0.0
     has_non_finite: bool = False
+
+    def continuing(self, recorded: str) -> str:
+        """Returns the `recorded` digest of a run if these may be its data, and otherwise `digest`.
+
+        Two readings of random data can be equal by chance. Earlier releases recorded nothing of them.
+        """
+        return recorded if recorded in (RANDOM_DIGEST, self.target_digest) else self.digest
 
 
 class OrderedData(NamedTuple):
@@ -56,6 +70,7 @@ class OrderedData(NamedTuple):
       order: Maps an epoch, counted from 1, to its rows and their mask, both `[steps, batch]`. A private
         run does not use it.
       guarantee: The statement of a private task.
+      settings: Further values that must be equal at all sites of a new run.
     """
 
     examples: examples.Examples
@@ -63,6 +78,7 @@ class OrderedData(NamedTuple):
     steps: int
     order: Callable[[int], tuple[np.ndarray, np.ndarray]]
     guarantee: Guarantee | None = None
+    settings: Mapping[str, Any] = {}
 
 
 class SiteData:
@@ -73,6 +89,7 @@ class SiteData:
       scan: The result of reading them.
       digest: The digest of that scan.
       columns: The names of their columns, which the other sites compare.
+      settings: The `OrderedData.settings`, which they compare too.
       facts: Everything else that the other sites learn about the data.
       example: A batch with the shapes and dtypes of the run, which all sites have in common.
       own_example: A batch with the shapes and dtypes that this site computes.
@@ -106,6 +123,7 @@ class SiteData:
         else:
             self.examples, data = self._ordered.examples, self._ordered.given
         self.guarantee = None if self._ordered is None else self._ordered.guarantee
+        self.settings = {} if self._ordered is None else self._ordered.settings
         self._size = self.examples.size
         read_first = functools.partial(self.examples.take, np.zeros(1, int))
         self._has_weights = self.examples.has_weights
@@ -260,15 +278,25 @@ class HeldOutData:
         self.digest = self.scan.digest
 
 
-def counted_rows(data: examples.Examples, has_own_loss: bool) -> np.ndarray:
-    """Returns whether each example enters the loss, as far as weights and labels in memory tell."""
-    counted = np.ones(data.size, bool)
-    if data.weights is not None:
-        counted &= data.weights.reshape(data.size, -1).any(axis=1)
-    if data.is_in_memory and not has_own_loss:
-        labels = np.concatenate([block for block, is_target in data.blocks() if is_target])
-        counted &= (labels >= 0).reshape(data.size, -1).any(axis=1)
-    return counted
+def counted_rows(data: examples.Examples, scan: Scan, objective: Objective) -> np.ndarray:
+    """Returns whether each example enters the loss, as far as its weights and labels tell."""
+    class_weights = np.asarray(objective.class_weights or [1])
+    ignores_labels = objective.loss_fn is None and (
+        scan.has_negative_label or not class_weights.all()
+    )
+    if not ignores_labels and not data.has_weights:
+        return np.ones(data.size, bool)
+
+    def is_counted(rows: np.ndarray) -> np.ndarray:
+        _, labels, weights = data.batch(rows[None])
+        counted = np.reshape(weights, (len(rows), -1)) != 0
+        if ignores_labels:
+            labels = np.reshape(labels, (len(rows), -1))
+            counted = counted & (labels >= 0) & (class_weights.take(labels, mode="clip") != 0)
+        return counted.any(axis=1)
+
+    starts = range(_ROWS_PER_READ, data.size, _ROWS_PER_READ)
+    return np.concatenate([is_counted(rows) for rows in np.split(np.arange(data.size), starts)])
 
 
 def _check_marked_gaps(name: str, data: Any) -> None:
@@ -308,13 +336,17 @@ def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan
     """Reads all data, and does so twice if they may be random."""
 
     def scan_once() -> Scan:
-        checksum, label, magnitude, has_non_finite = hashlib.sha256(), -np.inf, 0.0, False
+        checksum, of_targets = hashlib.sha256(), hashlib.sha256(b"targets")
+        label, magnitude, has_negative_label, has_non_finite = -np.inf, 0.0, False, False
         for block, is_target in data.blocks():
             fingerprints.update(checksum, block)
+            if is_target and data.may_be_random:
+                fingerprints.update(of_targets, block)
             if not block.size:
                 continue
             if is_target and block.dtype.kind in "iu":
                 label = max(label, int(block.max()))
+                has_negative_label |= bool(block.min() < 0)
             if (limit := _largest_float(block.dtype)) is not None:
                 with np.errstate(invalid="ignore"):
                     largest = float(np.abs(block).max())
@@ -323,17 +355,21 @@ def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan
         for array in (data.weights, groups):
             if array is not None:
                 fingerprints.update(checksum, array)
-        return Scan(checksum.hexdigest(), label, magnitude, has_non_finite)
+                fingerprints.update(of_targets, array)
+        digests = checksum.hexdigest(), of_targets.hexdigest()
+        return Scan(*digests, has_negative_label, label, magnitude, has_non_finite)
 
     scan = scan_once()
-    if data.may_be_random and scan_once().digest != scan.digest:
-        _messages.warn(
-            f"{name} changes each time it is read. The run can resume, but an interruption changes its "
-            "result, and edits to these data are not detected. Seed the random transformations, for "
-            "example with Grain's random_map."
-        )
-        return scan._replace(digest=RANDOM_DIGEST)
-    return scan
+    if not data.may_be_random or (second := scan_once()).digest == scan.digest:
+        return scan
+    has_fixed_targets = second.target_digest == scan.target_digest
+    _messages.warn(
+        f"{name} changes each time it is read, so a resumed run can verify only its "
+        f"{'targets' if has_fixed_targets else 'size'}, and is not reproducible. Seed the random "
+        "transformations, for example with Grain's random_map."
+    )
+    digest = scan.target_digest if has_fixed_targets else RANDOM_DIGEST
+    return scan._replace(digest=digest, target_digest=digest)
 
 
 def _largest_float(dtype: np.dtype) -> float | None:

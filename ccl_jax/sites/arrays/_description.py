@@ -192,7 +192,8 @@ def changes_since(
     if stored["versions"] == description["versions"]:
         now |= description["computations"]
         before |= stored["computations"]
-    else:  # Other versions may trace a function differently.
+    elif comparison.differing_keys(description["computations"], stored["computations"]):
+        # Other versions may trace the same function differently, so this is no proof of a change.
         _messages.warn(
             f"Package versions have changed since {directory.path} was started, so its computation "
             "cannot be compared with this one. Make sure that the model, loss and optimizer are "

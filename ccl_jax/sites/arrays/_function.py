@@ -226,8 +226,9 @@ def train_at_site(
       exception, the sites that need this site save and exit after `patience` seconds.
 
       **Extending a run.** All sites may pass a new learning rate, schedule or Optax optimizer. A new
-      optimizer must have the same kind of state, because the state is kept. The call with the
-      earlier number of `steps` still returns its own result.
+      optimizer must have the same kind of state, because the state is kept. An extension
+      whose learning rate is 0 is refused. The call with the earlier number of `steps` still returns its
+      own result.
 
     Example:
       >>> def train(name, x, y):
@@ -368,11 +369,9 @@ def _safeguards(
 def _check_values(
     program: UserProgram, data: _data.SiteData, options: _task.Options, log: SiteLog
 ) -> None:
-    validation = options.validation.data if options.validation else None
+    check = _bad_values.DataCheck(program, data)
     with log.recording_errors():
-        for warning in _bad_values.DataCheck(program, data).before_training(
-            options.steps, validation
-        ):
+        for warning in check.before_training(options.steps, options.validation):
             log.note(f"warning: {warning}")
 
 
@@ -398,14 +397,16 @@ def _run(
         )
         change = {"step": extended_at, "changed": changed} if changed else None
         _checks.check_steps(directory, options.steps)
+        if extended_at is not None and not serves:
+            _checks.check_extension(program, extended_at, options.steps)
         record = run_identity.resumed_record(directory, connection, _data.is_valid_facts)
-    digest = data.digest
-    if record is not None and _data.RANDOM_DIGEST in (digest, record.data_digest):
-        digest = record.data_digest  # Two readings of random data can be equal by chance.
+    digest = data.digest if record is None else data.scan.continuing(record.data_digest)
     own = run_identity.OwnData(digest, data.facts, _data.FACT_NAMES, connection)
     if record is not None and not serves:
         own.check_resumed(record)
     settings = description["versions"] | {"steps": options.steps} | description["settings"]
+    if record is None:  # A run that has begun verifies its data and its step instead.
+        settings = {**data.settings, **settings}
     site = Site(
         connection,
         directory,

@@ -1,5 +1,6 @@
 """A user's program and data as a task for the driver, with its metrics and progress bar."""
 
+import functools
 import math
 import sys
 import time
@@ -10,7 +11,7 @@ import jax
 import numpy as np
 from tqdm import tqdm
 
-from ccl_jax import _messages, trees
+from ccl_jax import trees
 from ccl_jax.runs import signals
 from ccl_jax.runs.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
@@ -153,15 +154,13 @@ class ArrayTask(Task):
 
     def contribution(self, epoch_offset: int) -> Contribution:
         data, sizes, site = self._data, self._sizes, self._site
-        has_own_loss = self._program.parts.objective.loss_fn is not None
-        validation = self._options.validation
-        held_out = validation.data.examples if validation and validation.is_shared else None
-        pooled = 0 if held_out is None else int(counted_rows(held_out, has_own_loss).sum())
-        if self.is_private or not self._exchange.is_secure:  # These steps have no floor.
-            return Contribution([sizes[site]], 0, False, pooled)
-        counted = counted_rows(data.examples, has_own_loss)
-        fewest = data.fewest_per_step(sizes, site, counted, epoch_offset, self._options.steps)
-        return Contribution([sizes[site]], fewest, data.has_constant_batch(sizes, site), pooled)
+        if not self._exchange.is_secure:  # Plain sums have no floor.
+            return Contribution([sizes[site]], 0, False)
+        if self.is_private:
+            return Contribution([sizes[site]], 0, False, self._pooled_examples)
+        fewest = data.fewest_per_step(sizes, site, self._counted, epoch_offset, self._options.steps)
+        is_constant = data.has_constant_batch(sizes, site)
+        return Contribution([sizes[site]], fewest, is_constant, self._pooled_examples)
 
     def without_data(self, item: PyTree) -> PyTree:
         return jax.tree.map(np.zeros_like, item)._replace(noise_key=item.noise_key)
@@ -241,6 +240,23 @@ class ArrayTask(Task):
         progress = _with_last_row(self.skip_to(self.steps, progress), metrics)
         return self._program.new_state(*consensus), progress
 
+    @functools.cached_property
+    def _counted(self) -> np.ndarray:
+        """Whether each training example enters the loss."""
+        with self._data.reader.lock:
+            return counted_rows(self._data.examples, self._data.scan, self._program.parts.objective)
+
+    @functools.cached_property
+    def _pooled_examples(self) -> int:
+        """The number of this site's examples that enter a pooled validation."""
+        validation, objective = self._options.validation, self._program.parts.objective
+        if validation is None or not validation.is_shared or validation.data.examples is None:
+            return 0
+        with self._data.reader.lock:
+            return int(
+                counted_rows(validation.data.examples, validation.data.scan, objective).sum()
+            )
+
     def _bad_value(self) -> str | None:
         """Describes a value in the last batch that the model or the loss cannot handle."""
         if self.is_private or self._last_batch is None:
@@ -277,12 +293,6 @@ class ArrayTask(Task):
         else:
             state = saved.read(step, program.shapes)
         self._log.note(f"Resuming {self._directory.path} after step {step}.")
-        if step < self.steps and _optimizers.has_rate_zero(program.parts, state, step, self.steps):
-            _messages.warn(
-                f"The learning rate is 0 in all steps from {step + 1:,} to {self.steps:,}, so they "
-                "learn nothing. To extend a finished run, pass a schedule for the new number of steps "
-                "at every site."
-            )
         return state
 
     def _further_entries(self, changes: Changes) -> Summary:

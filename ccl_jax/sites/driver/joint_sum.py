@@ -55,7 +55,12 @@ _CHARACTERS_PER_NUMBER = 32
 
 _FACT_TYPES: dict[str, type] = {"layout": str, "forms": dict, "problem": str, "columns": dict}
 _SHARED_TYPES: dict[str, type] = {"sites": list, "entries": list, "sums": list}
-_ENTRY_TYPES: dict[str, type] = {"salt": str, "keyed_digest": str, "certificate": str}
+_ENTRY_TYPES: dict[str, type] = {
+    "salt": str,
+    "keyed_digest": str,
+    "certificate": str,
+    "workdir": str,
+}
 
 _NEW_RUN = "stop all sites, and start again with a new --workdir at every site"
 
@@ -110,6 +115,7 @@ class JointSum:
         facts["columns"] = summands.columns or {}
         digest = f"{layout} {fingerprints.digest(summands.arrays)}"
         self._own = run_identity.OwnData(digest, facts, {}, connection)
+        self._own.place_in(directory)
         self._call = history.Call(connection, directory, history.name_of_sum(label))
         numbers = sum(x.size + 1 for x in summands.arrays)
         max_characters = frames.MAX_FRAME_BYTES + _CHARACTERS_PER_NUMBER * numbers
@@ -276,6 +282,7 @@ class JointSum:
             )
         if not self._own.has_digest_of(entry):
             raise self._changed_values(source)
+        self._own.check_workdir(entry, f"the sum {self._label!r}")
 
     def _changed_values(self, source: str) -> ValueError:
         return ValueError(
@@ -359,7 +366,7 @@ def _unconfirmed(process: Process) -> list[str]:
 
 
 def _stored_entries(roster: Entries) -> list[dict[str, Any]]:
-    return [{key: entry[key] for key in _ENTRY_TYPES} for entry in roster]
+    return [{key: entry[key] for key in _ENTRY_TYPES if key in entry} for entry in roster]
 
 
 def _id_of(roster: Entries) -> str:
@@ -402,8 +409,13 @@ def _is_valid_shared(shared: Any) -> bool:
         frames.has_fields(shared, _SHARED_TYPES)
         and all(type(name) is str for name in shared["sites"])
         and len(shared["entries"]) == len(shared["sites"])
-        and all(frames.has_fields(entry, _ENTRY_TYPES) for entry in shared["entries"])
+        and all(map(_is_valid_entry, shared["entries"]))
     )
+
+
+def _is_valid_entry(entry: Any) -> bool:
+    """Sums from before format 9 have no "workdir"."""
+    return isinstance(entry, dict) and frames.has_fields({"workdir": ""} | entry, _ENTRY_TYPES)
 
 
 def _fits(sums: list[Any], arrays: Sequence[np.ndarray]) -> bool:

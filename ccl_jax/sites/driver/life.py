@@ -127,6 +127,7 @@ class Site:
           prepare: Returns the compiled task for the sites with these entries of the roster.
         """
         self._own = own
+        own.place_in(self._directory)
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         permissions.protect(self._directory.path)
         self._log_start()
@@ -287,10 +288,7 @@ class Site:
         if own.entry in roster.agreed:
             note(f"All sites are ready. The run {roster.run_id} begins.")
         else:
-            note(
-                f"Joining the run {roster.run_id}, which the other sites have already begun. To start "
-                "a new run instead, stop all sites and pass a new --workdir at every site."
-            )
+            note(f"Joining the run {roster.run_id}, which the other sites have already begun.")
         return task
 
     def _check_min_sites(self, task: Task) -> None:

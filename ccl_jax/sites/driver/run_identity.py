@@ -7,10 +7,14 @@ a digest of its examples and labels twice:
   * The roster, which all sites store, has an HMAC of it under the site's private key. Other sites can
     neither test a guess of the data nor see whether they differ between runs. The site itself can
     compute it again if it rejoins with an empty directory.
+
+The roster also has an HMAC of the site's --workdir. A site that has lost its directory repeats its
+command and may rejoin. A site with another --workdir wants a new run, and must not join the old one.
 """
 
 import dataclasses
 import hmac
+import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -32,6 +36,7 @@ _ENTRY_TYPES: dict[str, type] = {
     "keyed_digest": str,
     "certificate": str,
     "format": int,  # Since format 7.
+    "workdir": str,  # Since format 9.
 }
 
 Entries = Sequence[Mapping[str, Any]]
@@ -105,7 +110,7 @@ def is_valid_entry(entry: Any, is_valid_facts: IsValid) -> bool:
     """Whether a value from another site could be the `entry` of an `OwnData`."""
     return (
         isinstance(entry, dict)
-        and frames.has_fields({"format": 0} | entry, _ENTRY_TYPES)
+        and frames.has_fields({"format": 0, "workdir": ""} | entry, _ENTRY_TYPES)
         and is_valid_facts(entry["facts"])
         and all(type(step) is int for step in entry["old_checkpoints"])
     )
@@ -140,6 +145,7 @@ class OwnData:
         old_checkpoints: Sequence[int] = (),
     ) -> None:
         self.digest, self._fact_names, self._connection = digest, fact_names, connection
+        self._workdir: str | None = None
         salt = secrets.token_hex(16)
         self.entry: dict[str, Any] = {
             "facts": facts,
@@ -149,6 +155,22 @@ class OwnData:
             "certificate": identity.fingerprint(connection.entries[connection.site].certificate),
             "format": formats.FORMAT,
         }
+
+    def place_in(self, directory: RunDirectory) -> None:
+        """Adds the site's directory to its entry, before that is published."""
+        self._workdir = os.path.normpath(directory.path)
+        self.entry["workdir"] = self._sign("ccl_jax workdir", self.entry["salt"], self._workdir)
+
+    def check_workdir(self, agreed: Mapping[str, Any], subject: str) -> None:
+        """Raises ValueError if this site had another directory in the run or sum of an entry."""
+        if self._workdir is None or "workdir" not in agreed:
+            return
+        if agreed["workdir"] != self._sign("ccl_jax workdir", agreed["salt"], self._workdir):
+            raise ValueError(
+                f"Another site still uses {subject}, for which this site had another --workdir than "
+                f"{self._workdir}. To rejoin, pass the original --workdir, spelled as before. "
+                f"Otherwise, stop all sites, and {_NEW_RUN}."
+            )
 
     def check_resumed(self, record: SiteRecord) -> None:
         """Raises ValueError unless these are the data with which a directory's run began."""
@@ -167,6 +189,7 @@ class OwnData:
         elif not self.has_digest_of(agreed):
             raise changed_data(roster)
         else:
+            self.check_workdir(agreed, f"the run {frames.checksum(roster)}")
             return
         raise ValueError(
             f"Another site is continuing the run {frames.checksum(roster)}. This site cannot verify "
@@ -179,7 +202,10 @@ class OwnData:
         return entry["keyed_digest"] == self._keyed_digest(entry["salt"])
 
     def _keyed_digest(self, salt: str) -> str:
-        message = frames.encode_json(["ccl_jax data digest", salt, self.digest])
+        return self._sign("ccl_jax data digest", salt, self.digest)
+
+    def _sign(self, *texts: str) -> str:
+        message = frames.encode_json(texts)
         return hmac.digest(identity.secret_of(self._connection.key), message, "sha256").hex()
 
     def _check_facts(self, roster: Entries) -> None:
