@@ -21,7 +21,7 @@ from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts, parallel
 from ccl_jax.runs import personal, preparation, trainer
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.personal.tasks import TaskAgents
 from ccl_jax.runs.preparation import building, provenance, run_data, task_data
@@ -29,9 +29,9 @@ from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import personal_file, site_task_file
 from ccl_jax.runs.trainer import TaskFitter
 from ccl_jax.sites import defaults
-from ccl_jax.sites._transport import site_file
+from ccl_jax.sites._transport import comparison, frames, site_file
 from ccl_jax.sites.arrays import OrderedData, SiteResult, TaskValues, sum_over_sites, train_at_site
-from ccl_jax.sites.driver import consent, floor, run_identity, stored_sums
+from ccl_jax.sites.driver import consent, earlier_results, floor, run_identity, stored_sums
 from ccl_jax.training import private_step
 from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
@@ -41,7 +41,10 @@ PyTree = Any
 # The arguments of `train_at_site` that `sum_over_sites` has as well.
 _OF_SUMS = ("sites", "name", "key", "listen", "patience", "proxy", "trust_peers")
 
-_NUMBERS = "numbers-of-examples"
+# These settings can be paths, which may differ between sites. The sites compare the graph itself.
+_PATHS = ("topology", "latency_ms")
+
+_SIZES, _NUMBERS = "sizes", "numbers-of-examples"
 _TOO_FEW_FOR_CLASS_SIZES = (
     "The sites have too few examples for --class_weights=balanced, whose totals could reveal the labels "
     f"of one site. Pass the weights as --class_weights=CLASS:WEIGHT, or {consent.CONSENT}."
@@ -49,7 +52,11 @@ _TOO_FEW_FOR_CLASS_SIZES = (
 
 
 def train(
-    config: Config, given: Collection[str], names: Sequence[str], connection: Mapping[str, Any]
+    config: Config,
+    given: Collection[str],
+    names: Sequence[str],
+    connection: Mapping[str, Any],
+    code: Collection[str],
 ) -> Row:
     """Trains to the end of the run, and evaluates the models on this site's test examples.
 
@@ -58,6 +65,7 @@ def train(
       given: The names of the settings that the user has chosen.
       names: The names of all sites, in sorted order.
       connection: The arguments of `train_at_site` that describe this site, such as `sites` and `name`.
+      code: The checksums of the files that define the task.
 
     Returns:
       The scores, which stay at this site.
@@ -70,20 +78,24 @@ def train(
     else:
         config = defaults.with_masks(config.replace(agents=1), given, len(names))
         config = config.replace(agents=len(names))
+    if not has_begun:
+        _forget_sums(directory)
     is_batch_size_open = not has_begun and "batch_size" not in given
     fitter = _prepare(config, directory, names, connection, is_batch_size_open)
     run = fitter.run
     for note in trainer.notes(run):
         hosts.note(f"note: {note}")
     # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
-    if not has_begun:
+    if has_begun:
+        _check_examples(run)
+    else:
         _write_description(fitter, connection["name"], number)
     params, model_state = fitter.initial_variables()
     with jax.enable_x64(False), preparation.precision(config):
         result = train_at_site(
             dataclasses.replace(fitter.parts, wants_masks=config.secure_sums).step,
             params,
-            _ordered_data(fitter, number),
+            _ordered_data(fitter, number, _must_agree(config, code)),
             model_state=model_state,
             batch_size=None if run.privacy else run.data.padded_batch_size,
             steps=run.steps,
@@ -95,8 +107,50 @@ def train(
             progress=config.progress and not config.quiet,
             **connection,
         )
+        own, row = _evaluate(fitter, result)
+        if earlier_results.directory_of(directory, run.steps) is not directory:
+            hosts.note(
+                f"note: The run in {directory.path} was extended, and keeps its later models. "
+                f"These scores are those after --epochs={config.epochs}, without personalization."
+            )
+            return row
         _write_description(fitter, connection["name"], number)
-        return _evaluate_and_save(fitter, result, number)
+        return _save(fitter, own, result.consensus, row, number)
+
+
+def _forget_sums(directory: RunDirectory) -> None:
+    """Deletes the sums of a start that was refused, because the corrected command may change them.
+
+    If another site has begun the run meanwhile, this site receives the sums from it.
+    """
+    for label in (_SIZES, _NUMBERS, "task-*"):
+        for path in directory.path.glob(stored_sums.path_of(directory, label).name):
+            with directory.lock():
+                path.unlink()
+
+
+def _must_agree(config: Config, code: Collection[str]) -> dict[str, Any]:
+    """Returns the values that the sites compare in addition to those of `train_at_site`."""
+    settings = provenance.shared_settings(config)
+    shared = {name: settings[name] for name in settings.keys() - MAY_DIFFER - set(_PATHS)}
+    checksum = comparison.fingerprint(frames.checksum(sorted(set(code))), [])
+    return dict(sorted(shared.items())) | {"the code of the task": checksum}
+
+
+def _check_examples(run: preparation.Run) -> None:
+    """Raises ValueError if the examples of a stored run have changed, including its test examples."""
+    splits = run.data.dataset.train, run.data.dataset.test
+    # `train_at_site` can verify training examples that change in every reading.
+    if not site_task_file.exists(run.directory) or any(
+        x.as_examples().may_be_random for x in splits
+    ):
+        return
+    stored = site_task_file.read(run.directory).examples
+    if stored not in ("", run.checksums["data"]["examples"]):
+        raise ValueError(
+            f"The task's examples have changed since {run.directory.path} was started. To continue, "
+            "restore the original data, code and flags. Otherwise, pass a new --workdir at every site."
+        )
 
 
 def _begun_settings(
@@ -136,13 +190,7 @@ def _prepare(
         return total(TaskValues(values, risk), label=f"task-{call + 1}")
 
     site = tasks.Site(name, names.index(name), sum_of_task)
-    try:
-        dataset = run_data.read_task(config, site)
-    except ValueError as error:
-        if "workdir" not in str(error) and any(directory.path.glob("sum-task-*.json")):
-            fix = "If that changes the task's stored sums, restart all sites with a new --workdir."
-            raise ValueError(f"{error} {fix}") from error
-        raise
+    dataset = run_data.read_task(config, site)
     if foreign := sorted(set(dataset.client_names) & set(names) - {name}):
         raise ValueError(
             f"The data of the site {name} include the client {foreign[0]}, which is another site, so "
@@ -180,7 +228,7 @@ def _count(
     if config.class_weights != BALANCED:  # The sizes of the classes stay here.
         return total(TaskValues(sizes, risk, is_public=True), label=_NUMBERS) | classes
     if stored_sums.read(RunDirectory(config.workdir or ""), _NUMBERS) is None:
-        examples = total(TaskValues(sizes["examples"], risk, is_public=True), label="sizes")
+        examples = total(TaskValues(sizes["examples"], risk, is_public=True), label=_SIZES)
         risk = risk or (None if floor.holds(examples.tolist()) else _TOO_FEW_FOR_CLASS_SIZES)
     return total(TaskValues(sizes | classes, risk), label=_NUMBERS)
 
@@ -213,14 +261,16 @@ def _divide(
     return task_data.divided(config, dataset, shards, counts, totals["protected"])
 
 
-def _ordered_data(fitter: TaskFitter, site: int) -> OrderedData:
+def _ordered_data(fitter: TaskFitter, site: int, settings: Mapping[str, Any]) -> OrderedData:
     def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
         rows, mask = fitter.order.rows_and_mask(epoch)
         return rows[:, site], mask[:, site]
 
     dataset, steps = fitter.task.dataset, fitter.run.data.steps_per_epoch
     guarantee = fitter.run.data.guarantee
-    return OrderedData(dataset.train.as_examples(), dataset.given, steps, order, guarantee)
+    return OrderedData(
+        dataset.train.as_examples(), dataset.given, steps, order, guarantee, settings
+    )
 
 
 def _write_description(fitter: TaskFitter, name: str, number: int) -> None:
@@ -229,10 +279,14 @@ def _write_description(fitter: TaskFitter, name: str, number: int) -> None:
     if run.data.guarantee is not None:
         run.directory.write_json("privacy.json", run.data.guarantee._asdict())
     settings = dataclasses.asdict(run.config) | {"made_with": provenance.made_with()}
-    site_task_file.write(run.directory, site_task_file.SiteTaskFile(settings, name, number))
+    examples = run.checksums["data"]["examples"]
+    site_task_file.write(
+        run.directory, site_task_file.SiteTaskFile(settings, name, number, examples)
+    )
 
 
-def _evaluate_and_save(fitter: TaskFitter, result: SiteResult, site: int) -> Row:
+def _evaluate(fitter: TaskFitter, result: SiteResult) -> tuple[Variables, Row]:
+    """Returns this site's own model, and the scores of that model and of the consensus model."""
     run, task = fitter.run, fitter.task
     stacked = evaluation_params(fitter.parts.step, result.state), result.state.model_state
     own = jax.tree.map(lambda x: x[0], stacked)
@@ -240,11 +294,20 @@ def _evaluate_and_save(fitter: TaskFitter, result: SiteResult, site: int) -> Row
         own = result.consensus
     row: Row = {"step": result.summary["steps"], "epoch": run.config.epochs}
     row["test_examples"] = task.dataset.test.size
-    row |= _score(fitter, "own", own) | _score(fitter, "consensus", result.consensus)
+    return own, row | _score(fitter, "own", own) | _score(fitter, "consensus", result.consensus)
+
+
+def _save(fitter: TaskFitter, own: Variables, consensus: Variables, row: Row, site: int) -> Row:
+    """Saves the final models and their scores, and adds a personal model if that is requested."""
+    run = fitter.run
     scores = row | _stored_personal_scores(run.directory, row["step"])
     run.directory.write_json("scores.json", scores)
-    site_task_file.write_models(run.directory, own, result.consensus, row)
-    if run.config.personalize:
+    site_task_file.write_models(run.directory, own, consensus, row)
+    # An extension must renew a personal model.
+    is_outdated = (
+        personal.ENTRY not in scores and (run.directory.path / personal_file.NAME).exists()
+    )
+    if run.config.personalize or is_outdated:
         scores = row | _personalize(fitter, own, site, row["step"])
         personal.note_if_memorized(row | {"train_loss": _final_training_loss(run)})
         run.directory.write_json("scores.json", scores)

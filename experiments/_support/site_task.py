@@ -14,7 +14,7 @@ from ccl_jax.runs.storage import site_task_file
 from ccl_jax.sites import tasks as site_tasks
 from ccl_jax.training.progress import Row
 from experiments import train
-from experiments._support import connection_flags, site_batch_flag
+from experiments._support import connection_flags, site_batch_flag, user_code
 
 # Settings that would change the result of a simulation, with the only value that a site supports.
 _FIXED = {"seeds": 1, "on_divergence": "stop"}
@@ -48,9 +48,10 @@ def run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None)
 
     size = site_batch_flag.of_real_site(connecting.get("site_batch_size"))
     directory = Path(config.workdir or "")
+    code = user_code.checksums(f"task {config.task}").values()
     try:
         scores = site_tasks.train(
-            config, given.keys(), names, connecting | {"site_batch_size": size}
+            config, given.keys(), names, connecting | {"site_batch_size": size}, code
         )
     except Stopped as stopped:
         stopped.args = (str(stopped).replace("Repeat the call", "Repeat the command"),)

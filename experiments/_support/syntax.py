@@ -6,17 +6,21 @@ Records store these checksums, so they must be equal in all supported versions o
 
 import ast
 import hashlib
+import threading
 import warnings
 from typing import Any
 
 # These fields follow from a node's position in the tree, or describe only how it was written.
 _IGNORED_FIELDS = ("ctx", "kind", "type_comment", "type_ignores")
 
+# The parser of Python 3.11 fails if several threads use it at once.
+_PARSING = threading.Lock()
+
 
 def parse(source: bytes) -> ast.Module | None:
     """Returns the syntax tree, or None for a compiled module or invalid code."""
     try:
-        with warnings.catch_warnings(action="ignore"):  # Importing the code reports them.
+        with _PARSING, warnings.catch_warnings(action="ignore"):  # Importing the code reports them.
             return ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
         return None

@@ -62,6 +62,7 @@ def site_flags(folder, name):
 
 
 def at_sites(folder, *flags):
+    flags = [*flags, "--trust_peers"]  # The sites are too small for a total to hide them.
     return real_sites.exit_codes_in_threads([[*flags, *site_flags(folder, x)] for x in SIZES])
 
 
@@ -78,7 +79,7 @@ def assert_close(found, wanted):
         "--hparam=proximal=0.1 --hparam=optimizer=adam --lr=0.01",
         "--algorithm=diloco --local_steps=5 --lr=0.01",
         "--algorithm=isolated",
-        "--final_merge --topology=chain --logit_adjustment=1",
+        "--algorithm=qg-dsgdm-n --final_merge --topology=chain --logit_adjustment=1",
     ],
 )
 def test_sites_equal_the_simulation(flags, folder):
@@ -96,7 +97,12 @@ def test_sites_equal_the_simulation(flags, folder):
 
 
 def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
-    flags = ["--task=shapes", "--batch_size=8", "--schedule=constant"]
+    flags = [
+        "--task=shapes",
+        "--batch_size=8",
+        "--schedule=constant",
+        "--algorithm=tree-all-reduce",
+    ]
     assert at_sites(folder, *flags, "--epochs=1") == [0, 0, 0]
     scores = json.loads((folder / "b/scores.json").read_text())
     capsys.readouterr()
@@ -111,9 +117,63 @@ def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
     longer = simulate(folder, *flags, "--epochs=2")
     assert_close(ccl_jax.load_run(folder / "c").consensus, longer.consensus)
 
+    # A restarted script repeats the first command.
+    assert site.main(["site", *flags, "--epochs=1", *site_flags(folder, "b")]) == 0
+    assert f"{scores['consensus_loss']:#.4g}" in capsys.readouterr().out
+    repeated = ccl_jax.load_run(folder / "b")
+    assert (repeated.step, repeated.config.epochs) == (longer.step, 2)
+    assert_close(repeated.consensus, longer.consensus)
+
+
+def write_task(path, test_labels="y[:2]"):
+    path.write_text(
+        "import numpy as np, flax.linen as nn, ccl_jax\n"
+        "@ccl_jax.tasks.register('own', model=nn.Dense(3))\n"
+        "def read(data_dir):\n"
+        "    x, y = np.load(next(data_dir.glob('*.npz'))).values()\n"
+        f"    return ccl_jax.tasks.TaskData((x[2:], y[2:]), (x[:2], {test_labels}))\n"
+    )
+    return f"--extension={path}"
+
+
+@pytest.mark.slow
+def test_a_site_with_other_code_and_settings_is_refused(folder):
+    usual, other = write_task(folder / "task.py"), write_task(folder / "copy.py", "2 - y[:2]")
+    command = [sys.executable, "-m", "experiments.site", "--task=own", "--trust_peers"]
+    with real_sites.Processes(folder) as sites:
+        sites.run("c", [*command, other, "--final_merge", *site_flags(folder, "c")])
+        for name in "ab":
+            sites.run(name, [*command, usual, *site_flags(folder, name)])
+        sites.wait_until(lambda: any("The sites differ" in sites.log(name) for name in SIZES))
+    message = " ".join(" ".join(map(sites.log, SIZES)).split())
+    assert "final_merge is" in message and "the code of the task is not the same" in message
+    assert not list(folder.glob("*/site.json"))
+
+
+def test_a_refused_start_does_not_block_the_corrected_command(folder):
+    flags = ["--task=shapes", "--epochs=1", "--algorithm=sgp"]
+    assert at_sites(folder, *flags, "--min_sites=2") == [2, 2, 2]
+    assert list(folder.glob("*/sum-*.json"))
+    assert at_sites(folder, *flags, "--validation=0.3", "--class_weights=balanced") == [0, 0, 0]
+
+
+def test_a_finished_site_refuses_other_test_examples(folder, capsys):
+    def register(shift):
+        def read_with_test(data_dir):
+            x, y = read(data_dir, lambda values: values).train
+            return ccl_jax.tasks.TaskData((x, y), (x + shift, y))
+
+        ccl_jax.tasks.register("shifted", model=nn.Dense(3))(read_with_test)
+
+    register(1)
+    assert at_sites(folder, "--task=shifted", "--epochs=1") == [0, 0, 0]
+    register(2)
+    assert site.main(["site", "--task=shifted", "--epochs=1", *site_flags(folder, "a")]) == 2
+    assert "examples have changed" in capsys.readouterr().err
+
 
 def test_a_site_personalizes_like_the_simulation_and_without_the_others(folder, capsys):
-    flags = ["--task=shapes", "--epochs=1", "--batch_size=8", "--lr=0.01"]
+    flags = ["--task=shapes", "--epochs=1", "--batch_size=8", "--lr=0.01", "--algorithm=qg-dsgdm-n"]
     simulate(folder, *flags, "--personalize")
     simulation = ccl_jax.load_run(folder / "simulation", personal=True)
     assert at_sites(folder, *flags) == [0, 0, 0]
@@ -134,7 +194,8 @@ def test_a_site_personalizes_like_the_simulation_and_without_the_others(folder, 
     assert site.main(["site", *flags, *site_flags(folder, "a")]) == 0
     assert json.loads((folder / "a/scores.json").read_text()) == scores
     assert at_sites(folder, *flags, "--epochs=2") == [0, 0, 0]
-    assert "personal_loss" not in json.loads((folder / "a/scores.json").read_text())
+    assert ccl_jax.load_run(folder / "a", personal=True).step == 2 * scores["step"]
+    assert "personal_loss" not in json.loads((folder / "b/scores.json").read_text())
 
 
 def test_a_site_notes_that_its_model_has_memorized(folder, capsys):
@@ -194,10 +255,11 @@ def test_four_hospitals_survive_a_killed_site_and_equal_the_simulation(tmp_path)
         shutil.copy(tmp_path / f"data/all/processed.{name}.data", tmp_path / "data" / name)
     real_sites.write_site_file(tmp_path, heart.HOSPITALS)
     flags = ["--task=heart", "--epochs=100", "--lr=0.03", "--checkpoint_every=10"]
+    flags.append("--algorithm=qg-dsgdm-n")
 
     def start(name):
         command = [sys.executable, "-m", "experiments.site", *flags, *site_flags(tmp_path, name)]
-        sites.run(name, [*command, "--patience=inf"])
+        sites.run(name, [*command, "--trust_peers"])
 
     with real_sites.Processes(tmp_path) as sites:
         for name in heart.HOSPITALS:

@@ -321,7 +321,8 @@ def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
     return shared | {
         **fingerprints.versions(),
         **provenance.shared_model(config, 2 if dataset is None else dataset.num_classes),
-        **provenance.extension_checksums(config),
+        # The files may have other names at other sites.
+        "the code of the extensions": sorted(provenance.extension_checksums(config).values()),
     }
 
 
