@@ -265,8 +265,8 @@ def go_on(run: Run) -> dict[str, Any] | None:
     if not run.config.resume:
         return None
     with hosts.together():
-        object_checksums.check_unchanged(run)
         provenance.check_unchanged(run.directory, run.checksums, run.class_counts)
+        object_checksums.check_unchanged(run)
     if (summary := read_result(run.config)) is not None:
         return summary
     if more := more_epochs(run.directory, run.config):

@@ -74,6 +74,17 @@ def test_the_values_by_client_are_those_of_numpy(register, capsys):
     assert "correlation is undefined for 1 of 4 clients (one)" in notes
 
 
+def with_doubled_loss(outputs, targets):
+    losses, metrics = squared_error(outputs, targets)
+    return 2 * losses, metrics
+
+
+def test_a_run_without_a_complete_round_is_refused(register):
+    config = register().replace(algorithm="fedavg", topology="star", hparam=("weighting=samples",))
+    with pytest.raises(ValueError, match="model would be untrained"):
+        ccl_jax.train(config.replace(local_steps=1000), save=False)
+
+
 def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):
     config = register().replace(schedule="constant", steps_per_epoch=3, epochs=4, eval_every=1)
     config = config.replace(lr=0.01)
@@ -85,8 +96,11 @@ def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):
 
     data = make_data()
     register(data._replace(train=(2 * data.train[0], data.train[1])))
-    with pytest.raises(ValueError, match="input files have changed"):
+    with pytest.raises(ValueError, match="inputs have changed"):
         ccl_jax.train(config.replace(resume=True, epochs=5))
+    register(loss_fn=with_doubled_loss)
+    with pytest.raises(ValueError, match="another model or loss"):
+        ccl_jax.train(config.replace(resume=True))
 
     register("Reading these data would fail.")
     chex.assert_trees_all_equal(ccl_jax.load_run(tmp_path).consensus, whole.consensus)

@@ -1,4 +1,4 @@
-"""Checksums of the model, optimizer and schedule that `train` was given as Python objects.
+"""Checksums of a task's model and loss, and of the Python objects that `train` was given.
 
 The objects cannot be stored, so a resumed run compares the operations and constants that they trace.
 """
@@ -12,10 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax import jaxprs, lowering, models
+from ccl_jax import jaxprs, lowering, models, trees
 from ccl_jax._library.parameters import Layout
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation._run import Run
+from ccl_jax.runs.preparation.task_model import PreparedTask
+from ccl_jax.training import custom_loss
 
 PyTree = Any
 
@@ -28,6 +30,8 @@ def of(run: Run) -> dict[str, dict[str, str]]:
     objects, checksums = run.objects, {}
     if objects.schedule is not None:
         checksums["schedule"] = _checksum(objects.schedule, jax.ShapeDtypeStruct((), jnp.int32))
+    if run.task is not None:
+        checksums["model or loss"] = _of_task(run.task, run.data.padded_batch_size)
     if objects.model is not None or objects.optimizer is not None:
         model, variables, inputs = run.workload.model_to_trace()
         if objects.model is not None:
@@ -50,6 +54,19 @@ def check_unchanged(run: Run) -> None:
             f"{run.directory.path} was started with another {' and another '.join(changed)}. Pass "
             "the original, or start a new run from its model with --init_from."
         )
+
+
+def _of_task(task: PreparedTask, batch_size: int) -> str:
+    batch = task.dataset.train.batch(np.zeros((1, batch_size), int))
+    mask = np.ones((1, batch_size), bool) if batch.mask is None else batch.mask
+    loss_fn = task.definition.loss_fn
+
+    def losses(variables: PyTree, inputs: PyTree, targets: PyTree, mask: jax.Array) -> PyTree:
+        outputs = task.initial.model.forward(variables, inputs)
+        return outputs if loss_fn is None else custom_loss.call(loss_fn, outputs, targets, mask)[0]
+
+    shapes = trees.shapes_of_one((batch.inputs, batch.labels, mask))
+    return _checksum(losses, task.initial.variables, *shapes)
 
 
 def _first_update(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
