@@ -27,7 +27,7 @@ class Comparison(NamedTuple):
     @property
     def verdict(self) -> str:
         """What the interval of the difference allows one to say."""
-        verdict, (_, _, low, high) = self.difference.verdict, self.difference
+        verdict, low, high = self.difference.verdict, self.difference.low, self.difference.high
         if verdict == NO_DIFFERENCE and max(-low, high) > NEGLIGIBLE:
             return CANNOT_TELL
         return {"higher": BETTER_TOGETHER, "lower": BETTER_ALONE}.get(verdict, verdict)
