@@ -12,6 +12,7 @@ from absl import flags
 
 from ccl_jax import algorithms, launcher, settings
 from ccl_jax.devices import hosts
+from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import preparation, trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -99,7 +100,13 @@ def _merge(
             layer = layer._replace(settings={**layer.settings, "hparam": ()})
         layers.insert(0, layer)
     given = frozenset(name for layer in layers for name in layer.settings)
-    if defaults.replace(**resolver.resolve(layers).settings).has_own_data:
+    config = defaults.replace(**resolver.resolve(layers).settings)
+    # Clipping shrinks private gradients, which therefore keep the higher rate.
+    is_open = "lr" not in given and not config.resume and config.dp_epsilon is None
+    if is_open and pretrained.source_of(config.model) and not pretrained.source_of(defaults.model):
+        rate = {"lr": finetuning.learning_rate(config.train)}
+        layers.append(Layer("the default for a pretrained model", rate))
+    if config.has_own_data:
         adapted: dict[str, Any] = {} if "batch_size" in given else {"batch_size": 0}
         if "train_samples" not in passed | saved:  # A preset's number is for its own dataset.
             adapted["train_samples"] = None

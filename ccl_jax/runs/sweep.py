@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from ccl_jax import _messages, plots
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import personal, pool, signals, trainer
+from ccl_jax.runs import pool, signals, trainer
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
@@ -185,9 +185,6 @@ def train_all(
         permissions.protect(workdir.path, folders)
 
     def train(own: Config) -> Result:
-        summary = trainer.read_result(own)
-        if summary is not None and not personal.is_pending(own, summary):
-            return summary
         with hosts.together():
             run = build(own, read())
         notes = tuple(note for note in run.data.notes if note not in said)

@@ -77,3 +77,15 @@ def test_a_finished_run_returns_its_result_only_for_the_same_images(begun, capsy
     assert "another set of inputs" in capsys.readouterr().err
     assert resume() == 0
     assert "has already finished" in capsys.readouterr().err
+
+
+def test_finished_seeds_return_their_results_only_for_the_same_images(tmp_path, capsys):
+    def train(images, *flags):
+        arrays = {"train_images": images, "train_labels": LABELS, "users": USERS}
+        np.savez(tmp_path / "set.npz", **arrays, test_images=IMAGES[:8], test_labels=LABELS[:8])
+        places = (f"--data_dir={tmp_path}/set.npz", f"--workdir={tmp_path}/run")
+        return tiny_main.main(["x", *FLAGS, *QUIET, *places, "--epochs=1", "--seeds=2", *flags])
+
+    assert train(IMAGES) == train(IMAGES, "--resume") == 0
+    assert train(IMAGES ^ 1, "--resume") == 2
+    assert "another set of inputs" in capsys.readouterr().err

@@ -5,6 +5,7 @@ import pytest
 from ccl_jax import algorithms
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import known_problems, make_topology, prepare
+from experiments import cifar10, cli
 
 
 @pytest.mark.parametrize(
@@ -147,3 +148,10 @@ def test_an_agent_whose_data_count_more_is_said(chosen, said):
 def test_problems_of_agents_with_different_data(chosen, remedy):
     notes = known_problems.of_agents(prepare(Config(**{"agents": 8, "alpha": 0.01} | chosen)))
     assert [remedy in note for note in notes] == ([True] if remedy else [])
+
+
+@pytest.mark.parametrize(("flags", "lr"), [((), 0.001), (("--lr=0.1",), 0.1)])
+def test_a_command_fine_tunes_at_a_rate_that_keeps_the_features(flags, lr):
+    rates, argv = [], ["cifar10", "--model=hub:a/b", "--train=lora:8:1", *flags]
+    assert cli.run_main(lambda config, _: rates.append(config.lr), cifar10.DEFAULTS, "", argv) == 0
+    assert rates == [lr]
