@@ -62,7 +62,7 @@ def test_markdown_has_a_table_and_a_caption_for_each_metric(folder):
     )
     header, _, first, second, _ = table.splitlines()
     assert header.startswith("| method | ring_16, α 0.1 | ring_16, α 1 | ring & 24, α 0.1 |")
-    assert first == f"| {LABELS[0]} |" + 4 * " 81.01 ± 1.01 | 81.10 ± 1.10 |"
+    assert first == r"| [plain]\_1 & 50% |" + 4 * " 81.01 ± 1.01 | 81.10 ± 1.10 |"
     assert r"\<a\|b>" in second and second.endswith("| – | – |")
     assert caption == (
         "Consensus accuracy (%) on all test images of digits: mean ± standard deviation over 3 seeds "
