@@ -82,7 +82,7 @@ def with_doubled_loss(outputs, targets):
 def test_a_run_without_a_complete_round_is_refused(register):
     config = register().replace(algorithm="fedavg", topology="star", hparam=("weighting=samples",))
     with pytest.raises(ValueError, match="model would be untrained"):
-        ccl_jax.train(config.replace(local_steps=1000), save=False)
+        ccl_jax.prepare(config.replace(local_steps=1000))
 
 
 def test_a_run_resumes_exactly_and_loads_without_its_data(register, tmp_path):

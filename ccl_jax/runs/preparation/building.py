@@ -149,6 +149,7 @@ def build_with_objects(
     if identity := kind.identity(config, dataset.num_classes):
         checksums["pretrained"] = identity
     algorithm, data = _small_agents.make_algorithm(config, objects, data, steps)
+    _check_one_round(config, algorithm, steps)
     run = Run(
         config,
         directory,
@@ -223,6 +224,7 @@ def _build_task(
     if config.final_merge:
         make_merge(network.topology, plan, network.speeds)  # Raises where models cannot be merged.
     algorithm, data = _small_agents.make_algorithm(config, objects, data, steps)
+    _check_one_round(config, algorithm, steps)
     parts = (algorithm, network, objective, schedule)
     return Run(
         config=config,
@@ -248,6 +250,16 @@ def _check_length(config: Config, steps: int) -> None:
         raise ValueError(
             f"epochs is {config.epochs}, and an epoch has {steps} steps; it must be at most "
             f"{(2**31 - 1) // steps}"
+        )
+
+
+def _check_one_round(config: Config, algorithm: algorithms.Algorithm, steps: int) -> None:
+    """A server's model changes only at the end of a round. A time budget always ends with one."""
+    is_short = config.budget_seconds is None and steps * config.epochs < config.local_steps
+    if is_short and algorithms.has_server_model(algorithm) and not config.resume:
+        raise ValueError(
+            f"The run's {steps * config.epochs:,} steps do not complete a round of {config.algorithm}, "
+            "so its model would be untrained. Lower --local_steps, or raise --epochs."
         )
 
 

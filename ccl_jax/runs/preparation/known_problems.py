@@ -65,11 +65,6 @@ def _of_server_model(run: Run, state: TrainState) -> Iterator[str]:
     if not hasattr(state.algorithm, "server"):
         return
     local_steps = run.config.local_steps
-    if run.steps < local_steps and not run.config.resume:
-        raise ValueError(
-            f"The run has {run.steps:,} steps, which do not complete a round of {local_steps:,}, so its "
-            "model would be untrained. Lower --local_steps, or raise --epochs."
-        )
     if unused := run.steps % local_steps:
         yield (
             f"The last {unused:,} of {run.steps:,} steps do not complete a round of {local_steps:,}, so "
