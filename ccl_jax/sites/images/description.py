@@ -458,9 +458,8 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
     def percentages(ending: str, consensus: str) -> list[str]:
         names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
         # Earlier releases have no balanced accuracy, and an absent or private site has no result.
-        return [
-            "" if summary.get(name) is None else f"{100 * summary[name]:.2f}%" for name in names
-        ]
+        values = np.array([summary.get(name) for name in names], float)
+        return ["" if np.isnan(value) else f"{100 * value:.2f}%" for value in values]
 
     rows = [
         (site.name, f"{site.tests:,}", *percentages(f"site_{k}", f"consensus_accuracy_site_{k}"))
