@@ -75,6 +75,7 @@ def assert_same_run(simulated: Path, real: Path, names: str) -> None:
     together, rows = Checkpoints(simulated / "checkpoints"), RunDirectory(simulated).read_metrics()
     step = together.choose("last")
     arrays = together.arrays(step)
+    is_masked = RunDirectory(simulated).read_json("config.json")["secure_sums"]
     for number, name in enumerate(names):
         own = Checkpoints(real / name / "checkpoints").arrays(step)
         assert own.keys() == arrays.keys()
@@ -86,6 +87,9 @@ def assert_same_run(simulated: Path, real: Path, names: str) -> None:
             # Real sites compute the consensus model only at the end.
             prefixes = ("local_", "consensus_") if wanted is rows[-1] else "local_"
             compared = [key for key in wanted if key.startswith(prefixes)]
+            if is_masked:  # The scores stay at their site.
+                compared = [key for key in compared if key.endswith(f"_site_{number}")]
+            assert compared
             assert {key: found[key] for key in compared} == {key: wanted[key] for key in compared}
 
 
