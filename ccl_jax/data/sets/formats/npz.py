@@ -44,15 +44,14 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None, by_group: bool 
             raise ValueError(
                 f"it is missing {', '.join(missing)}; its arrays are {', '.join(file.files)}"
             )
-        _check_headers(file, train, test)
+        of_groups = _find_groups(file.files, test[0] if test else None) if by_group else []
+        _check_headers(file, train, test, others=of_groups)
         images, labels = (
             {f"{path}: {name}": arrays.composed(file[name]) for name in kind if name}
             for kind in zip(train, test or (None, None), strict=True)
         )
         names = _class_names(file) or names
         users = arrays.composed(file["users"]) if "users" in file else None
-        of_groups = _find_groups(file.files, test[0] if test else None) if by_group else []
-        limits.check_npz(file.zip, *of_groups)
         groups = {f"{path}: {name}": arrays.composed(file[name]) for name in of_groups}
         others = {*train, *test, *of_groups, "class_names", "users"}
         unused = tuple(name for name in file.files if name not in others)
@@ -84,10 +83,13 @@ def _noun(name: str) -> str:
     return re.sub(r"train|test|valid(ation)?|val|[\W_]", "", name.lower()).removesuffix("s")
 
 
-def _check_headers(file: np.lib.npyio.NpzFile, *pairs: Sequence[str | None]) -> None:
+def _check_headers(
+    file: np.lib.npyio.NpzFile, *pairs: Sequence[str | None], others: Sequence[str] = ()
+) -> None:
     """Checks the sizes of pairs of images and labels, before any of them is allocated."""
     names = [name for pair in pairs for name in pair if name]
-    shapes = limits.check_npz(file.zip, *names, "class_names", "users")
+    assert file.zip is not None
+    shapes = limits.check_npz(file.zip, *names, *others, "class_names", "users")
     for images_name, labels_name in filter(None, pairs):
         images, labels = (shapes.get(name or "", ()) for name in (images_name, labels_name))
         is_large = max(math.prod(images), math.prod(labels)) > _SMALL_ARRAY_SIZE
