@@ -50,7 +50,7 @@ def _client_examples(runs: Sequence[Record], quantity: Quantity) -> float | None
 
 
 def _client_sizes(runs: Sequence[Record]) -> list[int]:
-    clients = next((run["clients"] for run in runs if "clients" in run), {})
+    clients: Record = next((run["clients"] for run in runs if "clients" in run), {})
     return [client["test_examples"] for client in clients.values() if client["test_examples"]]
 
 

@@ -33,7 +33,7 @@ CANNOT_AFFECT_RESULTS = {
 
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Config)])
 def test_every_setting_gives_a_new_run_or_is_listed(name):
-    changed = copy.copy(Config())
+    changed = copy.copy(Config(weights="uniform"))
     object.__setattr__(changed, name, "another value")
     is_listed = name in " ".join(CANNOT_AFFECT_RESULTS.values()).split()
     assert (run_identity.identity(changed) == run_identity.identity(Config())) == is_listed
@@ -94,7 +94,8 @@ def test_graphs_initial_models_and_further_domains_are_inputs(tmp_path):
 
 def test_a_changing_graph_from_a_file_keeps_the_checksum_of_stored_records(tmp_path):
     (tmp_path / "graph.txt").write_text("0 1\n1 2\n")
-    config = Config(agents=3, topology=f"alternating:ring+file:{tmp_path}/graph.txt")
+    topology = f"alternating:ring+file:{tmp_path}/graph.txt"
+    config = Config(agents=3, topology=topology, weights="uniform")
     ring = [[0.333333] * 3] * 3
     chain = [[0.5, 0.5, 0.0], [0.333333] * 3, [0.0, 0.5, 0.5]]
     assert inputs._graph(config) == {"edges and weights": inputs.digest([ring, chain])}
