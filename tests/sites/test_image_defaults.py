@@ -4,12 +4,14 @@ import json
 import shutil
 
 import jax
+import networkx as nx
 import numpy as np
 import pytest
 
 import ccl_jax
 from ccl_jax.data.partition import Partition
 from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.images import description, initial_classifier, site_runs
 from ccl_jax.training import ridge
@@ -98,11 +100,12 @@ def test_classes_of_which_other_sites_have_few_images_are_left_out(counts, trust
     assert chosen.tolist() == expected
 
 
-def test_the_initial_classifier_counts_images_and_ignores_those_of_rare_classes():
-    # The last site has five images of class 2, each in eight views.
-    by_site = [np.repeat([0, 1], 8), np.repeat([0, 1], 8), np.repeat([0, 1, 2], [8, 8, 5])]
+@pytest.mark.parametrize("exchange", [None, InMemory(nx.path_graph(4), True)])
+def test_the_initial_classifier_counts_images_and_ignores_those_of_rare_classes(exchange):
+    # The last site has only five images of class 2. Every image has eight views.
+    by_site = [*[np.repeat([0, 1], 8)] * 3, np.repeat(2, 5)]
     every = tuple(description.Site("", (), len(own), tests=0, agents=1) for own in by_site)
-    sites = description.Sites(every, here=(0, 1, 2), is_masked=True)
+    sites = description.Sites(every, here=(0, 1, 2, 3), exchange=exchange, is_masked=True)
     labels = np.repeat(np.concatenate(by_site), 8)
     features = np.random.default_rng(0).normal(size=(len(labels), 4)) + np.eye(4)[labels]
     kernel, bias = sites.fit_classifier(features, labels, 3)
@@ -148,3 +151,16 @@ def test_balanced_weights_come_from_a_masked_sum_and_survive_a_restart(
         real.variables(0),
         simulated.variables(1),
     )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("promotion_in_threads")
+def test_sites_that_share_their_scores_keep_their_masks(digits, tmp_path):
+    pytest.importorskip("dp_accounting")
+    data, flags = digits("abc"), ("--dp_epsilon=3", "--dp_share_scores", "--epochs=1")
+    real_sites.write_site_file(tmp_path, "abc")
+    own = [real_sites.trusting_flags_of(name, data, tmp_path) for name in "abc"]
+    real_sites.run_in_threads([[*digits_of_sites.COMMON, *flags, *each] for each in own])
+    a, b = (RunDirectory(tmp_path / name) for name in "ab")
+    assert a.settings()["secure_sums"]
+    assert 0 <= a.summary()["local_accuracy_site_1"] == b.summary()["local_accuracy_site_1"]
