@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import threading
+import tomllib
 from unittest import mock
 
 import numpy as np
@@ -76,7 +77,7 @@ def test_identities_outlive_a_change_of_defaults():
     assert study.defaults.eval_every == 2 and record["settings"]["eval_every"] == 2
     for name in catalogue.names():
         for data in catalogue.datasets(name):
-            table = catalogue.tomllib.loads((catalogue.FOLDER / f"{name}.toml").read_text())
+            table = tomllib.loads((catalogue.FOLDER / f"{name}.toml").read_text())
             given = table.get("settings", {}) | table["data"][data].get("settings", {})
             assert "eval_every" in given, (name, data)
     # As of the first runs, which had other defaults.
