@@ -108,7 +108,7 @@ class Sites(DataLocation):
         """The agents of the sites in this process."""
         return np.flatnonzero(np.isin(self.of_agents, self.here))
 
-    def shard_sizes(self, held: partition.Partition) -> floor.ShardSizes:
+    def shard_sizes(self, held: partition.Partition) -> list[list[int]]:
         """Returns, for each site, the number of training images of each of its agents."""
         return [held.sizes[self.of_agents == site].tolist() for site in range(len(self.all))]
 
