@@ -31,12 +31,19 @@ CANNOT_AFFECT_RESULTS = {
 }
 
 
+def replace_unchecked(config, **changes):
+    changed = copy.copy(config)
+    vars(changed).update(changes)
+    return changed
+
+
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Config)])
-def test_every_setting_gives_a_new_run_or_is_listed(name):
-    changed = copy.copy(Config(weights="uniform"))
-    object.__setattr__(changed, name, "another value")
+def test_every_setting_gives_a_new_run_or_is_listed(name, monkeypatch):
+    monkeypatch.setattr(Config, "replace", replace_unchecked)
+    config = Config(dp_epsilon=1.0, dp_secret=False)
+    changed = config.replace(**{name: "another value"})
     is_listed = name in " ".join(CANNOT_AFFECT_RESULTS.values()).split()
-    assert (run_identity.identity(changed) == run_identity.identity(Config())) == is_listed
+    assert (run_identity.identity(changed) == run_identity.identity(config)) == is_listed
 
 
 def measure(config):
