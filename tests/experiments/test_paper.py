@@ -118,6 +118,7 @@ def outcome_with_effects(row, effects, seeds=()):
         if job.config.seed in gains and job.method in ("CCL", "QG-DSGDm-N"):
             gain = gains[job.config.seed] if job.method == "CCL" else 0
             record = {"id": job.identity, "seed": job.config.seed, "classes": 10}
+            record["independent_test_examples"] = 10**60  # Intervals then depend only on the seeds.
             record["status"] = "diverged" if gain is None else "done"
             record["summary"] = dict.fromkeys(study.metrics, 0.5 + (gain or 0) / 100)
             runs.append((job, record))
@@ -142,7 +143,7 @@ def test_the_verdict_treats_seeds_as_its_samples_and_counts_each_run_once():
     # The diverged run counts as 10%, which is 40 points below its baseline.
     by_seed = np.array([1 + 0 + 2, 2 - 40 + 2, 6 + 3 + 0]) / 3 / 100
     interval = stats.ttest_1samp(by_seed, 0).confidence_interval()
-    assert difference == pytest.approx((3, by_seed.mean(), *interval))
+    assert difference[:4] == pytest.approx((3, by_seed.mean(), *interval))
     # The two tables have 8 and 5 grid points, of which they share the rings of 16 and 32.
     assert counts == [3, 8, 1]
     one_seed = outcome_with_effects("cifar100", {"alpha 0.1": {123: 30}}, seeds=[123])
