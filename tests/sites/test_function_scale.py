@@ -119,7 +119,7 @@ def test_a_run_from_a_whole_state_saves_a_whole_model_and_accepts_other_sites(fo
 @pytest.mark.filterwarnings("ignore:all-reduce weights")
 def test_exact_averages_need_only_the_last_exchange_in_the_logs(name, folder, monkeypatch):
     monkeypatch.setattr(protocols, "_SHORT_LOG_BYTES", 0)
-    program = classifier(name)
+    program = classifier(name, secure_sums=False)  # With masks, no step is repeated from logs.
 
     def run(site):
         if site == "a":

@@ -33,7 +33,7 @@ def train(folder, name, cause, site_batch_size=BATCH_SIZE, algorithm="tree-all-r
 
     chain = ccl_jax.graphs.make("chain", 3)
     _, step = ccl_jax.make_train_step(
-        model, chain, algorithm, learning_rate=0.01, loss_fn=optax.squared_error
+        model, chain, algorithm, learning_rate=0.01, loss_fn=optax.squared_error, secure_sums=False
     )
     ccl_jax.train_at_site(
         step,
