@@ -23,7 +23,6 @@ from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import secure_sums
 from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.sums import Sums
-from experiments import site
 from tests.sites.test_real_sites import summary_of, with_network
 from tests.sites.test_sums import GRAPHS, Clocked
 from tests.support import digits_of_sites, real_sites
@@ -313,7 +312,7 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
 
 def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received, digits, tmp_path):
     flags = with_network(["--train=last:1", "--model=hub:NETWORK"], tmp_path)
-    flags += ["--algorithm=tree-all-reduce", "--epochs=1", "--batch_size=32"]
+    flags += ["--algorithm=tree-all-reduce", "--epochs=1"]
     data, secure = digits("abc"), [*flags, "--secure_sums"]
     assert digits_of_sites.simulate(data, tmp_path / "plain", *flags, "--nosecure_sums") == 0
     assert digits_of_sites.simulate(data, tmp_path / "simulated", *secure) == 0
@@ -337,10 +336,10 @@ def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received,
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"algorithm": "qg-dsgdm-n"}, "requires the algorithm tree-all-reduce"),
-        ({"algorithm": "all-reduce"}, "requires the algorithm tree-all-reduce"),
-        ({"topology": ccl_jax.graphs.make("ring", 2)}, "at least 3 sites"),
-        ({"compression": "int8"}, "cannot be combined with .compression"),
+        ({"algorithm": "qg-dsgdm-n"}, "use the algorithm tree-all-reduce"),
+        ({"algorithm": "all-reduce"}, "use the algorithm tree-all-reduce"),
+        ({"topology": ccl_jax.graphs.make("ring", 2)}, "fewer than 3 sites"),
+        ({"compression": "int8"}, "impossible with .compression"),
         ({"lambda_m": 0.1}, "feature loss"),
         ({"gossip_batch_stats": True}, "gossip_batch_stats"),
     ],
@@ -363,11 +362,9 @@ def test_a_state_that_cannot_be_averaged_is_refused():
         step(init(START, x[0], {"hash": np.uint32(0)}), (x, x[..., 0]))
 
 
-def test_the_command_refuses_a_setting_that_would_reveal_a_site(digits, tmp_path, capsys):
-    real_sites.write_site_file(tmp_path, "abc")
-    flags = [*digits_of_sites.COMMON, *real_sites.flags_of("a", digits("abc"), tmp_path)]
-    assert site.main(["site", *flags, "--min_sites=2"]) == 2
-    assert "at least 3 sites must remain" in capsys.readouterr().err
+def test_a_total_of_two_remaining_sites_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="To continue, remove `min_sites`"):
+        train(tmp_path, make_step(secure=None)[1], min_sites=2)
 
 
 def test_a_masked_run_cannot_be_resumed_without_masks(tmp_path):
