@@ -215,9 +215,9 @@ def test_sites_send_the_counted_bytes_of_a_sum(name):
     sent = []
 
     class Counting(InMemory):
-        def send(self, name, outgoing):
+        def send(self, name, outgoing, *protection):
             sent.extend(len(format.encode(x)) for format, x in outgoing.values())
-            return super().send(name, outgoing)
+            return super().send(name, outgoing, *protection)
 
     x = np.stack(gradients(np.random.default_rng(0), 3, (10, 128)), axis=1)
     leaves = [HEADS["empty"], x]

@@ -96,7 +96,7 @@ def test_a_site_that_repeats_its_steps_requests_a_stop_that_the_others_can_follo
     folder, monkeypatch
 ):
     monkeypatch.setattr(Neighbors, "announce_checkpoint", lambda *_: None)  # The logs stay whole.
-    program = classifier()
+    program = classifier(secure_sums=False)  # With masks, no step is repeated from logs.
 
     def run(site):
         if site != "a":

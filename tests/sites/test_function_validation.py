@@ -147,9 +147,9 @@ def test_a_non_finite_score_names_its_site_and_is_no_plateau(folder):
     program, data = classifier(secure_sums=False), HELD_OUT | {"c": (np.nan * X[:2], Y[:2])}
     summary, *_ = at_all_sites(lambda x: stopping_early(program, folder, x, validation=data[x]))
     assert (summary["steps"], summary["end_reason"]) == (30, "steps")
-    assert summary["validation"]["non_finite"] == {"c": ["loss"]}
+    assert summary["validation"]["non_finite"] == {"c": ["accuracy", "loss"]}
     assert summary["best_validation"]["step"] == 2
-    assert "scores at c are not finite: loss" in (folder / "a/site.log").read_text()
+    assert "scores at c are not finite: accuracy, loss" in (folder / "a/site.log").read_text()
 
 
 @slow

@@ -39,7 +39,7 @@ class Queues(Exchange):
     def is_connected(self, edge):
         return edge[1] not in self._absent
 
-    def send(self, name, outgoing):
+    def send(self, name, outgoing, *protection):
         self.rounds += 1
         number = self.rounds
         for edge, (format, value) in outgoing.items():

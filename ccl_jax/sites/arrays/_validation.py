@@ -151,11 +151,11 @@ class Validation:
 
     def summary(self, step: int) -> dict[str, Any]:
         """Returns the entries of summary.json on the last and the best validation."""
-        best = self._saved_best()
-        return {
-            "validation": _step_logs.drop_rows_after(self._directory.path / VALIDATION_FILE, step),
-            "best_validation": best and self._describe(best),
-        }
+        path, best = self._directory.path / VALIDATION_FILE, self._saved_best()
+        last, shown = _step_logs.drop_rows_after(path, step), best and self._describe(best)
+        if shown and self._exchange.is_secure:  # Only the log has this site's own scores.
+            shown["local"] = _step_logs.row_of(path, shown["step"]).get("local")
+        return {"validation": last, "best_validation": shown}
 
     @property
     def _sharing(self) -> Sharing | OldSharing:
