@@ -7,9 +7,6 @@ import numpy as np
 
 BALANCED = "balanced"
 
-CLASS_WEIGHTS = "class_weights"
-"""The entry of `TrainState.kept` with weights that real sites have computed, `[agents, classes]`."""
-
 
 def class_weights(
     setting: str | None, class_names: Sequence[str], class_counts: np.ndarray

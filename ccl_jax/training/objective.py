@@ -17,6 +17,9 @@ from ccl_jax.settings import METHOD, check, in_group, listed
 # The losses of the paper, which have settings of their own.
 LAMBDAS = {"model_variant": "lambda_m", "data_variant": "lambda_d"}
 
+CLASS_WEIGHTS = "class_weights"
+"""The entry of `TrainState.kept` with weights that real sites have computed, `[agents, classes]`."""
+
 setting = in_group(METHOD)
 
 

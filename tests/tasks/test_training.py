@@ -288,7 +288,7 @@ MALFORMED = {
     "metric mine has no function": _metric(None),
     "returns an array": _metric(lambda outputs, targets: targets),
     "loss of the untrained model is nan": {"loss_fn": lambda _, y: y * np.nan, "metrics": ()},
-    "ignores the label -1": {"loss_fn": None, "metrics": ()}
+    "are -1 and 1": {"model": nn.Dense(2), "loss_fn": None, "metrics": ()}
     | {"data": tasks.TaskData((np.ones((20, 3)), np.arange(20) % 2 * 2 - 1))},
 }
 

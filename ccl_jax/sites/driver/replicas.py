@@ -18,7 +18,6 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax.algorithms.diloco import DilocoState
-from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.network import CustomCompressor
 from ccl_jax.network.traffic import message_bytes
 from ccl_jax.privacy.centring import CENTRE
@@ -28,6 +27,7 @@ from ccl_jax.sites.driver.group import Group, Offer
 from ccl_jax.sites.driver.step.exchange import Exchange, Tree
 from ccl_jax.sites.driver.step.sums import Attachment
 from ccl_jax.sites.driver.task import Task
+from ccl_jax.training.objective import CLASS_WEIGHTS
 from ccl_jax.training.step import TrainState
 
 PyTree = Any

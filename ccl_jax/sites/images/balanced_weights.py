@@ -12,10 +12,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax.data.class_weights import BALANCED, CLASS_WEIGHTS, class_weights
+from ccl_jax.data.class_weights import BALANCED, class_weights
 from ccl_jax.runs.preparation import Run
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
+from ccl_jax.training.objective import CLASS_WEIGHTS
 from ccl_jax.training.step import TrainState
 
 

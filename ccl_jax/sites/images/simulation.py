@@ -12,7 +12,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.network import Network, Traffic
@@ -28,6 +27,7 @@ from ccl_jax.sites.driver.step.site_step import Program, SiteStep
 from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
 from ccl_jax.sites.images.description import Sites
 from ccl_jax.training import gradient_noise, loop, merge, programs
+from ccl_jax.training.objective import CLASS_WEIGHTS
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.step import StepMetrics, TrainState, skip_non_finite
 

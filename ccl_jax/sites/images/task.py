@@ -15,7 +15,6 @@ import jax
 import numpy as np
 
 from ccl_jax import algorithms, privacy, training, trees
-from ccl_jax.data.class_weights import CLASS_WEIGHTS
 from ccl_jax.devices import hosts
 from ccl_jax.losses import Batch
 from ccl_jax.models.finetuning import FineTuned
@@ -33,6 +32,7 @@ from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
 from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
 from ccl_jax.sites.images.simulation import Training
 from ccl_jax.training import divergence, loop
+from ccl_jax.training.objective import CLASS_WEIGHTS
 from ccl_jax.training.progress import Progress, Row, Totals
 from ccl_jax.training.step import StepMetrics, TrainState
 

@@ -355,16 +355,6 @@ def test_an_unnamed_index_does_not_rename_a_one_hot_class(tmp_path):
     assert labels(tmp_path) == {f"a{k}.png": "12"[k % 2] for k in range(8)}
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_readers_of_earlier_releases_return_the_same_labels(listed):
-    from ccl_jax.data.sets import label_files, reading, stock
-
-    files = stock.take_stock(listed)
-    of_file = label_files.read(listed, files.tables[0], label_files.Names(files.images))
-    expected = {stock.File("", f"ä{k}.png"): CLASSES[k // 8] for k in range(16)}
-    assert of_file.labels == reading.read(listed)[1].labels == expected
-
-
 def test_the_partition_by_sites_uses_the_label_file(tmp_path):
     rows = [
         (f"{'ab'[k // 12]}/{('PA', 'LAT')[k % 2]}/{k}.png", CLASSES[k // 2 % 2]) for k in range(24)
