@@ -64,7 +64,7 @@ class Config(
       lambda_d: The weight of CCL's data-variant loss.
       logit_adjustment: The strength τ of logit adjustment for skewed labels; 0 disables it.
       model: The name of a registered model, or "hub:NAME" for a pretrained one.
-      lr: The peak learning rate.
+      lr: The peak learning rate. If it is omitted, a pretrained model gets a rate that suits `train`.
       schedule: The name of the learning-rate schedule.
       batch_size: The number of samples per step of the largest agent.
       epochs: The number of epochs.

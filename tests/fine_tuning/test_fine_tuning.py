@@ -1,5 +1,6 @@
 """Fine-tuning: agents train a part of a pretrained network, and share the rest."""
 
+import dataclasses
 import hashlib
 import json
 from pathlib import Path
@@ -18,7 +19,8 @@ from ccl_jax.fine_tuning import backbones
 from ccl_jax.models import hub
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs.preparation import check_settings, prepare
+from ccl_jax.runs.directory import RunDirectory
+from ccl_jax.runs.preparation import check_directory, check_settings, prepare
 from ccl_jax.runs.trainer import notes
 from experiments import cli, solar
 from tests.support import saved_run
@@ -163,7 +165,7 @@ def test_image_files_are_read_in_the_size_of_the_network(config, tmp_path):
         for k in range(10):
             Image.new("L", (30, 30), 20 * k).save(tmp_path / name / f"{k}.png")
     folder = {"dataset": "folder", "data_dir": str(tmp_path), "train_samples": None}
-    settings = config.replace(**folder, train="head", batch_size=4)
+    settings = config.replace(**folder, train="head", lr=0.1, batch_size=4)
     assert prepare(settings.replace(workdir=str(tmp_path / "a"))).dataset.image_shape[:2] == (8, 8)
     larger = prepare(settings.replace(image_size=16, workdir=str(tmp_path / "b")))
     assert larger.dataset.image_shape[:2] == (16, 16)
@@ -213,3 +215,12 @@ def test_the_backbone_runs_once_for_all_agents(config, tmp_path, monkeypatch):
     run.logits_of_all_agents(np.zeros((50, 8, 8, 1), np.uint8))
     jax.effects_barrier()
     assert sum(passes) == 50
+
+
+def test_the_default_rate_keeps_the_features_and_a_stored_run_keeps_its_rate(config, tmp_path):
+    config = config.replace(train="lora:2:1", workdir=str(tmp_path))
+    assert prepare(config).config.lr == 0.001
+    explicit = prepare(config.replace(lr=0.1)).config
+    assert explicit.lr == 0.1
+    (tmp_path / "config.json").write_text(json.dumps(dataclasses.asdict(explicit)))
+    assert check_directory(config.replace(resume=True), RunDirectory(tmp_path)).lr == 0.1

@@ -11,7 +11,13 @@ known_problems              warnings about settings that train badly
 
 from ccl_jax.runs.preparation._defaults import with_gossip_defaults
 from ccl_jax.runs.preparation._speeds import may_name_clients
-from ccl_jax.runs.preparation._workdir import as_begun, check_directory, more_epochs, new_workdir
+from ccl_jax.runs.preparation._workdir import (
+    as_begun,
+    check_directory,
+    more_epochs,
+    needs_fine_tuning_rate,
+    new_workdir,
+)
 from ccl_jax.runs.preparation.building import (
     Run,
     build,

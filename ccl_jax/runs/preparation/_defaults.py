@@ -1,10 +1,12 @@
-"""Chooses the mixing weights and the gossip rate of a run whose settings leave them open."""
+"""Chooses the learning rate, mixing weights and gossip rate of a run whose settings leave them open."""
 
 from ccl_jax import algorithms, graphs
 from ccl_jax.graphs.topology import Topology
+from ccl_jax.models import finetuning
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.preparation import _choices
+from ccl_jax.runs.preparation._workdir import needs_fine_tuning_rate
 from ccl_jax.runs.preparation.python_objects import Objects, weights_for
 from ccl_jax.settings import AUTO
 from ccl_jax.training import default_rate, known_problems
@@ -18,6 +20,8 @@ def complete(config: Config, directory: RunDirectory, objects: Objects) -> Confi
     if config.resume and (directory.path / "config.json").exists():
         return config
     _check_data_dir(config)
+    if needs_fine_tuning_rate(config) and objects.schedule is None:
+        config = config.replace(lr=finetuning.learning_rate(config.train))
     if not (method := algorithms.get(config.algorithm)).gossips:
         return config.replace(weights=weights_for(config, method))
     topology = objects.topology or make_topology(config)

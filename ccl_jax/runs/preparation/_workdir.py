@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ccl_jax import privacy, settings
+from ccl_jax.models import pretrained
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.directory import RunDirectory
@@ -31,6 +32,16 @@ def new_workdir(config: Config) -> str:
     return str(name if not name.exists() else next(p for p in others if not p.exists()))
 
 
+def needs_fine_tuning_rate(config: Config) -> bool:
+    """Whether a pretrained model has the default rate, which would destroy its features.
+
+    Clipping shrinks private gradients, which therefore keep the higher rate.
+    """
+    # `replace` passes on the object of the default, whereas an equal rate from the user is another one.
+    is_default = config.lr is Config.lr
+    return is_default and bool(pretrained.source_of(config.model)) and config.dp_epsilon is None
+
+
 def check_directory(config: Config, directory: RunDirectory) -> Config:
     """Checks that a run can start or resume here, and returns its settings with earlier choices.
 
@@ -42,6 +53,8 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
         directory.check_free()
         return kind.pin(config)
     chosen = [name for name, auto in _CHOSEN.items() if getattr(config, name) == auto]
+    if needs_fine_tuning_rate(config):
+        chosen.append("lr")
     config = as_begun(config, directory, chosen)
     if (directory.path / personal_file.NAME).exists():  # An extension must renew these models.
         config = config.replace(personalize=True)
