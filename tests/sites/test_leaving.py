@@ -9,6 +9,7 @@ import ccl_jax
 from ccl_jax.sites._transport import node
 from ccl_jax.sites._transport.quorum import Quorum, Report
 from ccl_jax.sites.arrays._task import ArrayTask
+from ccl_jax.sites.driver import history
 from tests.sites.test_connections import wait_until
 from tests.sites.test_sum_over_sites import begin, log_of, results, total
 from tests.support.array_sites import (
@@ -54,12 +55,13 @@ def test_gossip_ends_without_a_site_only_if_all_others_allow_it(with_min_sites, 
     assert_close(resumed.consensus[0], ccl_jax.consensus(simulate(program).params))
 
 
-def test_only_the_original_directory_rejoins_a_run(folder):
+def test_only_the_original_directory_rejoins_a_run(folder, monkeypatch):
     program = classifier()
     a, b = (begin(train, program, folder, name) for name in "ab")
     assert isinstance(begin(train, program, folder, "c", on_step=crash_at(2)).exception(60), Crash)
+    monkeypatch.setattr(history, "_histories", {})  # As in a new process.
     with pytest.raises(ValueError, match=r"still uses the run .* another `workdir`"):
-        train(program, folder, "c", workdir=folder / "new")
+        begin(train, program, folder, "c", workdir=folder / "new").result(60)
     shutil.rmtree(folder / "c")
     assert all(x.summary["complete"] for x in results([a, b, begin(train, program, folder, "c")]))
 
