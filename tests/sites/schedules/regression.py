@@ -11,9 +11,9 @@ from ccl_jax.data import feeds
 from ccl_jax.sites._transport import frames
 from tests.sites.schedules.plan import LOW_BIT_METHODS, STEPS
 
-# With these sizes, any three sites satisfy the floor of a masked total.
-SIZES = {"a": 144, "b": 18, "c": 102, "d": 54, "e": 72}
-BATCH_SIZE, MOMENTUM = 48, 0.8
+BATCH_SIZE, MOMENTUM = 8, 0.8
+# With secure sums, sites and batches are larger, so that any three sites satisfy the floor.
+SCALE = {False: 1, True: 6}
 
 # The steps per update with the feature "accumulates", and the step from which a site asks to stop.
 ACCUMULATED_STEPS, STOP_STEP = 5, 13
@@ -29,10 +29,11 @@ def learning_rate(step):
     return 0.05 / (1 + step)
 
 
-def data_of(name, version):
+def data_of(name, version, secure_sums=False):
     """The sites differ in size. Version 1 has a corrected target, and version 2 lacks an example."""
     random = np.random.default_rng(ord(name))
-    x = random.normal(size=(SIZES[name], 3)).astype(np.float32)
+    size = SCALE[secure_sums] * (24, 3, 17, 9, 12)["abcde".index(name)]
+    x = random.normal(size=(size, 3)).astype(np.float32)
     y = x @ random.normal(size=3).astype(np.float32)
     y[0] += version == 1
     return (x[:-1], y[:-1]) if version == 2 else (x, y)
@@ -44,14 +45,11 @@ def program(method, topology, sites, feature, secure_sums=False):
     if feature == "accumulates":
         optimizer = optax.apply_if_finite(optax.MultiSteps(optimizer, ACCUMULATED_STEPS), 1)
     exact = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optimizer}}
+    size = 24 * SCALE[secure_sums]
+    mechanism = ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=size)
     arguments = {
         "exact": exact,
-        "private": exact
-        | {
-            "privacy": ccl_jax.privacy.Mechanism(
-                noise_multiplier=1.0, steps=STEPS, dataset_size=144
-            )
-        },
+        "private": exact | {"privacy": mechanism},
         "int8": exact | {"compression": "int8"},
         "diloco": exact
         | {"algorithm": "diloco", "local_steps": 5 if feature == "uneven rounds" else 3},
@@ -96,14 +94,15 @@ def train(plan, version, has_other_base, **arguments):
         base = np.nextafter(np.float32(1), np.float32(1 + has_other_base))
         state = {"base": base, "w": np.zeros(3, np.float32)}
     if plan.feature == "validates":
-        arguments |= {"validation": data_of(arguments["name"], 0), "validate_every": 6}
+        validation = data_of(arguments["name"], 0, plan.secure_sums)
+        arguments |= {"validation": validation, "validate_every": 6}
     if plan.feature == "stops" and arguments["name"] == "b":
         arguments["on_step"] = stop_late
     ccl_jax.train_at_site(
         step,
         state,
-        data_of(arguments["name"], version),
-        batch_size=None if plan.method == "private" else BATCH_SIZE,
+        data_of(arguments["name"], version, plan.secure_sums),
+        batch_size=None if plan.method == "private" else BATCH_SIZE * SCALE[plan.secure_sums],
         steps=STEPS,
         checkpoint_every=3 * plan.checkpoint_every,
         progress=False,
@@ -114,11 +113,12 @@ def train(plan, version, has_other_base, **arguments):
 
 def expected(versions, absent_sites, steps, steps_per_update, secure_sums=False):
     """Trains one model on the batches of the sites that a report lists as present in each step."""
-    inputs, targets = zip(*itertools.starmap(data_of, versions.items()), strict=True)
+    data = [data_of(name, version, secure_sums) for name, version in versions.items()]
+    inputs, targets = zip(*data, strict=True)
     ends = np.cumsum([len(y) for y in targets])
     shards = np.split(np.arange(ends[-1]), ends[:-1])
     pooled = np.concatenate(inputs), np.concatenate(targets)
-    batches = ccl_jax.batches(*pooled, shards, BATCH_SIZE, epochs=STEPS)
+    batches = ccl_jax.batches(*pooled, shards, BATCH_SIZE * SCALE[secure_sums], epochs=STEPS)
     weights, velocity, gradients = np.zeros(3), np.zeros(3), []
     for step, (x, y, mask) in enumerate(itertools.islice(batches, steps)):
         absent = [
@@ -138,10 +138,10 @@ def expected(versions, absent_sites, steps, steps_per_update, secure_sums=False)
 
 def _batch_without(absent, pooled, shards, step):
     """With secure sums, each set of members takes its batches from other epochs."""
-    sizes = list(map(len, shards))
-    epoch, position = divmod(step, -(-max(sizes) // BATCH_SIZE))
+    sizes, batch_size = list(map(len, shards)), BATCH_SIZE * SCALE[True]
+    epoch, position = divmod(step, -(-max(sizes) // batch_size))
     epoch += 1 + int(frames.checksum(absent), 16) % 2**28
-    orders = [feeds.order_of_agent(sizes, k, BATCH_SIZE, epoch + 1, 0) for k in range(len(sizes))]
+    orders = [feeds.order_of_agent(sizes, k, batch_size, epoch + 1, 0) for k in range(len(sizes))]
     rows = np.stack(
         [shard[order[position]] for shard, (order, _) in zip(shards, orders, strict=True)]
     )

@@ -70,7 +70,7 @@ def _check_features(schedule: Schedule, name: str, summary: dict, saved: Checkpo
         best = summary["best_validation"]
         assert best or (plan.secure_sums and summary["absent_sites"])
         if best and (local := best["local"]) and plan.method in EXACT_METHODS:
-            x, y = regression.data_of(name, 0)
+            x, y = regression.data_of(name, 0, plan.secure_sums)
             with np.load(schedule.directory(name) / "best.npz") as best:
                 loss = np.mean((x @ best["params/w"] - y) ** 2)
             np.testing.assert_allclose(local["loss"], loss, rtol=1e-4)  # For float32.
