@@ -87,7 +87,7 @@ def train(
         hosts.note(f"note: {note}")
     # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
     if has_begun:
-        _check_examples(run)
+        _check_examples(run, fitter.task.dataset)
     else:
         _write_description(fitter, connection["name"], number)
     params, model_state = fitter.initial_variables()
@@ -137,13 +137,11 @@ def _must_agree(config: Config, code: Collection[str]) -> dict[str, Any]:
     return dict(sorted(shared.items())) | {"the code of the task": checksum}
 
 
-def _check_examples(run: preparation.Run) -> None:
+def _check_examples(run: preparation.Run, dataset: tasks.TaskDataset) -> None:
     """Raises ValueError if the examples of a stored run have changed, including its test examples."""
-    splits = run.data.dataset.train, run.data.dataset.test
     # `train_at_site` can verify training examples that change in every reading.
-    if not site_task_file.exists(run.directory) or any(
-        x.as_examples().may_be_random for x in splits
-    ):
+    may_be_random = any(x.as_examples().may_be_random for x in (dataset.train, dataset.test))
+    if may_be_random or not site_task_file.exists(run.directory):
         return
     stored = site_task_file.read(run.directory).examples
     if stored not in ("", run.checksums["data"]["examples"]):
