@@ -3,6 +3,7 @@
 import collections
 import dataclasses
 import pathlib
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -10,15 +11,23 @@ from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import AnyDataset, Dataset, StreamedDataset
 
 
-def without_overlap(dataset: AnyDataset) -> AnyDataset:
+def without_overlap(
+    dataset: AnyDataset, others: Sequence[Dataset] = (), shares_groups: bool = False
+) -> AnyDataset:
     """Omits the training images that are copies of test images, or share a group with one.
 
     The test set stays as it is, so that scores remain comparable with those of other programs.
 
+    Args:
+      dataset: The images.
+      others: The images of other sites, whose test images also count.
+      shares_groups: Whether a group's name has the same meaning at these sites.
+
     Raises:
       ValueError: If no training image of some class would remain.
     """
-    is_copy, is_related = _copies(dataset), _in_test_groups(dataset)
+    is_copy = _copies(dataset, others)
+    is_related = _in_test_groups(dataset, others if shares_groups else ())
     is_omitted = is_copy | is_related
     if not is_omitted.any():
         return dataset
@@ -42,12 +51,13 @@ def without_overlap(dataset: AnyDataset) -> AnyDataset:
     return dataclasses.replace(kept, notes=(*dataset.notes, note))
 
 
-def _copies(dataset: Dataset | StreamedDataset) -> np.ndarray:
+def _copies(dataset: Dataset | StreamedDataset, others: Sequence[Dataset]) -> np.ndarray:
     """Returns `[n]`, whether each training image is also a test image.
 
     A blank image does not count, nor does a placeholder that occurs in several training classes.
     """
     train, test = _fingerprints(dataset)
+    test = test.union(*map(_test_fingerprints, others))
     labels = collections.defaultdict(set)
     for key, label in zip(train, dataset.train_labels.tolist(), strict=True):
         labels[key].add(label)
@@ -57,10 +67,7 @@ def _copies(dataset: Dataset | StreamedDataset) -> np.ndarray:
 def _fingerprints(dataset: Dataset | StreamedDataset) -> tuple[list[object], set[object]]:
     """Returns a key for each training image, and the keys of those test images that may have copies."""
     if isinstance(dataset, Dataset):
-        tested = (image for image in dataset.test_images if (image != image[0, 0]).any())
-        return [hash(x.tobytes()) for x in dataset.train_images], {
-            hash(x.tobytes()) for x in tested
-        }
+        return [hash(x.tobytes()) for x in dataset.train_images], _test_fingerprints(dataset)
     train, test = (
         [pathlib.Path(store.name(index)) for index in range(len(store.labels))]
         for store in (dataset.train, dataset.test)
@@ -69,7 +76,12 @@ def _fingerprints(dataset: Dataset | StreamedDataset) -> tuple[list[object], set
     return [digests.get(path) for path in train], set(digests.values())
 
 
-def _in_test_groups(dataset: Dataset | StreamedDataset) -> np.ndarray:
-    if dataset.train_groups is None or dataset.test_groups is None:
+def _test_fingerprints(dataset: Dataset) -> set[object]:
+    return {hash(image.tobytes()) for image in dataset.test_images if (image != image[0, 0]).any()}
+
+
+def _in_test_groups(dataset: Dataset | StreamedDataset, others: Sequence[Dataset]) -> np.ndarray:
+    tested = [each.test_groups for each in (dataset, *others) if each.test_groups is not None]
+    if dataset.train_groups is None or not tested:
         return np.zeros(len(dataset.train_labels), bool)
-    return np.isin(dataset.train_groups, dataset.test_groups)
+    return np.isin(dataset.train_groups, np.concatenate(tested))

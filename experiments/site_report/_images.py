@@ -5,6 +5,7 @@ import dataclasses
 from typing import NamedTuple
 
 import numpy as np
+from scipy.sparse import coo_array, csgraph
 
 from ccl_jax.data import grouped_splits
 from ccl_jax.data.dataset import Dataset
@@ -41,6 +42,8 @@ class Images:
       groups: `[n]` the group of each image; None if there are no groups.
       folds: `[n]` the fold in which each image is tested, or `NEVER_TESTED`. Fold 0 holds the test
         images of `experiments.site`.
+      clusters: `[n]` equal for images that are connected by groups or copies, and so stay in one fold.
+        None in the reports of earlier releases, which keep only the groups together.
     """
 
     site_names: tuple[str, ...]
@@ -51,10 +54,16 @@ class Images:
     sites: np.ndarray
     groups: np.ndarray | None
     folds: np.ndarray
+    clusters: np.ndarray | None = None
 
     @classmethod
     def collect(
-        cls, dataset: Dataset, sites: Sites, names: tuple[str, ...], cross_validate: bool
+        cls,
+        dataset: Dataset,
+        sites: Sites,
+        names: tuple[str, ...],
+        cross_validate: bool,
+        joins_copies: bool,
     ) -> "Images":
         """Builds the table from the dataset of a simulation of these sites."""
         train, test = dataset.train_origins, dataset.test_origins
@@ -65,20 +74,26 @@ class Images:
         groups = None
         if train.groups is not None and test.groups is not None:
             groups = np.concatenate([train.groups, test.groups])
+        pixels = np.concatenate([dataset.train_images, dataset.test_images])
+        labels = np.concatenate([dataset.train_labels, dataset.test_labels])
+        clusters = _clusters(pixels, labels, groups) if joins_copies else None
         folds = np.full(len(train_sites), NEVER_TESTED)
         if cross_validate:
             strata = train_sites * dataset.num_classes + dataset.train_labels
             units = np.arange(len(strata)) if train.groups is None else train.groups
+            if clusters is not None:
+                units = clusters[: len(strata)]
             folds = 1 + grouped_splits.assign_folds(strata, units, FOLDS - 1)
         return cls(
             site_names=names,
             class_names=dataset.class_names,
-            pixels=np.concatenate([dataset.train_images, dataset.test_images]),
+            pixels=pixels,
             files=np.concatenate([train.files, test.files]),
-            labels=np.concatenate([dataset.train_labels, dataset.test_labels]),
+            labels=labels,
             sites=np.concatenate([train_sites, test_sites]),
             groups=groups,
             folds=np.concatenate([folds, np.zeros(len(test_sites), int)]),
+            clusters=clusters,
         )
 
     def redrawn(self, draw: int) -> "Images":
@@ -86,10 +101,16 @@ class Images:
         if draw == 0:
             return self
         strata = self.sites * len(self.class_names) + self.labels
-        units = np.arange(len(strata)) if self.groups is None else self.groups
         return dataclasses.replace(
-            self, folds=grouped_splits.assign_folds(strata, units, FOLDS, draw)
+            self, folds=grouped_splits.assign_folds(strata, self._units, FOLDS, draw)
         )
+
+    @property
+    def _units(self) -> np.ndarray:
+        """`[n]` equal for the images that a split must not separate."""
+        if self.clusters is not None:
+            return self.clusters
+        return np.arange(len(self.labels)) if self.groups is None else self.groups
 
     @property
     def tested(self) -> np.ndarray:
@@ -125,21 +146,16 @@ class Images:
             self.training_shards(fold)
 
     def shards_without(self, site: int) -> list[np.ndarray]:
-        """Returns the other sites' training images of fold 0, without the groups of this site."""
+        """Returns the other sites' training images of fold 0, without this site's groups and copies."""
         shards = [shard for other, shard in enumerate(self.training_shards(0)) if other != site]
-        if self.groups is not None:
-            excluded = self.groups[self.sites == site]
-            shards = [shard[~np.isin(self.groups[shard], excluded)] for shard in shards]
+        is_excluded = np.isin(self._units, self._units[self.sites == site])
+        shards = [shard[~is_excluded[shard]] for shard in shards]
         return [shard for shard in shards if len(shard)]
 
     def duplicates(self) -> list[Duplicate]:
         """Finds the test images that also occur in training data, within a site or across sites."""
-        copies = collections.defaultdict(list)
-        for index, fingerprint in enumerate(site_images.fingerprints(self.pixels)):
-            if fingerprint is not None:
-                copies[fingerprint].append(index)
-        duplicates = []
-        for indices in copies.values():
+        duplicates, units = [], self._units
+        for indices in _copies(self.pixels):
             for image in (index for index in indices if self.folds[index] != NEVER_TESTED):
                 trained = [index for index in indices if self.folds[index] != self.folds[image]]
                 at_site = [index for index in trained if self.sites[index] == self.sites[image]]
@@ -147,8 +163,30 @@ class Images:
                 elsewhere = [
                     index
                     for index in indices
-                    if self.sites[index] != self.sites[image] and self.folds[index] != 0
+                    if self.sites[index] != self.sites[image]
+                    and self.folds[index] != 0
+                    and units[index] != units[image]
                 ]
                 if found := at_site or trained or elsewhere:
                     duplicates.append(Duplicate(image, found[0]))
         return sorted(duplicates)
+
+
+def _copies(pixels: np.ndarray) -> list[list[int]]:
+    """Returns the indices of each set of identical images."""
+    copies = collections.defaultdict(list)
+    for index, fingerprint in enumerate(site_images.fingerprints(pixels)):
+        if fingerprint is not None:
+            copies[fingerprint].append(index)
+    return [indices for indices in copies.values() if len(indices) > 1]
+
+
+def _clusters(pixels: np.ndarray, labels: np.ndarray, groups: np.ndarray | None) -> np.ndarray:
+    """Numbers the groups in sorted order, after merging those that contain copies of one image."""
+    nodes = np.arange(len(labels)) if groups is None else np.unique(groups, return_inverse=True)[1]
+    originals = nodes.copy()
+    for indices in _copies(pixels):
+        if len(set(labels[indices])) == 1:  # An image in several classes is a placeholder.
+            originals[indices] = nodes[indices[0]]
+    links = coo_array((np.ones(len(nodes)), (nodes, originals)), shape=(len(nodes),) * 2)
+    return csgraph.connected_components(links, directed=False)[1][nodes]

@@ -93,6 +93,10 @@ def _split_groups(images: Images) -> list[str]:
 
 def _shared_groups(images: Images) -> list[str]:
     """The model that leaves out a site also leaves out that site's patients at the other sites."""
+    if images.groups is None:
+        return []
+    if len(set(zip(images.groups, images.sites, strict=True))) == len(set(images.groups)):
+        return []
     shards = images.training_shards(0)
     total = sum(map(len, shards))
     removed = {

@@ -36,7 +36,7 @@ from ccl_jax.runs.directory import RunDirectory
 from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.storage import permissions
+from ccl_jax.runs.storage import permissions, stored_rules
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.sites.images.description import Sites
 from experiments._support import commands, saved_flags, site_flags, site_models
@@ -237,7 +237,9 @@ def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | Non
             hosts.note(
                 "note: Testing on the given test images. --cross_validate tests on all images."
             )
-    images = Images.collect(dataset, run.data.sites, names, cross_validate)
+    images = Images.collect(
+        dataset, run.data.sites, names, cross_validate, stored_rules.separates_tests(config)
+    )
     images.check_folds()  # Raises before the backbone has taken minutes.
     return images
 

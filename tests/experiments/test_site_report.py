@@ -6,6 +6,7 @@ import io
 import json
 import shutil
 import types
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -380,8 +381,11 @@ def test_images_without_sites_get_one_classifier(root, tmp_path, capsys):
     # Of the 78 images, 4 are training copies of test images in the first fold.
     assert len(rows) == 74 and f"Accuracy on the test images: {100 * accuracy:.1f}%" in output
     assert "--class_weights=balanced" in output
-    copies = sum(bool(row["duplicate_of"]) for row in rows)
-    assert copies > 0 and f"{copies} test images also occur in the training data" in output
+    folds = {Path(row["file"]).name: row["fold"] for row in rows if row["label"] == "red"}
+    pairs = [{f"{number:03}.png", f"copy{number}.png"} for number in range(10)]
+    kept = [pair for pair in pairs if pair <= folds.keys()]
+    assert kept and all(len({folds[name] for name in pair}) == 1 for pair in kept)
+    assert "also occur in the training data" not in output
 
 
 def test_duplicates_and_shared_groups_across_sites():
@@ -397,12 +401,35 @@ def test_duplicates_and_shared_groups_across_sites():
     assert [shard.tolist() for shard in images.shards_without(0)] == [[4]]
 
 
-def test_the_site_command_warns_of_copies_at_other_sites(root, tmp_path):
+def test_copies_connect_patients_and_are_hidden_from_the_left_out_model():
+    pixels = np.random.default_rng(0).integers(0, 255, (6, 2, 2, 3), np.uint8)
+    pixels[3], pixels[5] = pixels[0], pixels[2]
+    sites, labels, groups = np.repeat([0, 1], 3), np.array([0] * 5 + [1]), np.array([*"pqrsst"])
+    clusters = _images._clusters(pixels, labels, groups)
+    assert clusters.tolist() == [0, 1, 2, 0, 0, 3]
+    images = _images.Images(
+        ("x", "y"), ("c", "d"), pixels, groups, labels, sites, groups, np.ones(6, int), clusters
+    )
+    assert [shard.tolist() for shard in images.shards_without(0)] == [[5]]
+
+
+def test_a_simulation_omits_copies_of_the_test_images_of_other_sites(root, tmp_path):
     for name in ("a", "b"):
-        shutil.copytree(root / "data/north", tmp_path / name)
-    (tmp_path / "b/red/000.png").unlink()  # So that the two sites hold out different images.
-    own = site_images.read_several(site.USUAL.replace(data_dir=str(tmp_path)))
-    notes = site_images.overlap_notes(list(own.values()), list(own))
+        shutil.copytree(root / "data/north", tmp_path / "data" / name)
+    (tmp_path / "data/b/red/000.png").unlink()  # So that the two sites hold out different images.
+    config = site.USUAL.replace(data_dir=str(tmp_path / "data"))
+    own = site_images.read_several(config)
+    for name, other in ("ab", "ba"):
+        whole = site_images.read_site(config, tmp_path / "data" / name)
+        tested = {image.tobytes() for image in own[other].test_images}
+        wanted = [image for image in whole.train_images if image.tobytes() not in tested]
+        assert len(wanted) < len(whole.train_images)
+        np.testing.assert_array_equal(own[name].train_images, wanted)
+        np.testing.assert_array_equal(own[name].test_images, whole.test_images)
+
+    (tmp_path / "config.json").write_text(json.dumps({"made_with": {"format": 8}}))
+    stored = site_images.read_several(config.replace(workdir=str(tmp_path), resume=True))
+    notes = site_images.overlap_notes(list(stored.values()), list(stored))
     assert len(notes) == 2
     assert_mentions(notes[0], "test images of a", "training images of b")
 

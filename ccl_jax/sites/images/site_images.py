@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data import datasets, declared_classes
+from ccl_jax.data import datasets, declared_classes, overlap
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.sets import folders, photographs
 from ccl_jax.data.sets.folders import Found
@@ -42,7 +42,8 @@ def read_several(config: Config) -> dict[str, Dataset]:
     root, layout = Path(config.data_dir or ""), stored_rules.layout(config)
     check_not_empty(config)
     if config.dataset != "folder":
-        return {place.name: read_site(config, place) for place in places(config)}
+        sites = {place.name: read_site(config, place) for place in places(config)}
+        return _without_overlap(config, sites)
     return _decode_all(config, folders.find_several(root, layout, lambda: places(config)))
 
 
@@ -69,7 +70,32 @@ def _decode_all(config: Config, found: Mapping[str, Found]) -> dict[str, Dataset
     root = Path(config.data_dir or "")
     if len(found) == 1:
         return {name: _decode(config, root, site) for name, site in found.items()}
-    return {name: _decode(config, root / name, site) for name, site in found.items()}
+    sites = {name: _decode(config, root / name, site) for name, site in found.items()}
+    return _without_overlap(config, sites)
+
+
+def _without_overlap(config: Config, sites: dict[str, Dataset]) -> dict[str, Dataset]:
+    """Omits the training images that are copies of another site's test images, or of their patients.
+
+    In a private run, whether an image is used must not depend on other images.
+    """
+    is_private = config.dp_epsilon is not None
+    if config.dataset not in OWN or is_private or not stored_rules.separates_tests(config):
+        return sites
+    # Arrays and tables number their groups for each file.
+    shares_groups = config.dataset == "folder"
+    separated = {}
+    for name, dataset in sites.items():
+        others = [other for other in sites.values() if other is not dataset]
+        try:
+            kept = overlap.without_overlap(dataset, others, shares_groups)
+        except ValueError as error:
+            raise ValueError(f"{name}, compared with the other sites: {error}") from None
+        assert isinstance(kept, Dataset)
+        new_notes = kept.notes[len(dataset.notes) :]
+        located = [f"{name}, compared with the other sites: {note}" for note in new_notes]
+        separated[name] = dataclasses.replace(kept, notes=(*dataset.notes, *located))
+    return separated
 
 
 def _decode(config: Config, place: Path, found: Found) -> Dataset:
