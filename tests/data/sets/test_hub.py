@@ -206,7 +206,9 @@ def test_users_and_a_named_column_without_readme_or_test_images():
 def test_files_that_the_hub_converted():
     found = datasets.load("hub:old/script:a", image_size=4)
     assert len(found.train_labels) + len(found.test_labels) == 3
-    found = datasets.load("hub:old/script:b", image_size=4)
+    with pytest.raises(ValueError, match=r"first 5 GB.* pass hub:old/script:b:train\."):
+        datasets.load("hub:old/script:b", image_size=4)
+    found = datasets.load("hub:old/script:b:train", image_size=4)
     # Its test labels are withheld.
     assert (found.train_labels.tolist(), found.test_labels.tolist()) == ([0, 1, 1], [0, 1])
     assert any("its first 5 GB" in note for note in found.notes)
@@ -439,9 +441,11 @@ def test_unclear_splits_are_refused(files, readme, suffix, message, publish, tmp
         load(tmp_path, suffix)
 
 
-def test_a_test_file_that_the_hub_puts_into_training_is_reported(publish, tmp_path):
+def test_a_test_file_that_the_hub_puts_into_training_is_refused(publish, tmp_path):
     publish("Train.parquet Test.parquet")
-    assert any("assigns Test.parquet to split train" in note for note in load(tmp_path).notes)
+    with pytest.raises(ValueError, match=r"assigns Test\.parquet to split train"):
+        load(tmp_path)
+    assert any("despite its name" in note for note in load(tmp_path, divides_groups=True).notes)
 
 
 HALVES = "data/train-00000-of-00002.parquet data/train-00001-of-00002.parquet " + shards("test")

@@ -50,7 +50,14 @@ def read(request: Request) -> tuple[arrays.Arrays, list[str]]:
         training.users,
         groups=groups if request.keeps_groups else None,
     )
-    notes = [*_describe(layout, name, used, unlabelled), *_caveats(layout, name, used)]
+    defects = _defects(layout, name, used)
+    # Only the stored runs of earlier releases divide groups, and they keep their data.
+    if defects and not name.train and not request.divides_groups:
+        raise ValueError(
+            f"{defects[0]} Download the right files and use --dataset=table or --dataset=folder. To "
+            f"accept the data as they are, pass {name._replace(config=layout.config, train=train)}."
+        )
+    notes = [*_describe(layout, name, used, unlabelled), *defects, *_caveats(layout, used)]
     return found._replace(source=training.source), notes
 
 
@@ -122,23 +129,30 @@ def _describe(
     return [splits, f"classes from column {column}; read as {pinned} from {folder}."]
 
 
-def _caveats(layout: Layout, name: Name, used: dict[str, Columns]) -> list[str]:
-    """Notes on data that may be missing or in the wrong split."""
-    notes = [
+def _defects(layout: Layout, name: Name, used: dict[str, Columns]) -> list[str]:
+    """Describes data that are known to be missing or in the wrong split."""
+    defects = [
         f"split {split} is truncated, because the Hub converts only its first 5 GB."
         for split in used
         if _is_truncated(layout, split)
     ]
-    for split in used:
-        if missing := _missing(layout, split):
-            notes.append(f"split {split} may be incomplete: the repository has no {missing[0]}.")
     train = next(iter(used))
     if _splits.role_of(train) == "train" and not name.train and not layout.patterns:
         held_out = ("test", "validation")
         if odd := [file for file in layout.splits[train] if _splits.role_of(file) in held_out]:
-            notes.append(
+            defects.append(
                 f"the Hub assigns {odd[0]} to split {train} despite its name, so it is trained on."
             )
+    return defects
+
+
+def _caveats(layout: Layout, used: dict[str, Columns]) -> list[str]:
+    """Notes on data that may be missing."""
+    notes = [
+        f"split {split} may be incomplete: the repository has no {missing[0]}."
+        for split in used
+        if (missing := _missing(layout, split))
+    ]
     if not layout.snapshot.fully_listed and not all(layout.sizes.get(split) for split in used):
         notes.append(
             "the cache has no list of the repository's files, so it may be incomplete. Run once with "
