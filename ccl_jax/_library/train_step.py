@@ -14,6 +14,7 @@ from ccl_jax._library.batching import Batch
 from ccl_jax._library.step_parts import StepParts
 from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
 from ccl_jax.algorithms.base import Created
+from ccl_jax.graphs import without_default_weights
 from ccl_jax.graphs.topology import Topology, from_sparse
 from ccl_jax.network import Faults, Speeds
 from ccl_jax.privacy import Mechanism, PrivateBatch
@@ -224,6 +225,8 @@ def make_train_step(
         options = dict(algorithm.hyperparameters)
     name = method.name if method else "optax" if is_optax else None
     graph = _topology_for(algorithms.get("optax") if is_optax else method, topology)
+    if method and not method.gossips:  # Stored runs at sites have a fingerprint of the weights.
+        graph = without_default_weights(graph)
     compression, has_own_rate = compression or "none", "gossip_rate" in options
     is_built = isinstance(algorithm, Algorithm)
     if name and not is_built:

@@ -14,5 +14,6 @@ from ccl_jax.graphs._spanning_tree import (
     shallowest_trees,
 )
 from ccl_jax.graphs._sparse import SparseRounds
+from ccl_jax.graphs.named import without_default_weights
 
 __all__ = ["Topology", "describe", "from_matrix", "from_networkx", "make", "register"]

@@ -477,6 +477,14 @@ def _topology(
     return topology.record_weights(graph, weights, used)
 
 
+def without_default_weights(graph: Topology) -> Topology:
+    """Replaces the weights that "auto" has selected by uniform ones, for a method that uses none."""
+    if graph.default_weights in (None, "uniform"):
+        return graph
+    plain = _topology(graph.name, graph.sparse.adjacency.split(), "uniform", graph.stochastic)
+    return topology.record_weights(plain, "auto", "uniform")
+
+
 def _default_weights(counts: SparseRounds, stochastic: Stochastic) -> str:
     """Uniform weights favour agents with many neighbours, unless push-sum corrects for it."""
     if stochastic == "column" or not counts.equals(counts.transposed):

@@ -91,6 +91,7 @@ def train(
     else:
         _write_description(fitter, connection["name"], number)
     params, model_state = fitter.initial_variables()
+    config = config.replace(weights=run.config.weights, gossip_rate=run.config.gossip_rate)
     with jax.enable_x64(False), preparation.precision(config):
         result = train_at_site(
             dataclasses.replace(fitter.parts, wants_masks=config.secure_sums).step,
@@ -155,7 +156,7 @@ def _begun_settings(
     config: Config, given: Collection[str], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
     """A run that has begun keeps the settings that were chosen for it, unless others are passed."""
-    chosen = ["algorithm", "secure_sums", "batch_size"]
+    chosen = ["algorithm", "secure_sums", "batch_size", "weights", "gossip_rate"]
     if config.dp_epsilon is not None:
         chosen += ["dp_unit", "dp_delta"]
     return {name: stored[name] for name in chosen if name not in given}

@@ -197,6 +197,8 @@ def _begin(study: Study, results: Path) -> None:
     measured, unreadable = stored_plan.measure(study)
     findings.bind(study, stored_plan.read(study, where), where)
     searches = tuning.spaces(study, where)
+    for note in stored_plan.notes_on_defaults(study, stored_plan.read(study, where)):
+        tell(f"note: {note}")
     stored_plan.update(study, where, measured)
     check = reuse.check(study, results)
     tuning.carry_over(study, where, searches, check)

@@ -248,7 +248,7 @@ def changes_since_run(study: Study, results: Path) -> list[str]:
             f"These plan fields changed since the last run: {', '.join(edits)}. The report shows "
             "only runs that match the current plan."
         )
-    return sentences
+    return sentences + stored_plan.notes_on_defaults(study, stored)
 
 
 def _loaded(names: Iterable[str]) -> Inputs:

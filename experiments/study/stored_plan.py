@@ -131,6 +131,23 @@ def describe(study: Study) -> dict[str, Any]:
     )
 
 
+def notes_on_defaults(study: Study, stored: StoredPlan) -> list[str]:
+    """Explains why runs of an earlier release no longer match a plan that has not been edited."""
+    if stored.format >= 9:
+        return []
+    before = stored.resolved.get("settings", {})
+    for name, settings in describe(study)["settings"].items():
+        earlier = before.get(name, settings)
+        changed = {key for key in settings | earlier if settings.get(key) != earlier.get(key)}
+        if changed and changed <= {"weights", "gossip_rate"} - earlier.keys():
+            return [
+                f"The stored runs of {name} have the mixing weights and gossip rate that were the "
+                "defaults of an earlier release, so they are not used. To use them, set "
+                'weights = "uniform" in the plan, and gossip_rate = 1 for compressed gossip.'
+            ]
+    return []
+
+
 def measure(study: Study) -> tuple[Inputs, list[str]]:
     """Computes the checksums of all inputs of a study, without downloading a dataset.
 

@@ -207,3 +207,12 @@ def trace(batch=BATCH, params=PARAMS, **settings):
 def test_bad_arguments_get_a_message(call, message):
     with pytest.raises(ValueError, match=message):
         call()
+
+
+def test_exact_averages_do_not_depend_on_the_default_weights():
+    """A stored run at sites has a fingerprint of the weights."""
+    _, step = ccl_jax.make_train_step(
+        apply_fn, graphs.make("chain", 3), "tree-all-reduce", learning_rate=0.1
+    )
+    uniform = [[1 / 2, 1 / 2, 0], [1 / 3, 1 / 3, 1 / 3], [0, 1 / 2, 1 / 2]]
+    np.testing.assert_allclose(step.__self__.network.topology.weights[0], uniform)

@@ -45,6 +45,8 @@ _RATE, _OPTIMIZER = "rate_function", "optimizer_function"
 # A program.json without this key is from before format 7.
 _PIECES = "compresses_pieces"
 _OPTIMIZER_STATE = "initial_optimizer_state"
+# These depend on the mixing weights or the gossip rate.
+_OF_WEIGHTS = {"graph", "step_function"}
 _NO_VALIDATION: dict[str, Any] = {
     "has_validation": False,
     "validate_every": None,
@@ -207,6 +209,12 @@ def changes_since(
         fix = "Restore the original program, or pass a new workdir at every site."
         if changeable.issuperset(refused):
             fix += " This change is possible once the run has ended, if you also pass more steps."
+        has_defaults = program.parts.network.topology.default_weights is not None
+        if has_defaults and _first_format(stored) < 9 and _OF_WEIGHTS.issuperset(refused):
+            fix += (
+                " If it is unchanged, pass weights='uniform' to graphs.make: the default mixing weights "
+                "and gossip rate have changed since the run began."
+            )
         raise ValueError(f"{directory.path} holds the run of another program: {listed}. {fix}")
     return changed
 

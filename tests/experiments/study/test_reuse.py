@@ -205,3 +205,15 @@ def test_a_finding_belongs_to_its_plan_and_its_inputs(train, made, change):
     (FOLDER / "finding.md").write_text("It still helps.")
     Path("mine.toml").write_text('title = "Renamed"' + Path("mine.toml").read_text())
     assert "**It still helps.**" in page()
+
+
+def test_a_study_of_an_earlier_release_names_its_default_weights(train, made):
+    on_star = PLAN.replace("agents = 2", 'agents = 4\ntopology = "star"')
+    Path("mine.toml").write_text(on_star + 'weights = "uniform"')
+    train()
+    stored = json.loads((FOLDER / "plan.json").read_text())
+    (FOLDER / "plan.json").write_text(json.dumps(stored | {"format": 8}))
+    assert "1 of 1 runs are already finished" in train()
+    Path("mine.toml").write_text(on_star)
+    said = train()
+    assert 'set weights = "uniform"' in said and "already finished" not in said
