@@ -13,7 +13,7 @@ from ccl_jax import _messages, ranges
 from ccl_jax._library import budget
 from ccl_jax._library.arguments import check_leading_axes
 from ccl_jax.data import feeds, site_batches
-from ccl_jax.data.missing_values import MissingValues, refuse_masked
+from ccl_jax.data.missing_values import MissingValues, refuse_masked, refuse_overflow
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
 from ccl_jax.randomness import check_seed
@@ -162,6 +162,7 @@ def batches(
     if weights is not None:
         weights = as_weights(weights, samples)
     _refuse_signs(labels, weights)
+    check_range_of_targets(labels)
     sizes = _as_batch_sizes(site_batch_sizes, shards.agents, batch_size)
 
     if min(sizes) < batch_size:
@@ -247,6 +248,7 @@ def private_batches(
     refuse_masked("The dataset", (inputs, labels, groups))
     inputs, labels, samples = as_arrays(inputs, labels)
     _refuse_signs(labels, None)
+    check_range_of_targets(labels)
     shards = _as_partition(partition, samples)
     check_seed(seed or 0)
     if groups is not None:
@@ -277,6 +279,13 @@ def as_arrays(inputs: PyTree, labels: Any) -> tuple[PyTree, PyTree, int]:
     check_leading_axes("labels", labels, shape, fix)
     check_leading_axes("inputs", inputs, shape, fix)
     return inputs, labels, shape[0]
+
+
+def check_range_of_targets(targets: PyTree) -> None:
+    """Checks the leaves with one number per sample. Others may be too large to read in advance."""
+    refuse_overflow(
+        "The array of targets", [x for x in jax.tree.leaves(targets) if x.size == len(x)]
+    )
 
 
 def _refuse_signs(labels: PyTree, weights: np.ndarray | None) -> None:

@@ -74,7 +74,10 @@ def held_out(name: str, data: Any) -> Examples:
             f"{name} is a mix whose first epoch of {len(data):,} examples omits some of its data. To "
             "evaluate all examples, use grain.MapDataset.concatenate."
         )
-    return of(name, data)
+    examples = of(name, data)
+    if isinstance(examples, _Arrays) and examples.is_in_memory:
+        batching.check_range_of_targets(examples.targets)
+    return examples
 
 
 def check_labels(name: str, data: scorer.Examples, classes: int | None = None) -> None:
@@ -156,6 +159,10 @@ class _Arrays(Examples):
         self._name = name
         _check_not_empty(name, self.size)
         self.weights = None if weights is None else batching.as_weights(weights, self.size)
+
+    @property
+    def targets(self) -> PyTree:
+        return self._pair[1]
 
     def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
         def read(x: Any) -> np.ndarray:

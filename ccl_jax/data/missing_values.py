@@ -7,6 +7,9 @@ import numpy as np
 
 from ccl_jax import _messages
 
+MISSING_TEXTS = ("", "nan", "<NA>")
+"""What NumPy and pandas make of a missing value when they convert it to a string."""
+
 
 def refuse_masked(name: str, tree: Any, weights: Any = None) -> None:
     """Raises ValueError for a masked entry, unless `weights` give its example or token the weight 0.
@@ -41,6 +44,23 @@ def refuse_missing(name: str, tree: Any) -> None:
             raise ValueError(
                 f"{name} has {array[*position]} at the position {position}. Replace missing and "
                 "infinite values, or remove their examples."
+            )
+
+
+def refuse_overflow(name: str, tree: Any) -> None:
+    """Raises ValueError for a number that JAX's conversion to 32 bits would wrap or make infinite."""
+    for leaf in jax.tree.leaves(tree):
+        if not isinstance(leaf, np.ndarray) or leaf.dtype.kind not in "fiu":
+            continue
+        dtype = jax.dtypes.canonicalize_dtype(leaf.dtype)
+        with np.errstate(over="ignore"):
+            converted = leaf.astype(dtype, copy=False)
+        is_lost = np.isinf(converted) != np.isinf(leaf) if dtype.kind == "f" else converted != leaf
+        if is_lost.any():
+            position = np.argwhere(is_lost)[0].tolist()
+            raise ValueError(
+                f"{name} has {leaf[*position]} at the position {position}. It does not fit in {dtype}, "
+                "so rescale it."
             )
 
 

@@ -12,7 +12,7 @@ from flax import linen as nn
 
 from ccl_jax import tasks
 from ccl_jax._library.functions import consensus
-from ccl_jax.data.missing_values import refuse_missing
+from ccl_jax.data.missing_values import refuse_missing, refuse_overflow
 from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
 from ccl_jax.runs._loaded_run import LoadedRun
@@ -80,9 +80,16 @@ class LoadedTask(LoadedRun):
         """
         tasks.columns.check(tasks.columns.of_inputs(images), self.columns, self._name)
         refuse_missing("The input", images)
+        inputs = jax.tree.map(_as_array, images)
+        if any(leaf.ndim == 0 for leaf in jax.tree.leaves(inputs)):
+            raise ValueError(
+                "The input has single numbers instead of arrays [examples, ...]. Convert lists with "
+                "numpy.asarray."
+            )
         variables = split_variables(self.task, self.variables(agent))
         with jax.enable_x64(False), preparation.precision(self.config):  # As in training.
-            return self._forward(variables, jax.tree.map(_as_array, images))
+            refuse_overflow("The input", inputs)
+            return self._forward(variables, inputs)
 
     @functools.cached_property
     def _forward(self) -> Callable[..., PyTree]:

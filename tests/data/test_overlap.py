@@ -58,6 +58,20 @@ def test_the_patients_of_a_table_are_held_out_whole(tmp_path, column):
     assert patients_of(load(tmp_path, "table")) == [set(range(30)), set(range(30, 40))]
 
 
+@pytest.mark.parametrize("dataset", ["npz", "table"])
+def test_lesions_are_held_out_whole_and_are_not_called_patients(tmp_path, dataset):
+    write_npz(tmp_path, lesion_ids=PATIENTS)
+    write_table(tmp_path / "train.csv", slice(None), "lesion_id")
+    loaded = load(tmp_path, dataset)
+    assert list(map(len, patients_of(loaded))) == [32, 8]
+    assert set(loaded.train_units) == {"lesion"}
+
+
+def test_patients_take_precedence_over_lesions(tmp_path):
+    loaded = load(write_npz(tmp_path, lesion_ids=np.arange(160) // 2, patients=PATIENTS))
+    assert list(map(len, patients_of(loaded))) == [32, 8]
+
+
 def test_a_stored_run_and_an_explicit_choice_hold_out_single_images(tmp_path):
     file, run = write_npz(tmp_path, users=PATIENTS), tmp_path / "run"
     run.mkdir()

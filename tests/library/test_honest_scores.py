@@ -42,6 +42,26 @@ def test_class_metrics_are_undefined_on_one_class():
     assert all(math.isnan(scores[name]) for name in CLASS_METRICS)
 
 
+def test_a_label_beyond_32_bits_does_not_wrap_around():
+    labels = Y + 2**32 * (np.arange(8) == 3)
+    refusal = r"has 4294967297 at the position \[3\]. It does not fit in int32"
+    with pytest.raises(ValueError, match=refusal):
+        ccl_jax.batches(X, labels, [range(4), range(4, 8)], 4)
+    with pytest.raises(ValueError, match=refusal):
+        ccl_jax.evaluate(linear_step(), SAYS_ONE, (X, labels))
+    with jax.enable_x64():
+        assert next(ccl_jax.batches(X, labels, [range(8)], 8)).labels.max() == 2**32 + 1
+
+
+def test_predict_refuses_inputs_beyond_32_bits_and_lists():
+    result = ccl_jax.train(register_task(Y, Y), save=False)
+    for value, dtype in ((1e300, "float32"), (2**40, "int32")):
+        with pytest.raises(ValueError, match=f"does not fit in {dtype}"):
+            result.predict(np.array([[value]]))
+    with pytest.raises(ValueError, match="Convert lists"):
+        result.predict([[1.0]])
+
+
 def test_a_model_of_nan_has_no_accuracy():
     def with_accuracy(logits, labels):
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, labels)

@@ -23,6 +23,18 @@ def test_a_missing_label_does_not_become_a_class(dtype):
         train(VECTORS, labels)
 
 
+@pytest.mark.parametrize("gap", ["", np.nan, pd.NA])
+def test_a_missing_label_that_became_a_string_is_no_class(gap, tmp_path):
+    labels = np.array(["no", "yes"], object)[LABELS]
+    labels[50] = gap
+    labels = labels.astype(str)
+    with pytest.raises(ValueError, match="y_train has a missing label in row 50"):
+        train(VECTORS, labels)
+    np.savez(tmp_path / "a.npz", images=np.full((len(labels), 4, 4), 9, np.uint8), labels=labels)
+    with pytest.raises(ValueError, match="stands for a missing value"):
+        ccl_jax.data.datasets.load("npz", data_dir=tmp_path)
+
+
 def test_reordered_columns_are_refused_and_renamed_ones_are_reported():
     with pytest.raises(ValueError, match="x_train and x_test have different columns"):
         train(TABLE, LABELS, TABLE[list("dcba")], LABELS)

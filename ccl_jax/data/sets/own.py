@@ -6,8 +6,9 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data.dataset import Origins, is_grouped_by_user, no_test_images_note
+from ccl_jax.data.dataset import PATIENT, Origins, is_grouped_by_user, no_test_images_note
 from ccl_jax.data.datasets import Dataset, Request, register, with_own_constants
+from ccl_jax.data.missing_values import MISSING_TEXTS
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.formats import npz, tables
 from ccl_jax.data.sets.formats.arrays import Arrays
@@ -26,6 +27,12 @@ def load_npz(request: Request) -> Dataset:
             "file as --data_dir."
         )
     found = npz.read(files[0], by_group=request.keeps_groups)
+    # A stored run of an earlier release keeps its classes.
+    if not request.divides_groups and (gaps := set(found.class_names) & set(MISSING_TEXTS)):
+        raise ValueError(
+            f"{files[0]} has the label {min(gaps)!r}, which stands for a missing value. Remove the "
+            "images without a label, or rename the class."
+        )
     dataset = to_dataset("npz", files[0], found, request.legacy)
     return _with_account(dataset, place, files, labels="the array of labels")
 
@@ -72,6 +79,8 @@ def _with_account(dataset: Dataset, place: Path, used: Sequence[Path], labels: s
         patients = "none found" if dataset.users is None else "ignored"
     elif is_grouped_by_user(dataset):
         patients = "the users in the file"
+    elif dataset.train_units is not None:
+        patients = f"none found, so the images of each {dataset.train_units[0]} stay together"
     note = (
         f"{place}: used {len(used):,} of {len(used) + len(others):,} files and {skipped}. Labels: "
         f"{labels}. Patients: {patients}."
@@ -107,16 +116,17 @@ def to_dataset(name: str, place: object, found: Arrays, legacy: bool = False) ->
             dataset,
             drawn_test=not found.divided,
             test_users=found.test_users,
-            train_origins=_origins("training image ", found.groups),
-            test_origins=_origins("", found.test_groups),
+            train_origins=_origins("training image ", found.groups, found.unit),
+            test_origins=_origins("", found.test_groups, found.unit),
         )
         return with_own_constants(dataset, place)
     except ValueError as error:
         raise ValueError(f"{place}: {error}") from error
 
 
-def _origins(prefix: str, groups: np.ndarray | None) -> Origins | None:
+def _origins(prefix: str, groups: np.ndarray | None, unit: str) -> Origins | None:
     """The images of an array have no files, so their numbers name them."""
     if groups is None:
         return None
-    return Origins(np.char.add(prefix, np.arange(len(groups)).astype(str)), groups)
+    names = np.char.add(prefix, np.arange(len(groups)).astype(str))
+    return Origins(names, groups, units=None if unit == PATIENT else np.full(len(groups), unit))

@@ -156,10 +156,10 @@ def _check_columns(train: Any, test: Any) -> None:
 
 def _check_labels_exist(name: str, y: np.ndarray) -> None:
     """Otherwise, a gap among texts would become a class with the name "nan" or "None"."""
-    if y.ndim != 1 or y.dtype.kind not in "fO":
+    if y.ndim != 1 or y.dtype.kind not in "fOU":
         return
     for row, label in enumerate(y.tolist()):
-        if not isinstance(label, str) and str(label) in ("nan", "None", "<NA>"):
+        if label is None or str(label) in missing_values.MISSING_TEXTS:
             raise ValueError(
                 f"{name} has a missing label in row {row}. Remove the examples without a label, and "
                 "pass the others as integers or strings."

@@ -4,13 +4,14 @@ import contextlib
 import pathlib
 import re
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data.dataset import channels_come_first, check_images, drawn_for_test
+from ccl_jax.data.dataset import PATIENT, channels_come_first, check_images, drawn_for_test
 from ccl_jax.data.grouped_splits import draw_test_groups
+from ccl_jax.data.sets.folders import group_unit
 
 _COUNTED = 1000  # Numbers below always count classes.
 _RESIZING_MARGIN = 1.001  # Resizing can raise a pixel slightly above white.
@@ -23,7 +24,7 @@ class Arrays(NamedTuple):
     labels. `mixed_scales` describes images on a larger pixel scale than most others, if there are any.
     `files` has the first table of each split. `tests_on_validation` means that the test images are
     named as validation images. `notes` has the remarks of the reader. `groups` and `test_groups` name
-    the patient or user of each image.
+    the group of each image, and `unit` says what a group is, such as "patient" or "lesion".
     """
 
     train_images: np.ndarray
@@ -42,6 +43,7 @@ class Arrays(NamedTuple):
     notes: tuple[str, ...] = ()
     groups: np.ndarray | None = None
     test_groups: np.ndarray | None = None
+    unit: str = PATIENT
 
 
 class Shown(NamedTuple):
@@ -103,6 +105,15 @@ def assemble(
         groups=train_groups,
         test_groups=test_groups,
     )
+
+
+def choose_groups(names: Iterable[str], users: Iterable[str]) -> tuple[str | None, str]:
+    """Returns the name and unit of the groups: patients, or else users, or else lesions and the like."""
+    units = {name: group_unit(name) for name in names}
+    patients = [(name, PATIENT) for name, unit in units.items() if unit == PATIENT]
+    # A column such as group_id often has a few categories, which all splits share.
+    parts = [(name, unit) for name, unit in units.items() if unit and unit != "group"]
+    return [*patients, *((name, PATIENT) for name in users), *parts, (None, PATIENT)][0]
 
 
 def _as_groups(subject: str, groups: np.ndarray | None, size: int) -> np.ndarray | None:

@@ -17,7 +17,6 @@ import pyarrow.parquet
 
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.datasets import decode_all
-from ccl_jax.data.sets.folders import group_unit
 from ccl_jax.data.sets.formats import arrays, csv_files
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError
 
@@ -30,7 +29,7 @@ class Columns(NamedTuple):
     """What a table has: images `[n, H, W]`, or `[n, H, W, 3]` if they were encoded, and labels `[n]`.
 
     Users and names of classes are None where it has none; `source` is the column of labels. `groups` has
-    the patients, or else the users, with "" for an empty cell.
+    the patients or another `unit`, with "" for an empty cell.
     """
 
     images: np.ndarray
@@ -39,6 +38,7 @@ class Columns(NamedTuple):
     classes: list[str] | None
     source: str
     groups: np.ndarray | None = None
+    unit: str = PATIENT
 
 
 def read_columns(
@@ -96,7 +96,8 @@ class _Table(NamedTuple):
       rows: All of them.
       source: The column of labels; None where there is none.
       users: That of users, likewise.
-      groups: That of patients, or else that of users, likewise.
+      groups: That of patients or other groups, likewise.
+      unit: What the groups are.
       encoded: That of encoded images, likewise.
       pixels: Places of those of pixels, if images are not encoded.
       others: Names of those that could have labels.
@@ -108,6 +109,7 @@ class _Table(NamedTuple):
     source: str | None
     users: str | None
     groups: str | None
+    unit: str
     encoded: str | None
     pixels: list[int]
     others: list[str]
@@ -141,19 +143,19 @@ def _open(path: pathlib.Path, asked: str | None) -> _Table | None:
     }
     source = _find_labels(plain, classes, asked)
     users = next((name for name in plain if plain[name] in _USERS), None)
-    patients = next((x for x in plain if x != source and group_unit(x) == PATIENT), None)
+    groups, unit = arrays.choose_groups((x for x in plain if x != source), filter(None, [users]))
     encoded = next((field.name for field in table.schema if _is_encoded(field.type)), None)
     pixels = [
         k
         for k, field in enumerate(table.schema)
         if (pa.types.is_integer(field.type) or pa.types.is_floating(field.type))
-        and field.name not in (source, users, patients)
+        and field.name not in (source, users, groups)
         and names[k] not in _ROW_NUMBERS
     ]
     if encoded is None and len(pixels) < _FEWEST_PIXELS:
         return None
     others = [*filter(None, plain)]
-    return _Table(path, table, source, users, patients or users, encoded, pixels, others, classes)
+    return _Table(path, table, source, users, groups, unit, encoded, pixels, others, classes)
 
 
 def _read(
@@ -185,7 +187,8 @@ def _read(
     groups = None
     if found.groups is not None:
         groups = _values(found.column(found.groups).cast(pa.string()).fill_null(""))
-    return Columns(found.images(side), labels, owners, found.classes.get(source), source, groups)
+    classes = found.classes.get(source)
+    return Columns(found.images(side), labels, owners, classes, source, groups, found.unit)
 
 
 def _label_candidates(table: _Table) -> list[str]:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ccl_jax import limits
-from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.file_names import words
 from ccl_jax.data.sets.formats import archives, arrays
@@ -22,6 +21,7 @@ from ccl_jax.data.sets.formats.arrays import Arrays, Shown
 
 _IMAGES, _LABELS = ("x", "images", "image", "data"), ("y", "labels", "label", "targets", "target")
 _TEST = ("test", "val", "valid", "validation")
+_USERS = ("user", "userid")
 
 # Smaller arrays are checked after loading, which gives more specific messages.
 _SMALL_ARRAY_SIZE = 10**7
@@ -32,7 +32,7 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None, by_group: bool 
 
     Arrays are as `arrays.assemble` takes them. class_names are texts, or bytes in UTF-8, `[classes]`;
     users are integers, texts or bytes `[n]`. `names` are those of the classes where the file has none.
-    With `by_group`, the images of a patient, or else of a user, form a group.
+    With `by_group`, the images of a patient, user or lesion form a group.
     """
     with _opened(path) as file:
         find = lambda *parts: [_find(file.files, parts, kinds) for kinds in (_IMAGES, _LABELS)]
@@ -44,7 +44,7 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None, by_group: bool 
             raise ValueError(
                 f"it is missing {', '.join(missing)}; its arrays are {', '.join(file.files)}"
             )
-        of_groups = _find_groups(file.files, test[0] if test else None) if by_group else []
+        of_groups, unit = _find_groups(file.files if by_group else (), test[0] if test else None)
         _check_headers(file, train, test, others=of_groups)
         images, labels = (
             {f"{path}: {name}": arrays.composed(file[name]) for name in kind if name}
@@ -55,7 +55,7 @@ def read(path: pathlib.Path, names: Sequence[str] | None = None, by_group: bool 
         groups = {f"{path}: {name}": arrays.composed(file[name]) for name in of_groups}
         others = {*train, *test, *of_groups, "class_names", "users"}
         unused = tuple(name for name in file.files if name not in others)
-    found = arrays.assemble(images, labels, names, users, unused, groups)
+    found = arrays.assemble(images, labels, names, users, unused, groups)._replace(unit=unit)
     return found._replace(tests_on_validation=bool(test) and "test" not in words(test[0] or ""))
 
 
@@ -65,17 +65,20 @@ def _find(names: Sequence[str], parts: Sequence[str | None], kinds: Sequence[str
     return next((name for pair in wanted for name in names if words(name) == pair), None)
 
 
-def _find_groups(names: Sequence[str], test_images: str | None) -> list[str]:
-    """Returns the training array of patients, or else of users, and any such test array."""
+def _find_groups(names: Sequence[str], test_images: str | None) -> tuple[list[str], str]:
+    """Returns the training array of groups and any such test array, and the unit of the groups."""
     splits = {name: words(name) & {"train", *_TEST} for name in names}
-    nouns = {name: _noun(name) for name in names}
-    patients = [name for name in names if folders.group_unit(nouns[name]) == PATIENT]
-    users = [name for name in names if nouns[name] in ("user", "userid")]
-    for found in (patients, users):
-        if train := [name for name in found if splits[name] <= {"train"}]:
-            test = [name for name in found if splits[name] & words(test_images or "")]
-            return train[:1] + test[:1]
-    return []
+    nouns = [_noun(name) for name in names if splits[name] <= {"train"}]
+    noun, unit = arrays.choose_groups(nouns, (x for x in nouns if x in _USERS))
+
+    def is_alike(name: str) -> bool:
+        other = _noun(name)
+        return other in _USERS if noun in _USERS else folders.group_unit(other) == unit
+
+    found = [name for name in names if noun and is_alike(name)]
+    train = [name for name in found if splits[name] <= {"train"}]
+    test = [name for name in found if splits[name] & words(test_images or "")]
+    return train[:1] + test[:1], unit
 
 
 def _noun(name: str) -> str:

@@ -46,7 +46,10 @@ def read(
     whole = arrays.assemble(images, labels, names or first.classes, first.users, groups=groups)
     uses_validation = any(file in found for file in parts.get("val", ()))
     return whole._replace(
-        source=first.source, files=tuple(found), tests_on_validation=uses_validation
+        source=first.source,
+        unit=first.unit,
+        files=tuple(found),
+        tests_on_validation=uses_validation,
     )
 
 

@@ -58,7 +58,7 @@ def read(request: Request) -> tuple[arrays.Arrays, list[str]]:
             f"accept the data as they are, pass {name._replace(config=layout.config, train=train)}."
         )
     notes = [*_describe(layout, name, used, unlabelled), *defects, *_caveats(layout, used)]
-    return found._replace(source=training.source), notes
+    return found._replace(source=training.source, unit=training.unit), notes
 
 
 def _check_disjoint(layout: Layout, train: str, test: str) -> None:
