@@ -139,7 +139,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         if not connecting.get("check"):
             _data_dir(config)  # Report a missing flag before the backbone is downloaded.
         action = _print_check if connecting.get("check") else _train_with_site_file
-        config = _with_defaults(config, given.keys(), len(file.entries), may_fall_back=False)
+        config = _with_defaults(config, given.keys(), len(file.entries))
         action(config, connection, "epochs" not in given)
     elif config.resume:
         raise ValueError(
@@ -170,27 +170,18 @@ def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     return settings, was_simulation
 
 
-def _with_defaults(
-    config: Config, given: Collection[str], sites: int = FEWEST_SITES, may_fall_back: bool = True
-) -> Config:
-    """Chooses the defaults; without the default backbone, trains from scratch if `may_fall_back`."""
+def _with_defaults(config: Config, given: Collection[str], sites: int = FEWEST_SITES) -> Config:
+    """Chooses the defaults, and checks that the default backbone is available if it is chosen."""
     chosen = site_runs.with_defaults(config, given, sites)
     if config.resume or chosen.model == config.model or "train" in given:
         return chosen
     try:
         pretrained.image_size(chosen.model)
     except (OSError, ValueError) as error:
-        if not may_fall_back:
-            raise ValueError(
-                f"The default backbone is not available ({error}). Pass a local copy of it as "
-                f"--model=hub:FOLDER, or pass --model={config.model} at all sites to train from scratch."
-            ) from None
-        hosts.note(
-            f"warning: The default backbone is not available ({error}). Training {config.model} from "
-            "scratch instead, which is much less accurate on photographs. Pass --model=hub:FOLDER "
-            "to use a local copy of a backbone."
-        )
-        return site_runs.with_defaults(config, {*given, "model"}, sites)
+        raise ValueError(
+            f"The default backbone is not available ({error}). Pass a local copy of it as "
+            f"--model=hub:FOLDER, or pass --model={config.model} to train from scratch."
+        ) from None
     return chosen
 
 
@@ -239,10 +230,8 @@ def _simulate_seed(
 ) -> dict[str, Any]:
     # Choosing the defaults may download the backbone, so a mistyped path is reported first.
     site_images.check_not_empty(config)
-    for_reading = _with_defaults(config, given)
-    images = site_images.read_several(for_reading)
-    config = config.replace(model=for_reading.model)
-    config = site_runs.with_defaults(config, {*given, "model"}, len(images))
+    images = site_images.read_several(_with_defaults(config, given))
+    config = site_runs.with_defaults(config, given, len(images))
     found = [name if config.dataset == "folder" else Path(name).stem for name in images]
     if expected_names is not None and found != list(expected_names):
         raise ValueError(

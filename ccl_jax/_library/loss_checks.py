@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import _messages, ranges, signatures
+from ccl_jax import ranges, signatures
 from ccl_jax.training import custom_loss
 from ccl_jax.training.custom_loss import LossFn
 
@@ -41,12 +41,12 @@ def check_private(loss_fn: LossFn, outputs: PyTree, targets: PyTree) -> None:
         )
 
 
-def warn_about_padding(loss_fn: LossFn, outputs: PyTree, targets: PyTree, batch_size: int) -> None:
-    """Warns if padding would enter a loss over the batch. Only shapes are used."""
+def check_padding(loss_fn: LossFn, outputs: PyTree, targets: PyTree, batch_size: int) -> None:
+    """Raises ValueError if padding would enter a loss over the batch. Only shapes are used."""
     if custom_loss.takes_mask(loss_fn):
         return
     if _compares_examples(loss_fn, (outputs, targets), batch_size):
-        _messages.warn(
+        raise ValueError(
             "loss_fn compares the examples of a batch, so any padding affects the losses of the other "
             "examples. Define loss_fn(outputs, targets, mask), without a default for mask, and exclude "
             "the examples whose mask is False."

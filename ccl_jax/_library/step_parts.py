@@ -309,7 +309,7 @@ class StepParts:
             self._checked_masks.add(batch.mask.shape[1:])
 
     def _check_loss(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
-        """Refuses a private loss that compares examples, and warns if padding affects another."""
+        """Refuses a loss that compares examples if it is private, or if it cannot see the padding."""
         loss_fn, is_private = self.objective.loss_fn, self.objective.privacy is not None
         if not is_private:
             step_warnings.of_mask(self.choices)
@@ -320,7 +320,7 @@ class StepParts:
         if is_private:
             loss_checks.check_private(loss_fn, outputs, targets)
         else:
-            loss_checks.warn_about_padding(loss_fn, outputs, targets, batch.mask.shape[1])
+            loss_checks.check_padding(loss_fn, outputs, targets, batch.mask.shape[1])
 
 
 def of(step: Any) -> StepParts:

@@ -78,11 +78,11 @@ def test_a_loss_sees_the_whole_batch_and_can_exclude_the_padding(monkeypatch):
 
 
 @pytest.mark.parametrize("wrap", [jax.make_jaxpr, ccl_jax.shard_step])
-def test_a_loss_over_the_batch_that_cannot_see_the_padding_gets_a_warning(wrap):
+def test_a_loss_over_the_batch_that_cannot_see_the_padding_is_refused(wrap):
     def without_mask(risks, times):
         return survival(risks, times, np.ones(6, bool))
 
-    with pytest.warns(UserWarning, match="any padding affects"):
+    with pytest.raises(ValueError, match="any padding affects"):
         one_step(without_mask, (RISKS, TIMES, RISKS > 0.3), wrap=wrap)
 
 

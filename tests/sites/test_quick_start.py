@@ -129,7 +129,7 @@ def test_the_checks_of_a_site_repeat_no_expensive_trace(folder, monkeypatch):
 
     monkeypatch.setattr(Node, "__init__", refuse)
     monkeypatch.setattr(low_bit.Codec, "compress_pieces", lambda *_: pytest.fail("compressed"))
-    monkeypatch.setattr(loss_checks, "warn_about_padding", lambda *_: calls.append("padding"))
+    monkeypatch.setattr(loss_checks, "check_padding", lambda *_: calls.append("padding"))
     _, step = ccl_jax.make_train_step(
         lambda params, x: counted(mlp(params, x)[1]),
         RING,

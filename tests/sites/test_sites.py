@@ -105,9 +105,9 @@ def no_backbone(tmp_path_factory, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
 
 
-def test_without_the_default_backbone_a_model_is_trained_from_scratch(no_backbone, capsys):
-    assert site._with_defaults(site.USUAL, given=()).model == "resnet8"
-    assert "warning: The default backbone is not available" in capsys.readouterr().err
+def test_a_missing_default_backbone_is_not_replaced(no_backbone):
+    with pytest.raises(ValueError, match=r"backbone is not available.*--model=resnet8"):
+        site._with_defaults(site.USUAL, given=())
 
 
 @pytest.mark.parametrize("flags, says", REFUSED.values(), ids=REFUSED)
