@@ -1,6 +1,8 @@
 """With default settings, a site reveals no record; anything else needs the consent of every site."""
 
 import concurrent.futures
+import time
+import types
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +12,10 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites.driver import contributions
+from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
 from ccl_jax.sites.driver.step.exchange import Exchange
 from tests.support import real_sites
 
@@ -240,6 +245,36 @@ def test_the_floor_holds_for_every_group_that_min_sites_allows(tmp_path):
     outcomes = train(tmp_path, 4, make_step(4), batch_size=24, min_sites=3)
     # Without a and c, the sites b and d have 4 + 10 examples in 4 steps, or 5 + 13 in 3.
     assert_refused(outcomes, "allows 1 of them to be absent", "batch_size=32")
+
+
+@pytest.mark.parametrize(
+    ("sizes", "batch_size", "advice"),
+    [
+        # With two steps, b and d add 5 + 4 examples, which is enough only with the 8 of c.
+        ((40, 10, 16, 8), 8, "remove --min_sites, and pass --batch_size=20 at all sites"),
+        ((40, 10, 16, 8), 40, "Remove --min_sites; or pass --trust_peers"),
+        ((40, 16, 20, 18), 40, "Remove --min_sites; or pass --batch_size=20 at all sites"),
+    ],
+)
+def test_a_refusal_names_no_batch_size_that_min_sites_excludes(sizes, batch_size, advice):
+    steps = -(-max(sizes) // batch_size)
+    fields = {
+        site: contributions.Contribution([size], size // steps, steps == 1)._asdict()
+        for site, size in enumerate(sizes)
+    }
+    entries = [types.SimpleNamespace(name=name) for name in NAMES]
+    connection = Connection(entries, [1] * 4, 0, b"", min_sites=3, secure_sums=True)
+    with pytest.raises(Refusal, match=advice):
+        contributions.check(fields, connection, batch_size, is_private=False)
+
+
+def test_a_refusing_site_does_not_wait_for_a_neighbour_with_other_settings(tmp_path):
+    def total(number, **place):
+        return ccl_jax.sum_over_sites(1.0, **place, label=f"sum-{number}")
+
+    began = time.monotonic()
+    assert_refused(at_sites(tmp_path, 2, total), "cannot be masked")
+    assert time.monotonic() - began < PATIENCE_SECONDS / 2
 
 
 def test_a_resumed_site_cannot_lower_its_batch_size_below_the_floor(tmp_path):

@@ -76,7 +76,8 @@ class Process:
       times: The times that the sites have reported.
       failure: An error that ends this process, which the training thread raises.
       departure: The reason why this process leaves, if the neighbours must learn of it.
-      farewells: The names of the neighbours that have announced that they leave.
+      farewells: The names of the neighbours that have announced that they leave, or cannot connect
+        because their settings differ.
       verdicts: The outcome of the last handshake by name: a problem, or None.
       instance: A random name of this process, which distinguishes a restart from a reconnection.
       peer_settings: By name, the settings that a neighbour has sent to a check.
@@ -500,6 +501,7 @@ class Session:
 
     def _end_because_of(self, difference: str) -> None:
         """Only the site that was started later exits, so a mistake elsewhere never stops a run."""
+        self._process.farewells.add(self._link.name)
         if self._is_younger:
             self._process.failure = ValueError(difference)
         else:

@@ -64,10 +64,11 @@ def check(
         )
     sites = {connection.entries[site].name: Contribution(**own) for site, own in fields.items()}
     min_sites = connection.min_sites or len(connection.entries)
+    absent = max(0, len(sites) - min_sites)
     if not is_private:
-        _check_steps(sites, batch_size, absent=max(0, len(sites) - min_sites))
+        _check_steps(sites, batch_size, absent)
     if not is_private and min_sites < len(connection.entries):
-        _check_changing_batches(sites)
+        _check_changing_batches(sites, absent)
     if len(sites) == len(connection.entries):  # Otherwise, no validation is pooled.
         _check_validation(sites)
 
@@ -96,12 +97,16 @@ def _check_steps(sites: Mapping[str, Contribution], batch_size: int, absent: int
         )
 
 
-def _check_changing_batches(sites: Mapping[str, Contribution]) -> None:
+def _check_changing_batches(sites: Mapping[str, Contribution], absent: int) -> None:
     if constant := [name for name, site in sites.items() if site.is_constant]:
+        sizes = [site.shards for site in sites.values()]
+        half = -(-max(map(max, sizes)) // 2)
+        remedy = "Remove --min_sites"
+        if floor.holds(floor.fewest_per_step(sizes, half), absent):
+            remedy += f"; or pass --batch_size={half} at all sites"
         raise Refusal(
             f"Every batch at {constant[0]} holds all its examples, so a step that is repeated without "
-            "another site could reveal that site's gradient. Remove --min_sites; or pass a smaller "
-            f"--batch_size at all sites; or {CONSENT}."
+            f"another site could reveal that site's gradient. {remedy}; or {CONSENT}."
         )
 
 
@@ -112,4 +117,7 @@ def _remedy(sites: Mapping[str, Contribution], batch_size: int, absent: int) -> 
         return "remove --min_sites" if floor.batch_size_from(1, sizes) else "add sites or examples"
     if larger == batch_size:
         return "raise any --site_batch_size, and remove the examples that the loss ignores"
+    if absent and larger >= max(map(max, sizes)):  # `_check_changing_batches` refuses this size.
+        without_absences = floor.batch_size_from(batch_size, sizes)
+        return f"remove --min_sites, and pass --batch_size={without_absences} at all sites"
     return f"pass --batch_size={larger} at all sites"
