@@ -277,6 +277,16 @@ def test_a_refusing_site_does_not_wait_for_a_neighbour_with_other_settings(tmp_p
     assert time.monotonic() - began < PATIENCE_SECONDS / 2
 
 
+def test_the_refusal_of_a_begun_run_says_that_other_settings_need_a_new_run(tmp_path):
+    step = make_step(2)
+    assert_trained(train(tmp_path, 2, step, trust_peers=True))
+    assert (tmp_path / "a" / "metrics.jsonl").stat().st_mode & 0o077 == 0
+    outcomes = train(tmp_path, 2, step, steps=24)
+    assert_refused(
+        outcomes, "To continue this run, pass `trust_peers=True`", "Otherwise, pass a new"
+    )
+
+
 def test_a_resumed_site_cannot_lower_its_batch_size_below_the_floor(tmp_path):
     step = make_step(3)
     assert_trained(train(tmp_path, 3, step, batch_size=32))

@@ -189,8 +189,9 @@ def validation_options(
             raise ValueError("early_stopping counts validations. Pass validate_every as well.")
         if not is_shared:
             raise ValueError(
-                "early_stopping needs the validation losses of all sites, which no privacy guarantee "
-                "covers. Pass share_validation=True, or remove early_stopping."
+                "early_stopping needs the validation losses of all sites, but this run does not "
+                "share them. Differential privacy would not cover them. Pass share_validation=True, "
+                "or remove early_stopping."
             )
     return ValidationOptions(HeldOutData(data), every, early_stopping, is_shared, metrics, best)
 

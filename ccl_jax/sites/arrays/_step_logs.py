@@ -11,6 +11,7 @@ from ccl_jax.runs.storage import permissions
 def drop_rows_after(path: Path, step: int) -> dict[str, Any] | None:
     """Removes the rows of later steps, and a row that a crash has cut off. Returns the last row left."""
     size, last = 0, None
+    path.touch(permissions.FILE_MODE)
     with path.open("a+b") as file:
         file.seek(0)
         with contextlib.suppress(ValueError):
@@ -38,6 +39,5 @@ def row_of(path: Path, step: int) -> dict[str, Any]:
 def write_row(path: Path, row: dict[str, Any]) -> None:
     """Appends a row. If its step is repeated, it replaces the rows from that step on."""
     drop_rows_after(path, row["step"] - 1)
-    path.touch(permissions.FILE_MODE)
     with path.open("a") as file:
         file.write(json.dumps(row) + "\n")

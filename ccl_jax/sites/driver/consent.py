@@ -45,15 +45,21 @@ class Safeguards(NamedTuple):
             return Protection.NONE
         return Protection.PRIVATE if self.is_private else Protection.MASKED
 
-    def risk(self) -> str | None:
+    def risk(self, has_begun: bool = False) -> str | None:
         """Returns the refusal of a site that does not trust its peers; None if the run is protected."""
         if not self.is_masked and not self.is_private:
             causes, fixes = _describe(self.obstacles)
-            return (
+            problem = (
                 f"With {causes}, messages cannot be masked, so the other sites could reconstruct a "
-                f"site's examples from its gradients or models. To continue, {fixes}; or train with "
-                f"differential privacy; or {CONSENT}."
+                "site's examples from its gradients or models."
             )
+            changes = f"{fixes}; or train with differential privacy"
+            if has_begun:
+                return (
+                    f"{problem} To continue this run, {CONSENT}. Otherwise, pass a new --workdir at "
+                    f"every site, and {changes}."
+                )
+            return f"{problem} To continue, {changes}; or {CONSENT}."
         if self.own_scores is not None:
             return (
                 f"With {self.own_scores}, a site sends its exact scores, which reveal information on "

@@ -79,8 +79,8 @@ def _check_validation(sites: Mapping[str, Contribution]) -> None:
         counts = ", ".join(f"{site.validation:,} at {name}" for name, site in sites.items())
         raise Refusal(
             f"There are too few examples for validation ({counts}), so a pooled score could reveal "
-            f"those of one site. {_NEEDED} Hold out more examples; or pass share_validation=False; or "
-            f"{CONSENT}."
+            f"those of one site. {_NEEDED} Hold out more examples; or pass share_validation=False, "
+            f"which excludes early_stopping; or {CONSENT}."
         )
 
 

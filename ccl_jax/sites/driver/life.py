@@ -84,7 +84,8 @@ class Site:
         call: history.Call | None = None,
     ) -> None:
         connection = dataclasses.replace(connection, secure_sums=safeguards.is_masked)
-        self.refusal = None if connection.trusts_peers else safeguards.risk()
+        risk = safeguards.risk(has_begun=record is not None)
+        self.refusal = None if connection.trusts_peers else risk
         self._safeguards = safeguards
         self._connection, self._directory, self._log = connection, directory, log
         self._record, self._call = record, call
