@@ -62,12 +62,27 @@ def diameter(counts: SparseRounds) -> int:
     # A search counts whole periods, and only the last period is followed round by round.
     sends, longest = _period(counts).T.tocsr(), 0
     sources = ids[:1] if all(map(is_circulant, counts.split())) else ids
+    if len(sources) > 1 and len(counts) == 1 and counts.has_entries_of(counts.transposed):
+        return _undirected_diameter(sends)
     for first in range(0, len(sources), _SOURCES_AT_ONCE):
         hops = np.stack([_hops(sends, x) for x in sources[first : first + _SOURCES_AT_ONCE]])
         periods = int(hops.max()) - 1
         knows = ~np.packbits(hops > periods, axis=0).T
         longest = max(longest, periods * len(steps) + (_spread(knows, steps) or 0))
     return longest
+
+
+def _undirected_diameter(sends: Any) -> int:
+    """Bounds every agent's largest distance by the triangle inequality, which spares most searches."""
+    agents = sends.shape[0]
+    lower, upper = np.zeros(agents, np.int32), np.full(agents, agents, np.int32)
+    while (upper > lower.max()).any():
+        # A search from the rim raises the lower bounds, and one from the centre lowers the upper ones.
+        for source in (upper.argmax(), np.where(lower < upper, lower, agents).argmin()):
+            hops = _hops(sends, int(source))
+            lower = np.maximum(lower, np.maximum(hops, hops.max() - hops))
+            upper = np.minimum(upper, hops.max() + hops)
+    return int(lower.max())
 
 
 def _step(counts: SparseRounds) -> Step:

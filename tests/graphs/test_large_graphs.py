@@ -1,7 +1,9 @@
 """The methods for large graphs agree with the dense definitions."""
 
 import functools
+from unittest import mock
 
+import networkx as nx
 import numpy as np
 import pytest
 
@@ -35,6 +37,20 @@ def test_the_diameter_is_the_number_of_rounds_until_all_know(name, rounds_at_onc
         knows = (graph.weights[rounds % graph.rounds] @ knows) > 0
         rounds += 1
     assert graphs.describe(graph)["diameter"] == rounds
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_bounds_find_the_diameter_of_an_undirected_graph(seed, monkeypatch):
+    monkeypatch.setattr(_distances, "_ROUNDS_AT_ONCE", 1)
+    graph = nx.connected_watts_strogatz_graph(60, 2 + seed % 3, 0.1, seed=seed)
+    assert graphs.describe(graphs.from_networkx(graph))["diameter"] == nx.diameter(graph)
+
+
+def test_the_diameter_of_a_long_chain_takes_few_searches(monkeypatch):
+    search = mock.Mock(wraps=_distances._hops)
+    monkeypatch.setattr(_distances, "_hops", search)
+    assert _distances.diameter(graphs.make("chain", 2000).sparse.adjacency) == 1999
+    assert search.call_count < 10
 
 
 def test_skipping_random_numbers_gives_those_of_the_dense_draw():
