@@ -312,21 +312,23 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
 
 def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received, digits, tmp_path):
     flags = with_network(["--train=last:1", "--model=hub:NETWORK"], tmp_path)
-    flags += ["--algorithm=tree-all-reduce", "--epochs=1"]
-    data, secure = digits("abc"), [*flags, "--secure_sums"]
+    flags += ["--algorithm=tree-all-reduce", "--epochs=1", "--batch_size=34"]
+    data = digits("abc")
     assert digits_of_sites.simulate(data, tmp_path / "plain", *flags, "--nosecure_sums") == 0
-    assert digits_of_sites.simulate(data, tmp_path / "simulated", *secure) == 0
-    real_sites.write_site_file(tmp_path, "abc")
-    real_sites.run_in_threads(
-        [[*digits_of_sites.COMMON, *secure, *real_sites.flags_of(x, data, tmp_path)] for x in "abc"]
-    )
-    plain, simulated, real = (ccl_jax.load_run(tmp_path / x) for x in ("plain", "simulated", "b"))
-    jax.tree.map(np.testing.assert_array_equal, real.variables(0), simulated.variables(1))
-    jax.tree.map(
-        lambda x, y: np.testing.assert_allclose(x, y, atol=1e-4),
-        real.variables(0),
-        plain.variables(1),
-    )
+    assert digits_of_sites.simulate(data, tmp_path / "simulated", *flags) == 0
+
+    def model_at_real_sites(folder, *consent):
+        folder.mkdir(exist_ok=True)
+        real_sites.write_site_file(folder, "abc")
+        shared = [*digits_of_sites.COMMON, *flags, *consent]
+        real_sites.run_in_threads([[*shared, *real_sites.flags_of(x, data, folder)] for x in "abc"])
+        return ccl_jax.load_run(folder / "b").variables(0)
+
+    plain, simulated = (ccl_jax.load_run(tmp_path / x).variables(1) for x in ("plain", "simulated"))
+    jax.tree.map(np.testing.assert_array_equal, model_at_real_sites(tmp_path), simulated)
+    # Only with consent does the masked classifier include the rare classes, as the plain one does.
+    with_consent = model_at_real_sites(tmp_path / "consent", "--trust_peers")
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-4), with_consent, plain)
     names = {name for of_site in received.values() for name, _ in of_site}
     assert "masked initial classifier" in names
     assert not names & {"initial classifier", "gradients", "test results"}
