@@ -158,7 +158,7 @@ def read_rows(data_dir, sum_over_sites):
     return ccl_jax.tasks.TaskData((x, y.astype(int)), (x[:4] + 1, y[:4].astype(int)))
 
 
-def run_command(folder, count, kind):
+def run_command(folder, count, kind, *options):
     """Runs experiments.site on a task or on images, with no option for the method or the privacy."""
     real_sites.write_site_file(folder, NAMES[:count])
     flags_by_site, records = [], []
@@ -177,7 +177,7 @@ def run_command(folder, count, kind):
             labels = y.astype(int)
             np.savez(folder / name, x_train=x, y_train=labels, x_test=~x[:4], y_test=labels[:4])
             flags += ["--dataset=npz", "--model=mlp", f"--data_dir={folder / name}.npz"]
-        flags_by_site.append([*flags, "--epochs=2", "--nofigures"])
+        flags_by_site.append([*flags, "--epochs=2", "--nofigures", *options])
         records.append(x)
     return real_sites.exit_codes_in_threads(flags_by_site), np.concatenate(records)
 
@@ -202,6 +202,13 @@ def test_the_command_reveals_no_record_or_is_refused(
     }
     assert "masked gradients" in with_arrays
     assert with_arrays - {"sum over sites"} <= {"masked gradients", "masked sum over sites"}
+
+
+def test_the_check_refuses_a_batch_size_below_the_floor(tmp_path, registries, capsys):
+    codes, _ = run_command(tmp_path, 3, "images", "--check", "--batch_size=8")
+    assert codes == [2, 2, 2]
+    # The sites b and c have 16 + 64 examples, or 3 + 12 in five steps and 4 + 16 in four.
+    assert "pass --batch_size=24 at all sites" in capsys.readouterr().err
 
 
 def test_one_site_without_consent_stops_all_and_the_corrected_call_trains(tmp_path, received):

@@ -264,6 +264,10 @@ class Site:
             self._log.write(f"Offering the result to {neighbor}, which has missed the end.")
             ending.stay(history.OFFER_SECONDS)
 
+    def check_floor(self, fields: Mapping[int, Any], batch_size: int) -> None:
+        """Applies `contributions.check` with this site's options."""
+        contributions.check(fields, self._connection, batch_size, self._safeguards.is_private)
+
     def _wait_for_start(self, prepare: Callable[[Entries], Task]) -> Task:
         own, roster, note = self._own, self._roster, self._log.note
         absent = self._call.absent if self._call else ()
@@ -275,12 +279,7 @@ class Site:
                 task = prepare(entries)
             with failures.refusing():
                 self._check_min_sites(task)
-            check = functools.partial(
-                contributions.check,
-                connection=self._connection,
-                batch_size=task.batch_size,
-                is_private=self._safeguards.is_private,
-            )
+            check = functools.partial(self.check_floor, batch_size=task.batch_size)
             if start.wait_until_ready(entries, task.shared, task.contribution(0)._asdict(), check):
                 break
             note("A site has returned with other data. Preparing the run again.")

@@ -75,4 +75,7 @@ def check(
             problems[name] = comparison.describe_difference(
                 process.name, task.shared, name, settings
             )
+    if not any(problems.values()):
+        fields = {site: own._asdict() for site, own in enumerate(task.contributions())}
+        own_site.check_floor(fields, task.batch_size)
     return Findings(problems, [])

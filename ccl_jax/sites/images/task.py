@@ -154,10 +154,16 @@ class ImageTask(Training, Task):
             position = 0
 
     def contribution(self, epoch_offset: int) -> Contribution:
+        return self.contributions()[self._site]
+
+    def contributions(self) -> list[Contribution]:
+        """Returns those of all sites, assuming that no other site has a smaller batch size."""
         shards = self.sites.shard_sizes(self.run.data.partition)
-        fewest = floor.fewest_per_step(shards, self.run.config.batch_size)[self._site]
+        fewest = floor.fewest_per_step(shards, self.run.config.batch_size)
         most = self.site_batch_size * len(shards[self._site])
-        return Contribution(shards[self._site], min(fewest, most), self.feed.steps == 1)
+        fewest[self._site] = min(fewest[self._site], most)
+        pairs = zip(shards, fewest, strict=True)
+        return [Contribution(sizes, count, self.feed.steps == 1) for sizes, count in pairs]
 
     def without_data(self, item: PyTree) -> PyTree:
         return privacy.without_data(item)
