@@ -275,6 +275,16 @@ def test_a_refusal_names_no_batch_size_that_min_sites_excludes(sizes, batch_size
         contributions.check(fields, connection, batch_size, is_private=False)
 
 
+def test_a_slow_site_is_advised_only_a_batch_that_keeps_the_floor():
+    counts = (32, 12, 10)
+    fields = {k: contributions.Contribution([99], n, False)._asdict() for k, n in enumerate(counts)}
+    entries = [types.SimpleNamespace(name=name) for name in "abc"]
+    connection = Connection(entries, [1] * 3, 0, b"", secure_sums=True)
+    # Besides the 10 examples of c, the site a must see 6 of b.
+    allowed = [contributions.allows_batch(fields, connection, "b", size) for size in (5, 6)]
+    assert allowed == [False, True]
+
+
 def test_a_refusing_site_does_not_wait_for_a_neighbour_with_other_settings(tmp_path):
     def total(number, **place):
         return ccl_jax.sum_over_sites(1.0, **place, label=f"sum-{number}")

@@ -32,6 +32,13 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
             "=8 at that site in a new",
         ),
         ({"computing": 2.0}, Remedies(), "computing", "cannot be reduced"),
+        ({"computing": 2.0}, ALL._replace(keeps_floor=lambda _, n: n >= 20), "computing", "=20 at"),
+        (
+            {"computing": 2.0},
+            ALL._replace(keeps_floor=lambda *_: False),
+            "computing",
+            "whole batch",
+        ),
         (
             {"computing": 2.0},
             ALL._replace(keeps_objective=lambda: False),

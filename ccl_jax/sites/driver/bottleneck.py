@@ -39,6 +39,8 @@ class Remedies(NamedTuple):
       keeps_objective: Returns whether a smaller batch leaves the site's loss and weight unchanged. It
         runs a trial, so it is called only when the advice depends on it.
       diloco: Whether the method averages exactly in every step, and DiLoCo could replace it.
+      keeps_floor: Returns whether the masked totals hold enough examples, given a site's name and its
+        smaller batch size.
     """
 
     compressions: Mapping[str, float] = {}
@@ -48,6 +50,7 @@ class Remedies(NamedTuple):
     on_resume: bool = False
     keeps_objective: Callable[[], bool] = lambda: True
     diloco: bool = False
+    keeps_floor: Callable[[str, int], bool] = lambda site, size: True
 
 
 class LinkTime(NamedTuple):
@@ -203,7 +206,11 @@ def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> s
             "A smaller batch would change the objective of this run, so it needs a faster machine."
         )
     fraction = max(usual_seconds / report.computing, 1 / _LARGEST_REDUCTION)
-    flag = f"--site_batch_size={max(1, int(fraction * report.batch_size))}"
+    sizes = range(max(1, int(fraction * report.batch_size)), report.batch_size)
+    size = next((size for size in sizes if remedies.keeps_floor(report.site, size)), None)
+    if size is None:
+        return "The masked totals need its whole batch, so it needs a faster machine."
+    flag = f"--site_batch_size={size}"
     when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"
     return f"Pass {flag} at that site {when}."
 

@@ -73,6 +73,22 @@ def check(
         _check_validation(sites)
 
 
+def allows_batch(
+    fields: Mapping[int, Any], connection: Connection, name: str, site_batch_size: int
+) -> bool:
+    """Whether the steps would still pass `check` if the site `name` had this smaller batch size."""
+    if connection.trusts_peers or not fields:
+        return True
+    counts = [
+        min(own["per_step"], site_batch_size * len(own["shards"]))
+        if connection.entries[site].name == name
+        else own["per_step"]
+        for site, own in fields.items()
+    ]
+    min_sites = connection.min_sites or len(connection.entries)
+    return floor.holds(counts, absent=max(0, len(counts) - min_sites))
+
+
 def _check_validation(sites: Mapping[str, Contribution]) -> None:
     validation = [site.validation for site in sites.values()]
     if any(validation) and not floor.holds(validation):

@@ -99,6 +99,7 @@ class Group(Neighbors):
         self._connection, self.is_secure = connection, connection.secure_sums
         self.membership, self.is_formed = Membership(), not self.is_secure
         self._view, self._has_changed_view = 0, False
+        self._contributions: Mapping[int, Any] = {}
 
     @property
     def has_all_members(self) -> bool:
@@ -158,10 +159,16 @@ class Group(Neighbors):
     def check_floor(self, own: contributions.Contribution, batch_size: int) -> None:
         """Raises Refusal if the secure sums of a new group would not hide their parts."""
         values = {self._node.site: own._asdict()}
-        gathered = self.all_gather(
+        self._contributions = self.all_gather(
             "contributions", values, contributions.is_valid, Protection.PUBLIC
         )
-        contributions.check(gathered, self._connection, batch_size, self.is_private)
+        contributions.check(self._contributions, self._connection, batch_size, self.is_private)
+
+    def keeps_floor(self, name: str, site_batch_size: int) -> bool:
+        """Whether `check_floor` would pass if the site of this name had a smaller batch."""
+        return contributions.allows_batch(
+            self._contributions, self._connection, name, site_batch_size
+        )
 
     def require_all_sites(self) -> None:
         if absent := sorted(self.graph.nodes - self.members.nodes):

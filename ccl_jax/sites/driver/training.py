@@ -71,6 +71,8 @@ class Driver:
         remedies = task.remedies._replace(
             smaller_batch=not task.is_private, on_resume=may_change_batches(task, neighbors)
         )
+        if isinstance(neighbors, Group):
+            remedies = remedies._replace(keeps_floor=neighbors.keeps_floor)
         show = log.note if task.shows_progress else log.write
         self._times = step_times.StepTimes(task, neighbors.process, remedies, show)
         self._has_tried_start = is_restarted
