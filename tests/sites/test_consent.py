@@ -220,6 +220,14 @@ def test_one_site_without_consent_stops_all_and_the_corrected_call_trains(tmp_pa
     assert_trained(train(tmp_path, 4, step, **trusting))
 
 
+def test_a_refusal_reaches_all_sites_if_only_one_has_switched_off_the_masks(tmp_path, received):
+    def at_site(k, **place):
+        return ccl_jax.sum_over_sites(k + 1, secure_sums=False if k == 0 else None, **place)
+
+    assert_refused(at_sites(tmp_path, 4, at_site), "secure_sums=False", "could recover")
+    assert received == []
+
+
 def test_consent_keeps_the_masks(tmp_path, received):
     assert_trained(train(tmp_path, 3, make_step(3), batch_size=4, trust_peers=True))
     assert {name for name, _ in received if "gradients" in name} == {"masked gradients"}

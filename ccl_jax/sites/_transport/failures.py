@@ -47,9 +47,9 @@ class Failure(NamedTuple):
     is_refusal: bool = False
 
 
-def of_refusal(site: str, refusal: Refusal) -> Failure:
+def of_refusal(site: str, reason: str) -> Failure:
     """Returns the failure of a site that refuses to continue. Other options can make it continue."""
-    message = f"{site} has refused to continue: {refusal}"
+    message = f"{site} has refused to continue: {reason}"
     return Failure(site, message, is_final=False, is_refusal=True)
 
 

@@ -336,10 +336,15 @@ class Session:
             raise Refused("a HELLO frame with unexpected fields")
         self.peer_instance = instance
         self._is_younger = (self._uptime_ms, process.instance) < (uptime_ms, instance)
-        if not (is_check or process.is_check or self._meet(handover.stage_in(settings))):
+        peer = None if is_check or process.is_check else handover.stage_in(settings)
+        if peer is not None and not self._meet(peer):
             return
         difference = self._difference(process.settings, settings)
         difference = difference or self._other_run(roster["agreed"])
+        has_begun = process.roster.agreed or roster["agreed"]
+        if peer is not None and not has_begun and (self._stage.is_leaving or peer.is_leaving):
+            # The reason for leaving must reach all sites, also if it is the setting that differs.
+            difference = None
         with link.changed:
             old = link.connection
             if old is not None and old.peer_instance != instance:

@@ -152,9 +152,12 @@ class JointSum:
         self._log.write(f"Starting the sum {self._label!r}.")
         patience_seconds = self._connection.patience_seconds
         neighbors = _AllSites(node, self._graph, patience_seconds, self._log.note)
+        refusal = None if self._connection.trusts_peers else self._summands.risk
+        if refusal is not None:  # Before the first connection, whose handshake announces it.
+            node.process.depart(failures.of_refusal(node.process.name, refusal))
         with node, neighbors.delivering_failure():
-            if self._summands.risk is not None and not self._connection.trusts_peers:
-                raise failures.Refusal(self._summands.risk)
+            if refusal is not None:
+                raise failures.Refusal(refusal)
             try:
                 return self._compute(node, neighbors)
             except HandedOver as handed_over:

@@ -132,6 +132,8 @@ class Site:
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         permissions.protect(self._directory.path)
         self._log_start()
+        if self.refusal is not None:  # Before the first connection, whose handshake announces it.
+            self.node.process.depart(failures.of_refusal(self.node.process.name, self.refusal))
         with self.node, self.neighbors.delivering_failure():
             if self.refusal is not None:
                 raise failures.Refusal(self.refusal)

@@ -224,7 +224,7 @@ class Neighbors(Exchange):
         try:
             yield
         except Refusal as refusal:
-            self.process.depart(failures.of_refusal(self.process.name, refusal))
+            self.process.depart(failures.of_refusal(self.process.name, str(refusal)))
             raise ValueError(str(refusal)) from None
         finally:
             self._wait_for_delivery()
