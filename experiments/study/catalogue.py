@@ -19,7 +19,6 @@ from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support.resolver import Layer, resolve
 from experiments.study import _defaults, _paths, _quantities, figures, plan
-from experiments.study._defaults import MAINS  # noqa: F401 (released name of this module)
 from experiments.study._quantities import Quantity
 from experiments.study.plan import Job, Settings, Study, Tune, comparable
 from experiments.study.run_identity import default_of

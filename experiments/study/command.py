@@ -36,7 +36,7 @@ from experiments.study import (
     table_formats,
     tuning,
 )
-from experiments.study._flags import (  # noqa: F401 (released names of this module)
+from experiments.study._flags import (  # noqa: F401 (for the other commands)
     KEEP_RUNS_HELP,
     add_flags,
     default_results,

@@ -40,7 +40,7 @@ def test_settings_that_differ_from_the_default_are_told():
 @pytest.mark.slow
 def test_settings_of_the_environment_are_told_too():
     untold = {k: v for k, v in os.environ.items() if not k.startswith("JAX_")}
-    program = "from ccl_jax.runs import provenance; print(provenance.jax_settings())"
+    program = "from ccl_jax.runs.preparation import provenance; print(provenance.jax_settings())"
     done = subprocess.run(
         [sys.executable, "-c", program],
         env=untold | {"JAX_ENABLE_X64": "1", "JAX_DEFAULT_PRNG_IMPL": "rbg", "JAX_DEBUG_NANS": "0"},

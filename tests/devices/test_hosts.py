@@ -211,7 +211,8 @@ from pathlib import Path
 
 from ccl_jax import Config
 from ccl_jax.devices import hosts
-from ccl_jax.runs import preparation, provenance, sweep
+from ccl_jax.runs import preparation, sweep
+from ccl_jax.runs.preparation import provenance
 
 port, me, folder = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3])
 hosts.join(f"localhost:{port}", 2, me)

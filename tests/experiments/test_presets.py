@@ -179,13 +179,3 @@ def test_the_main_lists_and_describes(capsys):
     assert presets.main(["presets", "--preset=mnist"]) == 2
     assert presets.main(["presets", "--preset=ring16/0.01"]) == 2
     assert "Pass --preset=cifar10/ring16/0.01" in capsys.readouterr().err
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_flag_files_of_an_earlier_release_are_presets():
-    seen, file = [], "experiments/presets/cifar10_dyck32_alpha0.01.flags"
-    argv = ("main", f"--flagfile={file}", "--epochs=3")
-    assert cli.run_main(lambda c, given: seen.append(c), cifar10.DEFAULTS, "", argv) == 0
-    (config,) = seen
-    assert (config.topology, config.alpha, config.gossip_rate) == ("dyck", 0.01, 0.9)
-    assert config.epochs == 3

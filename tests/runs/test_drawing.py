@@ -13,7 +13,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems dra
 START = """
 import multiprocessing, os, signal, time
 from pathlib import Path
-from ccl_jax.runs import drawing
+from ccl_jax.runs.reporting import drawing
 
 def plot(path):
     time.sleep(0.1)

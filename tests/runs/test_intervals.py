@@ -26,7 +26,7 @@ def test_difference_by_hand():
     values = np.array([1] * 13 + [-1] * 5 + [0] * 84)  # With the two added images.
     expected = stats.t.interval(0.95, 101, values.mean(), stats.sem(values))
     assert (found.n, found.mean) == (100, pytest.approx(0.08))
-    np.testing.assert_allclose(found[2:], expected)
+    np.testing.assert_allclose((found.low, found.high), expected)
 
 
 def test_methods_that_always_agree_still_have_an_interval():

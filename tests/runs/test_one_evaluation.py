@@ -41,18 +41,18 @@ def by_hand(params, x, y):
     )
     logits = features @ np.asarray(last["kernel"]) + np.asarray(last["bias"])
     predictions, classes = logits.argmax(axis=1), np.unique(y)
+    recall = sklearn_metrics.recall_score(y, predictions, labels=classes, average="macro")
     return {
         "accuracy": np.mean(predictions == y),
         "loss": np.mean(np.log(np.exp(logits).sum(axis=1)) - logits[np.arange(len(y)), y]),
-        "balanced_accuracy": sklearn_metrics.recall_score(
-            y, predictions, labels=classes, average="macro"
-        ),
+        "balanced_accuracy": recall if len(classes) > 1 else np.nan,
         "largest": logits.max(),
     }
 
 
 def assert_scores(found, expected, names=("accuracy", "loss", "balanced_accuracy")):
-    assert {x: found[x] for x in names} == pytest.approx({x: expected[x] for x in names}, rel=1e-5)
+    found = {x: np.nan if found[x] is None else found[x] for x in names}  # JSON has no NaN.
+    assert found == pytest.approx({x: expected[x] for x in names}, rel=1e-5, nan_ok=True)
 
 
 class ImageSites:
@@ -97,7 +97,7 @@ def test_one_model_has_the_same_scores_everywhere(seed, tmp_path, monkeypatch):
     # The keys of image sites weight the sites equally.
     evaluator = scoring.Evaluator(Net(), dataset, ImageSites(sizes, {1: 2}), Plan())
     summary = evaluator(stacked, {}).summary()
-    means = {name: np.mean([site[name] for site in at_sites]) for name in expected}
+    means = {name: np.nanmean([site[name] for site in at_sites]) for name in expected}
     assert_scores({name: summary[f"local_{name}_mean"] for name in means}, means, means)
     for site, scores in enumerate(at_sites):
         assert summary[f"consensus_accuracy_site_{site}"] == pytest.approx(scores["accuracy"])

@@ -324,7 +324,7 @@ def test_own_distribution_is_omitted_if_no_training_class_has_test_images():
     accuracy, local = np.array([[0.5, np.nan], [1.0, np.nan]]), np.array([0.5, 1.0])
     summary = Evaluation(local, local, 0.8, 0.4, 0.1, accuracy).summary(np.array([[0, 3], [0, 5]]))
     assert "local_accuracy_own_distribution" not in summary
-    assert summary["local_balanced_accuracy_mean"] == 0.75
+    assert np.isnan(summary["local_balanced_accuracy_mean"])  # The test images have one class.
 
 
 def test_summary_of_known_numbers():

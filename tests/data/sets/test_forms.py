@@ -126,7 +126,7 @@ def test_a_program_that_reads_nothing_but_a_table(tmp_path, images):
     """Other tests import parts of libraries that this may have forgotten."""
     write_rows(tmp_path / "train.csv", images[0], LABELS)
     program = (
-        "import sys, pathlib; from ccl_jax.data.sets import columns; "
+        "import sys, pathlib; from ccl_jax.data.sets.formats import columns; "
         "print(columns.read_columns([pathlib.Path(sys.argv[1])]).labels.astype(int).tolist())"
     )
     command = [sys.executable, "-c", program, tmp_path / "train.csv"]

@@ -1,6 +1,7 @@
 """The plans of all studies expand to runs that can be made."""
 
 import functools
+import tomllib
 
 import pytest
 
@@ -11,7 +12,7 @@ from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 
 
 def cells(name):
-    table = catalogue.tomllib.loads((catalogue.FOLDER / f"{name}.toml").read_text())
+    table = tomllib.loads((catalogue.FOLDER / f"{name}.toml").read_text())
     return [(name, data) for data in table["data"]]
 
 
