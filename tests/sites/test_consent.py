@@ -353,7 +353,7 @@ def test_a_sum_needs_data_from_three_sites(own, tmp_path, received):
     [
         ({}, None),
         ({"share_validation": True}, "exact scores"),
-        ({"secret": False}, "could reconstruct"),
+        ({"secret": False}, "remove its noise"),
     ],
 )
 def test_privacy_replaces_consent_only_if_it_covers_every_message(options, refusal, tmp_path):

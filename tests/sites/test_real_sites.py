@@ -163,6 +163,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         "keyed_digest",
         "certificate",
         "format",
+        "workdir",
     }
     assert entry["facts"] == {
         "classes": ["digit 0", "digit 1", "digit 2"],

@@ -358,8 +358,7 @@ def _safeguards(
     obstacles = consent.obstacles_to_masks(
         connection.entries, parts.obstacles_to_masks(), _description.wants_masks(parts, stored)
     )
-    # Noise that follows from a seed can be subtracted.
-    is_private = parts.objective.privacy is not None and parts.objective.privacy.secret
+    is_private = parts.objective.privacy is not None
     sends_scores = obstacles and validation is not None and validation.is_shared
     return consent.Safeguards(
         obstacles, is_private, "share_validation=True" if sends_scores else None
