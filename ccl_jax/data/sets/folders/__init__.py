@@ -9,7 +9,6 @@ rule can read.
 `find_in_folders` convert it to training and test images, and `find_all` to images for prediction.
 """
 
-from ccl_jax.data.sets.folders._columns import group_unit as group_unit
 from ccl_jax.data.sets.folders._files import CONTACT_SHEET
 from ccl_jax.data.sets.folders._images import FolderImages, Found
 from ccl_jax.data.sets.folders._manifest import Manifest, Row

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Iterator
 
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File
-from ccl_jax.data.sets.folders import _columns, _table_labels
+from ccl_jax.data.sets.folders import _table_labels
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._offers import Message, Offer, offer
@@ -65,8 +65,8 @@ def check_rows(
 def _comparable_columns(table: Table, layout: Layout) -> Iterator[tuple[str, dict[File, str]]]:
     yield _SPLIT, _table_labels.split_column(table)[1]
     for name in table.columns:
-        has_groups = _columns.group_unit(name) and not is_off(layout.group_column)
-        has_sites = _columns.site_rank(name) and not is_off(layout.site_column)
+        has_groups = column_names.group_unit(name) and not is_off(layout.group_column)
+        has_sites = column_names.site_rank(name) and not is_off(layout.site_column)
         if has_groups or has_sites:
             cells = table.cells(name).items()
             yield name, {i: spelling.key(c) for i, c in cells if not spelling.may_be_missing(c)}

@@ -8,8 +8,9 @@ import re
 from collections.abc import Collection
 from typing import NamedTuple
 
+from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.file_names import File, words
-from ccl_jax.data.sets.folders import _columns, _files, _join, _manifest_file, _skipping, _tables
+from ccl_jax.data.sets.folders import _files, _join, _manifest_file, _skipping, _tables
 from ccl_jax.data.sets.folders._layout import Tree
 from ccl_jax.data.sets.folders._lookup import FileIndex
 from ccl_jax.data.sets.folders._manifest import LABEL_FILE, Row
@@ -83,7 +84,7 @@ class Facts:
         return [
             file
             for file, (_, cells) in self.problems.items()
-            if any(_columns.is_origin(cell) or cell.lower() in selected for cell in cells)
+            if any(column_names.is_origin(cell) or cell.lower() in selected for cell in cells)
         ]
 
     def may_label(self, file: File) -> bool:
@@ -209,8 +210,8 @@ def _may_describe_images(facts: Facts, file: File, cells: Collection[str]) -> bo
     """Whether a table that cannot be parsed is too important to ignore."""
     if facts.is_exported(file) or file.name.lower().endswith(".mat"):
         return False
-    is_named = words(file.name) & {*_columns.LABEL_WORDS, "manifest"}
-    return bool(is_named) or any(_columns.group_unit(c) or facts.names_image(c) for c in cells)
+    is_named = words(file.name) & {*column_names.LABEL_WORDS, "manifest"}
+    return bool(is_named) or any(column_names.group_unit(c) or facts.names_image(c) for c in cells)
 
 
 def _join_tables(facts: Facts, selected_meaning: str | None) -> None:
@@ -236,7 +237,7 @@ def _join_tables(facts: Facts, selected_meaning: str | None) -> None:
 
 
 def _join_order(rows: _tables.Rows) -> tuple[bool, int]:
-    return not any(map(_columns.is_file, rows[0])), -len(rows)
+    return not any(map(column_names.is_file, rows[0])), -len(rows)
 
 
 def _selected_files(stock: _files.Stock, layout: Layout) -> tuple[list[File], str | None]:

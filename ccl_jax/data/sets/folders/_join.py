@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ccl_jax.data.dataset import PATIENT
+from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.file_names import File, part_of, pillow_suffixes, suffixes, words
-from ccl_jax.data.sets.folders import _columns, _identifiers, _lookup
+from ccl_jax.data.sets.folders import _identifiers, _lookup
 from ccl_jax.data.sets.folders._files import Stock
 from ccl_jax.data.sets.folders._lookup import Divider, FileIndex
 from ccl_jax.data.sets.folders._offers import Message, Offer, offer
@@ -95,13 +96,13 @@ class Join:
                 return None
             return self._file_table(file_key) if is_named else self._by_file_number(file_key)
         by_group = self._by_group(group_key, meaning)
-        if file_key is not None and not _columns.group_unit(self._names[file_key]):
+        if file_key is not None and not column_names.group_unit(self._names[file_key]):
             by_file = [self._find(row[file_key]).files for row in self._rows]
             is_consistent = _refines(by_file, by_group)
             is_complete = is_named or _covered(by_file) > _covered(by_group) / 2
             if (is_consistent and is_complete) or _count(by_file) > 2 * _count(by_group):
                 return self._file_table(file_key)
-            if is_named or not _columns.group_unit(self._names[group_key]):
+            if is_named or not column_names.group_unit(self._names[group_key]):
                 problem = (
                     f"The rows of {self._file} are ambiguous: their numbers fit both the file names and "
                     "the patients, with different results."
@@ -118,7 +119,7 @@ class Join:
     def _may_be_patients(self, key: int) -> bool:
         """Whether a table with one row for each patient has small numbers in a column."""
         return _lookup.has_small_numbers(self._matching_cells(key)) and any(
-            _columns.group_unit(cells[0]) and len(set(cells)) == len(cells)
+            column_names.group_unit(cells[0]) and len(set(cells)) == len(cells)
             for cells in zip(*self._rows, strict=True)
         )
 
@@ -138,8 +139,8 @@ class Join:
         for column, name in enumerate(self._names):
             cells = self._matching_cells(column)
             is_certain = self._names_files(column)
-            is_other = _columns.is_label(name) or _columns.is_metadata(name)
-            if is_other and not is_certain and not _columns.group_unit(name):
+            is_other = column_names.is_label(name) or column_names.is_metadata(name)
+            if is_other and not is_certain and not column_names.group_unit(name):
                 continue
             if self._is_enough(len(cells) if is_certain else len(set(cells))):
                 # Another column may name the masks, which are skipped.
@@ -150,9 +151,9 @@ class Join:
     def _names_files(self, column: int) -> bool:
         """Whether a column certainly has file names, and not numbers or identifiers that equal them."""
         name, cells = self._names[column], self._matching_cells(column)
-        if _columns.is_metadata(name) or _columns.is_label(name):
+        if column_names.is_metadata(name) or column_names.is_label(name):
             return any(cell.lower().endswith(tuple(suffixes())) for cell in cells)
-        return _columns.is_file(name) or any(cell.strip("0123456789.") for cell in cells)
+        return column_names.is_file(name) or any(cell.strip("0123456789.") for cell in cells)
 
     def _by_file_number(self, key: int) -> Table:
         """Joins by file name, unless the numbers may count patients who have several images."""
@@ -199,7 +200,9 @@ class Join:
             matches = _prefer(matches, lambda image: split in map(part_of, image.folder.split("/")))
         # A site, patient or class in the same row may name the folder.
         others = [column for column in range(len(self._names)) if column != key]
-        for column in sorted(others, key=lambda each: not _columns.is_origin(self._names[each])):
+        for column in sorted(
+            others, key=lambda each: not column_names.is_origin(self._names[each])
+        ):
             if not self._legacy and any(len(files) > 1 for files in matches):
                 matches = self._narrow(matches, column)
         plain = tuple(pillow_suffixes())
@@ -216,14 +219,16 @@ class Join:
         """The column of patients, else of studies, else another column whose cells identify images."""
         if len(self._rows) < 3:  # Converters write a JSON file with one record for each series.
             return None
-        units = {column: _columns.group_unit(name) for column, name in enumerate(self._names)}
+        units = {column: column_names.group_unit(name) for column, name in enumerate(self._names)}
         columns = sorted(filter(units.get, units), key=lambda column: units[column] != PATIENT)
         if not columns and len(self._names) > 1:
             unknown = [
                 column
                 for column, name in enumerate(self._names)
                 if name
-                and not (words(name) & {*_columns.LABEL_WORDS} or _columns.is_metadata(name))
+                and not (
+                    words(name) & {*column_names.LABEL_WORDS} or column_names.is_metadata(name)
+                )
             ]
             unknown.sort(key=lambda each: "id" not in words(self._names[each]))
             columns = unknown[:1] + list(filter(self._has_unique_names, unknown[1:]))
@@ -243,7 +248,7 @@ class Join:
         matches = [images.select(self._scope, row[key]) for row in self._rows]
         # Sites may number their patients independently, and a patient may have several studies.
         for column, name in enumerate(self._names):
-            if column != key and (_columns.is_origin(name) or _is_study_date(name)):
+            if column != key and (column_names.is_origin(name) or _is_study_date(name)):
                 matches = self._narrow(matches, column)
         patients = _identifiers.from_headers(self._stock, "PatientID", self._scope)
         for files in matches:
@@ -272,14 +277,14 @@ class Join:
     def _match_column(self, column: int, meaning: str | None) -> dict[File, str]:
         """The cell of a column that describes each image: by other tables, headers or paths."""
         name = self._names[column]
-        unit = meaning or _columns.group_unit(name)
+        unit = meaning or column_names.group_unit(name)
         cells = {row[column] for row in self._rows} - {""}
         sources = [
             table.cells(other)
             for table in self._others
             if table.file.folder.startswith(self._file.folder) or self._scope is self._stock.images
             for other in table.columns
-            if unit and _columns.group_unit(other) == unit
+            if unit and column_names.group_unit(other) == unit
         ]
         sources = [dict(collections.ChainMap(*sources))]
         sources += [
@@ -339,11 +344,13 @@ def _keywords(name: str, unit: str | None) -> Sequence[str]:
         return _PATIENT_KEYWORDS
     if unit in ("study", "series"):
         return _STUDY_KEYWORDS
-    if _columns.site_rank(name):
+    if column_names.site_rank(name):
         return ["InstitutionName"]
     if _is_study_date(name):
         return ["StudyDate"]
-    is_other = unit not in (None, "case") or _columns.is_label(name) or _columns.is_file(name)
+    is_other = (
+        unit not in (None, "case") or column_names.is_label(name) or column_names.is_file(name)
+    )
     return [] if is_other else _PATIENT_KEYWORDS + _STUDY_KEYWORDS
 
 

@@ -3,10 +3,9 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, part_of
 from ccl_jax.data.sets.folders import (
-    _columns,
     _identifiers,
     _roles,
     _table_labels,
@@ -64,7 +63,7 @@ def resolve(facts: Facts, folders: Sequence[FolderReading], notes: list[str]) ->
     unused = [
         each
         for each in found
-        if each not in labels.tables and not all(map(_columns.is_origin, each.columns))
+        if each not in labels.tables and not all(map(column_names.is_origin, each.columns))
     ]
     for each in unused[:_MOST_NOTES]:
         offers = [offer("use them", labels=_selection(facts, each))]
@@ -144,7 +143,7 @@ def _label_tables(facts: Facts) -> list[Candidates]:
 def _may_replace(found: Candidates, folders: Sequence[FolderReading], in_doubt: bool) -> bool:
     """Whether a table may have the labels, although the folder names could be classes."""
     if found.certainty == Certainty.METADATA:
-        return in_doubt and not all(map(_columns.is_metadata, found.columns))
+        return in_doubt and not all(map(column_names.is_metadata, found.columns))
     # If one of several columns repeats the folder names, there is no need to choose a column.
     return len(found.columns) == 1 or not any(
         correspond(zip(cells, (each.labels.get(i, "") for i in found.table.images), strict=True))

@@ -5,11 +5,10 @@ import re
 from collections.abc import Collection, Sequence
 
 from ccl_jax import spreadsheets
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of, words
 from ccl_jax.data.sets.folders import (
     _advice,
-    _columns,
     _doubts,
     _roles,
     _skipping,
@@ -127,9 +126,9 @@ def _looks_like_labels(file: File, header: Sequence[str]) -> bool:
     if "labels" in words(file.name) and is_tabular and len(header) > 1:
         return True
     # Any JSON object is parsed into the columns file and label.
-    has_files = any(map(_columns.is_file, header)) and not file.name.lower().endswith(".json")
-    return any(map(_columns.is_label, header)) and (
-        has_files or any(map(_columns.group_unit, header))
+    has_files = any(map(column_names.is_file, header)) and not file.name.lower().endswith(".json")
+    return any(map(column_names.is_label, header)) and (
+        has_files or any(map(column_names.group_unit, header))
     )
 
 

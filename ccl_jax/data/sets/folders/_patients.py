@@ -5,9 +5,9 @@ import re
 from collections.abc import Iterator, Mapping
 
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
-from ccl_jax.data.sets.folders import _agreement, _columns, _files, _identifiers, _linking, _roles
+from ccl_jax.data.sets.folders import _agreement, _files, _identifiers, _linking, _roles
 from ccl_jax.data.sets.folders._facts import Facts
 from ccl_jax.data.sets.folders._identifiers import HEADERS, PATIENT_FOLDER
 from ccl_jax.data.sets.folders._join import Table
@@ -84,7 +84,9 @@ def _selected(facts: Facts, labels: Labels, name: str) -> list[Source]:
                 _check_one_patient_each(table, column)
         is_key = any(table.key == name for table in facts.tables)
         prefix = CONFIDENTIAL if is_key and facts.stock.headers else ""
-        return [Source(f"the column {name}", cells, prefix, _columns.group_unit(name) or PATIENT)]
+        return [
+            Source(f"the column {name}", cells, prefix, column_names.group_unit(name) or PATIENT)
+        ]
     if name == DICOM:
         return _from_headers(facts, labels)
     if stated := facts.tree.stated("patient"):
@@ -111,7 +113,7 @@ def _group_columns(facts: Facts, table: Table, labels: Labels) -> list[tuple[str
     return [
         (name, unit)
         for name, cells in table.columns.items()
-        if (unit := _columns.group_unit(name, hospital_terms=not facts.layout.folders_first))
+        if (unit := column_names.group_unit(name, hospital_terms=not facts.layout.folders_first))
         and name not in labels.columns
         and not all(map(spelling.is_missing, cells))
     ]

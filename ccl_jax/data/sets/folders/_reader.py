@@ -8,11 +8,10 @@ import gc
 import pathlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of
 from ccl_jax.data.sets.folders import (
     _advice,
-    _columns,
     _doubts,
     _images,
     _no_labels,
@@ -269,7 +268,7 @@ def _label_files(facts: Facts) -> list[File]:
 
 def _is_informative(table: Table, layout: Layout) -> bool:
     """False for a table of patients that only has columns such as the age."""
-    has_origins = any(_columns.is_origin(name) for name in table.columns if name != table.key)
+    has_origins = any(column_names.is_origin(name) for name in table.columns if name != table.key)
     has_split = bool(_table_labels.split_column(table)[0] or part_of(table.file.name))
     certainty = _table_labels.candidates(table, layout).certainty
     return not table.key or has_origins or has_split or certainty > _table_labels.Certainty.METADATA

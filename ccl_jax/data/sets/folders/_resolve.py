@@ -1,10 +1,9 @@
 """Stage 2: resolves the facts to a label, a site, a patient and any given split for each image."""
 
-from ccl_jax.data.sets import imagenet, spelling
+from ccl_jax.data.sets import column_names, imagenet, spelling
 from ccl_jax.data.sets.file_names import File
 from ccl_jax.data.sets.folders import (
     _agreement,
-    _columns,
     _identifiers,
     _labels,
     _manifest_file,
@@ -164,12 +163,12 @@ def site_column(facts: Facts, excluded: set[str], notes: list[str]) -> tuple[str
         (table, name)
         for table in reversed(facts.tables)
         for name, cells in table.columns.items()
-        if _columns.site_rank(name)
+        if column_names.site_rank(name)
         and name not in excluded
         and not all(map(spelling.is_missing, cells))
     ]
     if not facts.layout.legacy:
-        candidates.sort(key=lambda candidate: _columns.site_rank(candidate[1]))
+        candidates.sort(key=lambda candidate: column_names.site_rank(candidate[1]))
     chosen: dict[File, str] = {}
     sites: dict[File, str] = {}
     for table, name in candidates:

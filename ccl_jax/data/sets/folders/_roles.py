@@ -3,9 +3,9 @@
 import re
 from collections.abc import Callable, Collection, Iterable
 
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import PARTS, part_of, words
-from ccl_jax.data.sets.folders import _columns, _identifiers
+from ccl_jax.data.sets.folders import _identifiers
 
 # Words in the names of folders that group images and do not say what they show.
 _GROUPS = frozenset(
@@ -82,7 +82,9 @@ def resemble_sites(names: Collection[str]) -> bool:
 
 def are_certainly_sites(names: Collection[str]) -> bool:
     """Whether names are like site_1 and hospital_a, unlike the classes hospital and camera_1."""
-    return are_sites(names) and are_numbered(names) and any(map(_columns.site_rank, _stems(names)))
+    return (
+        are_sites(names) and are_numbered(names) and any(map(column_names.site_rank, _stems(names)))
+    )
 
 
 def is_only_split(name: str) -> bool:
@@ -116,7 +118,7 @@ def are_splits(names: Collection[str]) -> bool:
 def are_owners(names: Collection[str]) -> bool:
     """Whether folders may as well be for patients and the like as for classes: P001, P002 ..."""
     stems = _stems(names)
-    return are_numbered(names) and bool(stems) and not stems & {*_columns.LABEL_WORDS}
+    return are_numbered(names) and bool(stems) and not stems & {*column_names.LABEL_WORDS}
 
 
 def is_container(name: str) -> bool:

@@ -6,7 +6,7 @@ import pathlib
 from collections.abc import Callable, Sequence
 
 from ccl_jax import spreadsheets
-from ccl_jax.data.sets.folders import _columns
+from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.folders._settings import Layout
 from ccl_jax.data.sets.formats import csv_files
 
@@ -43,7 +43,9 @@ def check_formulas(path: pathlib.Path, rows: Sequence[Sequence[str]], layout: La
     flags = (layout.label_column, layout.group_column, layout.site_column)
     selected = {flag.removeprefix("site/").lower() for flag in flags if flag}
     for name, *cells in zip(*rows, strict=True):
-        is_used = _columns.is_file(name) or name.lower() in selected or _columns.has_role(name)
+        is_used = (
+            column_names.is_file(name) or name.lower() in selected or column_names.has_role(name)
+        )
         if is_used and spreadsheets.UNCOMPUTED in cells:
             raise ValueError(
                 f"The column {name} of {path} has formulas whose results are not stored. Open the "
@@ -55,7 +57,7 @@ def _describes_images(rows: Sequence[Sequence[str]], names_image: Callable[[str]
     head = [row for row in rows if any(row)][:_HEAD_ROWS]
     # Legends have numbers and column names too, but the latter in a column instead of a row.
     lists_images = sum(any(names_image(c) for c in row if not c.isdecimal()) for row in head) > 1
-    return lists_images or any(sum(map(_columns.is_known, row)) > 1 for row in head[:-2])
+    return lists_images or any(sum(map(column_names.is_known, row)) > 1 for row in head[:-2])
 
 
 def _without_empty_lines(rows: Sequence[Sequence[str]]) -> list[list[str]]:

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from ccl_jax import spreadsheets
 from ccl_jax.data.dataset import PATIENT
-from ccl_jax.data.sets import spelling
+from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, part_of, words
-from ccl_jax.data.sets.folders import _columns, _multi_label
+from ccl_jax.data.sets.folders import _multi_label
 from ccl_jax.data.sets.folders._join import Table
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN
 from ccl_jax.data.sets.folders._offers import Message, Offer, offer
@@ -63,12 +63,12 @@ def candidates(table: Table, layout: Layout) -> Candidates:
     names = [name for word in csv_files.LABELS for name in varied if name.lower() == word][:1]
     if not names and (one_hot := _from_one_hot(varied)):
         return Candidates(table, {_ONE_HOT: one_hot}, Certainty.NAMED)
-    names = names or list(filter(_columns.is_label, varied))
-    names = names or [name for name in varied if words(name) & {*_columns.LABEL_WORDS}]
+    names = names or list(filter(column_names.is_label, varied))
+    names = names or [name for name in varied if words(name) & {*column_names.LABEL_WORDS}]
     # A column that is named like labels has them, even if it is empty or has a single class.
-    names = names or list(filter(_columns.is_label, columns))[:1]
+    names = names or list(filter(column_names.is_label, columns))[:1]
     if names:
-        certainty = Certainty.NAMED if _columns.is_label(names[0]) else Certainty.LIKELY
+        certainty = Certainty.NAMED if column_names.is_label(names[0]) else Certainty.LIKELY
     else:
         most_classes = max(2, len(table.images) // 2)
         names = [name for name, cells in varied.items() if len(set(cells)) <= most_classes]
@@ -77,7 +77,7 @@ def candidates(table: Table, layout: Layout) -> Candidates:
         # The only column of a table may have classes such as persons or plants, but not patients.
         origins.update(
             name
-            for name in filter(_columns.is_origin, names)
+            for name in filter(column_names.is_origin, names)
             if len(table.columns) > 1 or (PATIENT in words(name) and not layout.folders_first)
         )
         names = [name for name in names if name not in origins]
@@ -107,7 +107,7 @@ def _is_coordinate(table: Table, name: str) -> bool:
     """Whether a column is one of a pair such as x_min and y_min. A plain y usually has labels."""
     other = _AXIS.sub(lambda axis: "y" if axis[0] == "x" else "x", name.lower())
     is_paired = len(name) > 1 and other != name.lower() and table.column_named(other)
-    return bool(is_paired) and not words(name) & ({*_columns.LABEL_WORDS} - {"y"})
+    return bool(is_paired) and not words(name) & ({*column_names.LABEL_WORDS} - {"y"})
 
 
 def column_offers(table: Table, names: Iterable[str] | None = None) -> list[Offer]:
@@ -115,17 +115,19 @@ def column_offers(table: Table, names: Iterable[str] | None = None) -> list[Offe
     usable = []
     for name in table.columns if names is None else names:
         values = {cell for cell in table.columns[name] if not spelling.is_missing(cell)}
-        is_taken = names is None and (_columns.is_origin(name) or name == split_column(table)[0])
+        is_taken = names is None and (
+            column_names.is_origin(name) or name == split_column(table)[0]
+        )
         if 1 < len(values) <= max(2, len(table.images) // 2) and not (
             is_taken or _is_coordinate(table, name)
         ):
             usable.append(name)
-    usable = [name for name in usable if not _columns.is_metadata(name)] or usable
+    usable = [name for name in usable if not column_names.is_metadata(name)] or usable
     return [offer("select a column", label_column=name) for name in usable]
 
 
 def _certainty_of_unknown(file: File, names: Sequence[str], is_only_column: bool) -> Certainty:
-    if sum(not _columns.is_metadata(name) for name in names) != 1:
+    if sum(not column_names.is_metadata(name) for name in names) != 1:
         return Certainty.METADATA
     if is_only_column:
         return Certainty.LIKELY

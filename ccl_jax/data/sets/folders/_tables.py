@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ccl_jax import limits, spreadsheets
+from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.file_names import composed, suffixes
-from ccl_jax.data.sets.folders import _columns, _lookup, _sheets
+from ccl_jax.data.sets.folders import _lookup, _sheets
 from ccl_jax.data.sets.folders._settings import Layout
 from ccl_jax.data.sets.formats import csv_files
 
@@ -77,7 +78,7 @@ def _read_text(
 
 def _from_header(rows: Rows) -> Rows:
     """Skips lines such as `Exported by: Smith`, and joins the lines of each column name."""
-    known = [sum(map(_columns.is_known, row)) for row in rows[:_HEAD_ROWS]]
+    known = [sum(map(column_names.is_known, row)) for row in rows[:_HEAD_ROWS]]
     best = known.index(max(known))
     header, *others = rows[best if known[best] > max(1, known[0]) else 0 :]
     return [[re.sub(r"\s*\n\s*", " ", name) for name in header], *others]

@@ -11,7 +11,7 @@ import numpy as np
 
 from ccl_jax.data.dataset import PATIENT, channels_come_first, check_images, drawn_for_test
 from ccl_jax.data.grouped_splits import draw_test_groups
-from ccl_jax.data.sets.folders import group_unit
+from ccl_jax.data.sets.column_names import group_unit
 
 _COUNTED = 1000  # Numbers below always count classes.
 _RESIZING_MARGIN = 1.001  # Resizing can raise a pixel slightly above white.

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ccl_jax import limits
-from ccl_jax.data.sets import folders
+from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.file_names import words
 from ccl_jax.data.sets.formats import archives, arrays
 from ccl_jax.data.sets.formats.arrays import Arrays, Shown
@@ -73,7 +73,7 @@ def _find_groups(names: Sequence[str], test_images: str | None) -> tuple[list[st
 
     def is_alike(name: str) -> bool:
         other = _noun(name)
-        return other in _USERS if noun in _USERS else folders.group_unit(other) == unit
+        return other in _USERS if noun in _USERS else column_names.group_unit(other) == unit
 
     found = [name for name in names if noun and is_alike(name)]
     train = [name for name in found if splits[name] <= {"train"}]
