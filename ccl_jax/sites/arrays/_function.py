@@ -234,7 +234,7 @@ def train_at_site(
       >>> def train(name, x, y):
       ...     ring = ccl_jax.graphs.make("ring", 3)
       ...     _, step = ccl_jax.make_train_step(
-      ...         lambda w, x: x @ w, ring, optax.adam(0.01), loss_fn=optax.squared_error
+      ...         lambda w, x: x @ w, ring, loss_fn=optax.squared_error, **ccl_jax.recommended(1000)
       ...     )
       ...     params = jnp.zeros(x.shape[1])
       ...     return ccl_jax.train_at_site(
