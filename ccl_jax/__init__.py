@@ -29,6 +29,7 @@ except ValueError as error:
 from ccl_jax import algorithms, data, devices, graphs, losses, models, network, privacy, training
 from ccl_jax._core import launcher, lazy
 from ccl_jax._core.batch import Batch
+from ccl_jax.devices import memory as _memory
 from ccl_jax.graphs import Topology
 from ccl_jax.network import Clock, Faults, Speeds
 from ccl_jax.training import FunctionalModel
@@ -155,3 +156,4 @@ lazy.attach(
     dict.fromkeys(_TRAINER, "ccl_jax.runs") | dict.fromkeys(_SITES, "ccl_jax.sites.arrays"),
 )
 sys.meta_path.append(launcher.Finder)
+_memory.share_main_heap_on_few_cores()

@@ -6,8 +6,13 @@ from typing import Any
 import jax
 from jax.extend import core
 
+from ccl_jax._core import jaxprs
+
 Rule = Callable[[core.JaxprEqn, list[Any]], list[Any] | None]
 """Computes the results of an operation from its arguments, or returns None to keep the operation."""
+
+Replacement = Callable[[core.JaxprEqn], Callable[..., Any] | None]
+"""Returns a function with the arguments and results of an operation, or None to keep the operation."""
 
 
 def rewrite(fn: Callable[..., Any], rule: Rule) -> Callable[..., Any]:
@@ -43,3 +48,34 @@ def _evaluate(program: core.ClosedJaxpr, args: Sequence[Any], rule: Rule) -> lis
             results = core.jaxpr_as_fun(core.ClosedJaxpr(alone, []))(*map(read, used))
         values |= zip(operation.outvars, results, strict=True)
     return [read(x) for x in traced.outvars]
+
+
+def substitute(fn: Callable[..., Any], replacement: Replacement) -> Callable[..., Any]:
+    """Like `rewrite`, but also inside loops and branches, and without inlining any call.
+
+    Functions with their own derivative or batching rule stay as they are.
+    """
+
+    def visit(operation: core.JaxprEqn) -> core.JaxprEqn:
+        if function := replacement(operation):
+            (call,) = jax.make_jaxpr(jax.jit(function))(*(x.aval for x in operation.invars)).eqns
+            return call.replace(invars=operation.invars, outvars=operation.outvars)
+        if jaxprs.has_custom_rule(operation) or not jaxprs.nested(operation):
+            return operation
+        params = {name: jax.tree.map(visit_all, x) for name, x in operation.params.items()}
+        return operation.replace(params=params)
+
+    def visit_all(value: Any) -> Any:
+        # The order matters in recent versions of JAX, where both names refer to the same class.
+        if isinstance(value, core.Jaxpr):
+            return value.replace(eqns=list(map(visit, value.eqns)))
+        if isinstance(value, core.ClosedJaxpr):
+            return value.replace(jaxpr=visit_all(value.jaxpr))
+        return value
+
+    def call(*args: Any) -> Any:
+        program, shape = jax.make_jaxpr(fn, return_shape=True)(*args)
+        results = core.jaxpr_as_fun(visit_all(program))(*jax.tree.leaves(args))
+        return jax.tree.unflatten(jax.tree.structure(shape), results)
+
+    return call

@@ -22,7 +22,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from ccl_jax import trees
-from ccl_jax.devices import hosts
+from ccl_jax.devices import hosts, memory
 from ccl_jax.network import device_blocks
 from ccl_jax.network.device_blocks import AXIS
 
@@ -78,7 +78,7 @@ def cpu_devices(agents: int, processes: int = 1) -> int:
       agents: Number of agents.
       processes: Number of processes that share the agents.
     """
-    here = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    here = memory.usable_cores()
     possible = [n for n in range(1, min(agents, MOST_CPU_DEVICES) + 1) if agents % n == 0]
     return next((n for n in possible if n >= here * processes), possible[-1])
 

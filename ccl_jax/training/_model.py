@@ -32,7 +32,7 @@ class FunctionalModel:
       per_sample: Whether the outputs for a sample are independent of the rest of the batch, except
         through `model_state`. If so, batches may be concatenated or split, which is faster.
       trainable: The default for the argument `trainable` of `make_train_step`.
-      module: The module that the functions apply, if any. It is used only for warnings.
+      module: The module that the functions apply, if any. It is used only for checks.
 
     Example:
       >>> def evaluate(params, model_state, inputs):

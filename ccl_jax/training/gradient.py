@@ -11,6 +11,8 @@ import optax
 from ccl_jax import losses, lowering, trees
 from ccl_jax._core import jaxprs
 from ccl_jax._core.batch import Batch
+from ccl_jax._core.plain_layers import plain_layers
+from ccl_jax._core.separability import has_batch_statistics, is_separable
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
@@ -165,17 +167,16 @@ def classification_loss(
 def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Callable[..., Any]:
     """The gradient of `make_loss_fn` by the parameters, accumulated over microbatches where that helps.
 
-    Only the built-in cross-entropy is known to treat every sample independently. With feature losses or
-    batch statistics the batch stays whole, and with a `loss_fn` unless `microbatch_size` is set.
+    With feature losses or batch statistics, the batch stays whole. A `loss_fn`, and a model that is not
+    declared `per_sample`, are split only on a CPU, if their operations keep the samples apart.
 
     Returns:
       `gradient_fn(params, model_state, batch, received, rise, key) -> (grads, Seen)`.
     """
     gradient_fn = jax.grad(make_loss_fn(model, objective), has_aux=True)
     functions = as_functional(model)
-    is_separable = functions.per_sample and not objective.reported and objective.loss_fn is None
 
-    def count_parts(params: PyTree, model_state: PyTree, batch: Batch) -> int:
+    def count_parts(params: PyTree, model_state: PyTree, batch: Batch, key: jax.Array) -> int:
         if objective.microbatch_size is not None:
             if any(batch_statistics.updated_leaves(functions, params, model_state, batch.inputs)):
                 raise ValueError(
@@ -183,12 +184,29 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
                     "normalization without state, such as GroupNorm."
                 )
             return math.ceil(len(batch.mask) / objective.microbatch_size)
-        if is_separable and not jax.tree.leaves(model_state):
-            return _microbatches(model, params, batch.inputs, model_state)
-        return 1
+        if objective.reported or jax.tree.leaves(model_state) or not isinstance(batch, Batch):
+            return 1
+        is_declared = functions.per_sample and objective.loss_fn is None
+        if not is_declared and not lowering.uses_cpu_kernels():
+            return 1
+        count = _microbatches(model, params, batch.inputs, model_state)
+        if count == 1 or (is_declared and functions.module is None):
+            return count
+
+        def per_sample(part: Batch) -> PyTree:
+            outputs, _ = functions.train(params, model_state, part.inputs, key)
+            if objective.loss_fn is None:
+                return outputs
+            return custom_loss.call(objective.loss_fn, outputs, part.labels, part.mask)
+
+        part_size = math.ceil(len(batch.mask) / count)
+        with plain_layers():
+            if is_declared:  # A converted module promises this only for its evaluation mode.
+                return 1 if has_batch_statistics(per_sample, batch, part_size) else count
+            return count if is_separable(per_sample, batch, part_size) else 1
 
     def accumulated(params, model_state, batch, received, rise=1.0, key=None):
-        count = count_parts(params, model_state, batch)
+        count = count_parts(params, model_state, batch, key)
         if count == 1:
             return gradient_fn(params, model_state, batch, received, rise, key)
 
@@ -249,7 +267,7 @@ def _microbatches(
     if max(fewest, most) < 2:
         return 1
     variables = (params, {} if model_state is None else model_state)
-    activations = _activation_bytes(as_functional(model), variables, inputs)
+    activations = activation_bytes(as_functional(model), variables, inputs)
     if activations < memory.LARGE:
         return 1
     parameters = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
@@ -258,7 +276,7 @@ def _microbatches(
     return max(fastest, fewest)
 
 
-def _activation_bytes(
+def activation_bytes(
     model: FunctionalModel, variables: tuple[PyTree, PyTree], inputs: PyTree
 ) -> int:
     """The total size of all intermediate results of one forward pass."""

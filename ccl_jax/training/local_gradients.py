@@ -10,6 +10,7 @@ from ccl_jax import lowering, trees
 from ccl_jax._core import randomness
 from ccl_jax._core.batch import Batch
 from ccl_jax.algorithms import Algorithm, phases
+from ccl_jax.models.kernels import with_fast_gradients
 from ccl_jax.network import Network, Round
 from ccl_jax.training import (
     batch_statistics,
@@ -75,7 +76,7 @@ def make_gradients(
         def of_agent(key: jax.Array, *arguments: PyTree) -> tuple[PyTree, Seen]:
             return gradient_fn(*arguments, warmup_factor, key)
 
-        grads, forward = lowering.over_agents(of_agent)(
+        grads, forward = with_fast_gradients(lowering.over_agents(of_agent))(
             keys, sent.params, sent.model_state, batch, targets.received | shift
         )
         comm.record_computation()

@@ -4,9 +4,12 @@ import platform
 import subprocess
 import sys
 
+import jax
+import numpy as np
 import pytest
 
-from ccl_jax import models
+import ccl_jax
+from ccl_jax import lowering, models
 from ccl_jax.devices import memory
 from ccl_jax.runs import preparation
 
@@ -24,6 +27,7 @@ def in_thread():
     thread.join()
 
 if sys.argv[1] == "keep":
+    memory.share_main_heap()
     memory.keep_freed()
 in_thread()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -65,10 +69,50 @@ def test_large_steps_are_those_of_large_models_or_batches(name, batch_size, larg
     assert bool(asked) is large
 
 
-@pytest.mark.parametrize("missing", [AttributeError, OSError, TypeError])
-def test_another_c_library_is_left_alone(missing, monkeypatch):
-    def none(name):
-        raise missing
+@pytest.mark.parametrize(
+    "features, batch_size, platform_name, large",
+    [
+        (8, 4, "cpu", False),
+        (1 << 20, 1, "cpu", True),
+        (1 << 12, 1 << 11, "cpu", True),
+        (1 << 20, 1, "gpu", False),
+    ],
+)
+def test_a_users_step_keeps_large_buffers(features, batch_size, platform_name, large, monkeypatch):
+    asked = []
+    monkeypatch.setattr(memory, "keep_freed", lambda: asked.append(True))
+    ring = ccl_jax.graphs.make("ring", 4)
+    init, step = ccl_jax.make_train_step(lambda w, x: x * w[None], ring, "dsgd", learning_rate=0.1)
+    inputs, labels = np.zeros((4, batch_size, 1), np.float32), np.zeros((4, batch_size), int)
+    state = jax.eval_shape(init, np.zeros(features, np.float32), inputs[0])
+    with lowering.compiled_for(platform_name):
+        asked.clear()
+        jax.eval_shape(step, state, (inputs, labels))
+    assert bool(asked) is large
 
-    monkeypatch.setattr(memory.ctypes, "CDLL", none)
+
+def test_another_c_library_is_left_alone(monkeypatch):
+    opened = []
+    monkeypatch.setattr(memory.ctypes, "CDLL", lambda name: opened.append(name) or object())
     memory.keep_freed()
+    assert opened
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_the_buffers_of_a_medium_step_cause_no_page_faults():
+    program = """
+import resource, sys
+import numpy as np
+from ccl_jax.devices import memory
+
+if sys.argv[1] == "keep":
+    memory.keep_some_freed()
+for step in range(20):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    buffers = [np.ones(1 << 20, np.uint8) for _ in range(24)]
+    del buffers
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+    commands = ([sys.executable, "-c", program, choice] for choice in ("keep", "no"))
+    kept, given_back = (int(subprocess.check_output(command)) for command in commands)
+    assert kept < 100 and given_back > 1000

@@ -199,7 +199,9 @@ def of(*names):
         ("isolated", of("feature_norm"), 0, []),
     ],
 )
-def test_only_what_is_needed_is_computed_and_sent(method, chosen, foreign, sizes):
+def test_only_what_is_needed_is_computed_and_sent(method, chosen, foreign, sizes, monkeypatch):
+    # The estimate of the memory traces the model, but computes nothing.
+    monkeypatch.setattr("ccl_jax.training.step.activation_bytes", lambda *_: 0)
     objective = Objective(CLASSES, **chosen)
     algorithm, network = algorithms.create(method), Network(graphs.make("ring", 3))
     model = Counted()

@@ -1,4 +1,4 @@
-"""For models with layers of flax or JAX: their convolutions become those of this package."""
+"""Replaces the operations of any model that XLA computes slowly on CPUs."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,7 +6,9 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from ccl_jax._core.rewriting import rewrite
+from ccl_jax import lowering
+from ccl_jax._core.rewriting import rewrite, substitute
+from ccl_jax.models.kernels import pooling, products, recurrence, summed_products
 from ccl_jax.models.kernels.convolution import convolve
 
 # [batch, H, W, C] and [height, width, C, features], as JAX numbers them.
@@ -25,6 +27,26 @@ def with_own_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
     On CPUs JAX's own is many times slower, in its derivatives above all.
     """
     return rewrite(fn, _replace_convolution)
+
+
+def with_lean_loops(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """The same function, whose loops store fewer values when it is differentiated."""
+    return substitute(fn, recurrence.replacement)
+
+
+def with_fast_gradients(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """Rearranges the products and pooling of a backward pass on a CPU. `fn` must be differentiated."""
+    return substitute(fn, _in_backward_pass) if lowering.uses_cpu_kernels() else fn
+
+
+def _in_backward_pass(operation: core.JaxprEqn) -> Callable[..., Any] | None:
+    if operation.primitive.name == "dot_general":
+        return products.replacement(operation)
+    if operation.primitive.name == "select_and_scatter_add":
+        return pooling.replacement(operation)
+    if operation.primitive.name == "scan" and (loop := summed_products.replacement(operation)):
+        return with_fast_gradients(loop)
+    return None
 
 
 def _replace_convolution(operation: core.JaxprEqn, arguments: list[Any]) -> list[Any] | None:

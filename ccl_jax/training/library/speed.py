@@ -7,7 +7,7 @@ import jax
 
 from ccl_jax import lowering
 from ccl_jax._core import constants, jaxprs
-from ccl_jax.models.kernels import with_own_convolutions
+from ccl_jax.models.kernels import with_fast_gradients, with_lean_loops, with_own_convolutions
 
 
 def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
@@ -15,7 +15,8 @@ def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
 
     On accelerators this is `jax.vmap`. On a CPU it is `jax.lax.map`, because XLA's CPU convolutions
     are several times slower when every agent has its own kernel. Agents that share large frozen
-    matrices and have small batches are vmapped in groups.
+    matrices and have small batches are vmapped in groups. The gradients of matrix products, max pooling
+    and recurrent layers are rearranged, which changes only their rounding.
 
     Args:
       fn: A function of one agent. All of its arguments are positional, and all are mapped.
@@ -33,7 +34,7 @@ def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
 
     def mapped(*stacked_arguments: Any) -> Any:
         # The platform is looked up at the call, so that a decorator does not start JAX.
-        return lowering.over_agents(fn)(*stacked_arguments)
+        return with_fast_gradients(lowering.over_agents(fn))(*stacked_arguments)
 
     return mapped
 
@@ -41,10 +42,10 @@ def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
 def with_fast_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
     """Replaces the 2D convolutions in a function by this package's faster CPU kernels.
 
-    The results are equal up to rounding. On other platforms, and for functions without convolutions,
-    nothing changes. `make_train_step` and `compute_cross_features` apply this transformation
-    themselves; apply it to the forward pass that you differentiate in a custom step. The kernels
-    support only first-order reverse-mode derivatives; see `models.plain_layers` for others.
+    Recurrent layers also store fewer values for their gradient. The results are equal up to rounding,
+    and on other platforms nothing changes. `make_train_step` and `compute_cross_features` apply this
+    transformation themselves; apply it to the forward pass that you differentiate in a custom step.
+    The kernels support only first-order reverse-mode derivatives; see `models.plain_layers` for others.
 
     Args:
       fn: A function whose positional arguments are pytrees of arrays, such as an `apply_fn`.
@@ -67,18 +68,21 @@ def with_fast_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
             return fn(*args)
 
         program = jax.make_jaxpr(traced)(*args)
-        if lowering.uses_cpu_kernels() and _has_plain_convolution(program):
-            return with_own_convolutions(traced)(*args)
-        # Inside the loop over agents, `constants.Jit` could not reach the weights of a jitted model.
-        return constants.inlined(traced)(*args) if constants.are_hidden(program) else fn(*args)
+        replaceable = _plain_operations(program) if lowering.uses_cpu_kernels() else set()
+        fast = fn
+        if "conv_general_dilated" in replaceable:
+            fast = with_own_convolutions(traced)
+        elif constants.are_hidden(program):
+            # Inside the loop over agents, `constants.Jit` could not reach the weights of a jitted model.
+            fast = constants.inlined(traced)
+        return with_lean_loops(fast)(*args) if "scan" in replaceable else fast(*args)
 
     return call
 
 
-def _has_plain_convolution(program: Any) -> bool:
-    """Whether a jaxpr has a convolution outside of functions with custom derivatives or batching.
+def _plain_operations(program: Any) -> set[str]:
+    """Returns the names of the operations outside of functions with custom derivatives or batching.
 
-    The built-in models have none, and reevaluating their jaxprs would undo their optimizations.
+    The built-in models have no such convolution. Reevaluating their jaxprs would undo optimizations.
     """
-    equations = jaxprs.walk(program, enter_custom_rules=False)
-    return any(equation.primitive.name == "conv_general_dilated" for equation in equations)
+    return {x.primitive.name for x in jaxprs.walk(program, enter_custom_rules=False)}

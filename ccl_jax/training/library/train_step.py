@@ -176,8 +176,8 @@ def make_train_step(
         never changed or sent, but the state holds a copy for each agent. To hold large frozen weights
         once, let the model close over them, and use `shard_step`. By default all parameters are trained.
       microbatch_size: Saves memory by passing at most this many examples at a time to the model and to
-        `loss_fn`. Use it only if the loss treats examples independently. By default, a `loss_fn` gets
-        the whole batch.
+        `loss_fn`. Use it only if the loss treats examples independently. By default, a batch is split
+        only if the traced `loss_fn` shows this.
       agents_at_once: Saves memory on a GPU or TPU by computing gradients and cross-features in equal
         groups of at most this many agents. Results agree up to rounding. By default, all agents of a
         device form one group. A CPU always computes one agent at a time.
